@@ -206,10 +206,10 @@ def parse_wait_ms(text: str) -> int:
     """Parses `500ms`, `1s` or `5m` as milliseconds. Raises ValueError for another form, and above WAIT_MS_MAX."""
     match = _WAIT.fullmatch(text)
     if match is None:
-        raise ValueError(f"wait is {text!r}, expected a whole number with a unit, as 500ms, 10s or 5m")
+        raise ValueError(f"wait is {text!r}, expected a whole number with a unit, such as 500ms, 10s or 5m")
     wait_ms = int(match[1]) * _UNIT_MS[match[2]]
     if wait_ms > WAIT_MS_MAX:
-        raise ValueError(f"wait is {text!r}, at most {WAIT_MS_MAX // 60_000}m")
+        raise ValueError(f"wait is {text!r}; the limit is {WAIT_MS_MAX // 60000}m")
     return wait_ms
 
 

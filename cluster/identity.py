@@ -49,11 +49,11 @@ def load(disk: Disk, folder: str, *, cluster_id: str, node_id: str, name: str = 
         return None
     if (found.cluster_id, found.node_id) != (cluster_id, node_id):
         raise WrongFolder(
-            f"{folder} belongs to node {found.node_id} of cluster {found.cluster_id}, "
-            f"this is node {node_id} of cluster {cluster_id}. If `lastgood recover` has made cluster "
-            f"{found.cluster_id} of this directory, or the settings are wrong, correct `id`, `cluster_id`, `data` "
-            f"there. If a member of an older cluster is to join {cluster_id}, give it an empty directory. If only the "
-            f"file `{name}` was exchanged, put its own back"
+            f"{folder} belongs to node {found.node_id} of cluster {found.cluster_id}, but this is node {node_id} of "
+            f"cluster {cluster_id}. If `lastgood recover` created cluster {found.cluster_id} from this directory, or "
+            "the settings are wrong, correct `id`, `cluster_id` and `data` in the settings. To add a member of an "
+            f"older cluster to {cluster_id}, give it an empty directory. If only the file `{name}` was replaced, "
+            "restore the original"
         )
     return found
 

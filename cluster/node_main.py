@@ -171,7 +171,9 @@ def _require_ours(path: str) -> None:
     owner, user = _name(os.stat(path).st_uid), _name(os.geteuid())
     what = "directory" if folder else "file"
     raise PermissionError(
-        errno.EACCES, f"this {what} belongs to {owner}; the node runs as {user}, who may not read and write it", path
+        errno.EACCES,
+        f"this {what} belongs to {owner}, but the node runs as {user}, who lacks read and write permission",
+        path,
     )
 
 
@@ -197,7 +199,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     log.configure(level=config.log_level, node=config.id)
     if config.token_file is None and os.environ.get("LASTGOOD_TOKEN_FILE"):
         log.get_log("cluster.node").warning(
-            "security.no_tokens", detail="LASTGOOD_TOKEN_FILE holds a client's token, so this node asks for none"
+            "security.no_tokens",
+            detail="LASTGOOD_TOKEN_FILE holds a client's token, so this node does not require authentication",
         )
     raise_descriptor_limit()
     try:

@@ -67,8 +67,8 @@ def make(folder: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAYS, 
     there = [path.name for path in paths if path.exists()]
     if there:
         raise CertsError(
-            f"{folder} already has {', '.join(there)}; `lastgood certs renew {quote(str(folder))}` replaces nodes' "
-            "own with the same hosts; for other hosts delete them first"
+            f"{folder} already has {', '.join(there)}; run `lastgood certs renew {quote(str(folder))}` to renew node "
+            "certificates for the same hosts, or delete them first to change the hosts"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if has_ca:
@@ -87,7 +87,7 @@ def renew(folder: Path, node_ids: Sequence[str] = (), *, days: int = DAYS, now: 
     here = sorted(path.stem for path in folder.glob("*.pem") if path.name != CA_CERT)
     missing = [node_id for node_id in node_ids if node_id not in here]
     if missing or not here:
-        raise CertsError(f"{folder} has no certificate of {', '.join(missing) or 'a node'}")
+        raise CertsError(f"{folder} has no certificate for {', '.join(missing) or 'a node'}")
     hosts = {node_id: hosts_of(_load_cert(folder / f"{node_id}.pem")[0], node_id) for node_id in node_ids or here}
     return [_issue(folder, node_id, names, ca, key, days=days, now=now) for node_id, names in hosts.items()]
 
@@ -110,7 +110,7 @@ def drop_old_cas(folder: Path) -> int:
     known = _load_cert(folder / CA_CERT)
     for path in sorted(folder.glob("*.pem")):
         if path.name != CA_CERT and _load_cert(path)[0].issuer != ca.subject:
-            raise CertsError(f"{path} is signed by an old authority: `lastgood certs renew {quote(str(folder))}` first")
+            raise CertsError(f"{path} is signed by an old CA; run `lastgood certs renew {quote(str(folder))}` first")
     write_atomically(folder / CA_CERT, _pem(ca))
     return len(known) - 1
 
@@ -183,10 +183,12 @@ def _issue(
 
 def _check_node(node_id: str, hosts: Sequence[str]) -> None:
     if not ID.match(node_id) or node_id == "ca":
-        raise CertsError(f"{node_id!r} is no id of a node: [A-Za-z0-9][A-Za-z0-9._-]{{0,63}}, and not `ca`")
+        raise CertsError(
+            f"{node_id!r} is not a valid node ID: it must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and must not be `ca`"
+        )
     for host in hosts:
         if not _is_host(host):
-            raise CertsError(f"{host!r} is neither a name of a host nor an address")
+            raise CertsError(f"{host!r} is not a valid host name or IP address")
 
 
 def _is_host(host: str) -> bool:
@@ -206,7 +208,7 @@ def _load_cert(path: Path) -> list[x509.Certificate]:
     except OSError as error:
         raise CertsError(f"{path}: {error.strerror}") from None
     except ValueError:
-        raise CertsError(f"{path}: not a certificate in PEM") from None
+        raise CertsError(f"{path}: not a certificate in PEM format") from None
 
 
 def _load_ca(folder: Path) -> tuple[x509.Certificate, Key]:
@@ -214,11 +216,11 @@ def _load_ca(folder: Path) -> tuple[x509.Certificate, Key]:
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except OSError as error:
-        raise CertsError(f"{path}: {error.strerror}; it is where the authority was made") from None
+        raise CertsError(f"{path}: {error.strerror}; use the directory in which the CA was created") from None
     except (ValueError, TypeError):
-        raise CertsError(f"{path}: not a private key in PEM without a password") from None
+        raise CertsError(f"{path}: not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise CertsError(f"{path}: not a key of an elliptic curve")
+        raise CertsError(f"{path}: not an elliptic curve key")
     for ca in _load_cert(folder / CA_CERT):
         if ca.public_key() == key.public_key():
             return ca, key

@@ -136,7 +136,7 @@ def read_desired(files: list[Path]) -> Desired:
                 for name, values in document.members((kind,), None, entries).items():
                     where = (kind, name)
                     if where in defined_at:
-                        raise document.error_at(where, f"is in {defined_at[where]} already")
+                        raise document.error_at(where, f"is already defined in {defined_at[where]}")
                     defined_at[where] = document.line(where)
                     found[kind][name] = document.convert(where, {} if values is None else values, kinds[kind])
     return Desired(**found)
@@ -164,9 +164,9 @@ class _Document:
         self._lines.setdefault(where, node.start_mark.line + 1)
         self._values += 1
         if self._values > VALUES_MAX:
-            raise self.error_at(where, f"more than {VALUES_MAX} values, aliases counted")
+            raise self.error_at(where, f"more than {VALUES_MAX} values after expanding aliases")
         if node.tag not in yaml.SafeLoader.yaml_constructors:
-            raise self.error_at(where, f"the tag {node.tag} means nothing here")
+            raise self.error_at(where, f"the tag {node.tag} is not supported")
         if isinstance(node, yaml.ScalarNode):
             return None if node.tag == f"{_TAGS}null" else node.value
         if isinstance(node, yaml.SequenceNode):
@@ -182,11 +182,11 @@ class _Document:
                     merged = values | merged
                 continue
             if not isinstance(key, yaml.ScalarNode):
-                raise self.error_at(where, "a key must be a word")
+                raise self.error_at(where, "a key must be a scalar")
             place = (*where, key.value)
             self._lines[place] = key.start_mark.line + 1
             if key.value in own:
-                raise self.error_at(place, "is there twice")
+                raise self.error_at(place, "is defined twice")
             own[key.value] = self._value(item, place)
         return merged | own
 
@@ -197,12 +197,12 @@ class _Document:
         if values is None:
             return {}
         if not isinstance(values, dict):
-            raise self.error_at(where, f"expected names with a colon behind each, found {_shown(values)}")
+            raise self.error_at(where, f"expected a mapping, found {_shown(values)}")
         for name in values:
             if known is not None and name not in known:
-                raise self.error_at((*where, name), f"is not known here; known are {', '.join(known)}")
+                raise self.error_at((*where, name), f"unknown key; valid keys are {', '.join(known)}")
             if known is None and not is_space_name(name):
-                raise self.error_at((*where, name), "is no name: letters, digits, '.', '_', '-', at most 128")
+                raise self.error_at((*where, name), "invalid name; use up to 128 letters, digits, '.', '_' or '-'")
         return values
 
     def convert(self, where: Where, values: Any, kind: type[T]) -> T:
@@ -215,7 +215,7 @@ class _Document:
             if unknown := _UNKNOWN.fullmatch(text):
                 path = (*(unknown[2] or "").split("."), unknown[1])
                 raise self.error_at(
-                    (*where, *filter(None, path)), f"is not known here; known are {unknown[3]}"
+                    (*where, *filter(None, path)), f"unknown key; valid keys are {unknown[3]}"
                 ) from None
             place = _PLACE.search(text)
             path = _steps(place[1]) if place else ()
@@ -250,7 +250,7 @@ class _Document:
 
     def _check_schedule(self, where: Where, schedule: Schedule) -> None:
         if bool(schedule.spaces) == (schedule.prefix is not None):
-            raise self.error_at(where, 'name spaces, or give a prefix ("" for all spaces)')
+            raise self.error_at(where, 'specify spaces or a prefix ("" for all spaces)')
         if not schedule.to.startswith(("/", "s3://")):
             raise self.error_at(
                 (*where, "to"), f"expected /an/absolute/path or s3://bucket/prefix, found {schedule.to!r}"

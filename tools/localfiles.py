@@ -122,7 +122,7 @@ def _read(folder: Path) -> ClusterFile | None:
         raise BadClusterFile(f"{path}: {error}") from None
     if cluster.format != FORMAT or not cluster.nodes:
         raise BadClusterFile(
-            f"{path}: format {cluster.format} with {len(cluster.nodes)} nodes, known is format {FORMAT}"
+            f"{path}: found format {cluster.format} with {len(cluster.nodes)} nodes, expected format {FORMAT}"
         )
     return cluster
 

@@ -71,8 +71,8 @@ def why_not_ready(url: str, *, trust: Secrets = NO_TRUST) -> str:
     """Says why a node is not ready. All its checks may pass while the leader gets no acknowledgements from it."""
     checks = _checks(url, trust)
     if checks and ready({check["name"]: check["ok"] for check in checks}):
-        return "it acknowledges nothing at the moment; its disk or its network may be slow"
-    return "; ".join(check["detail"] for check in checks if not check["ok"]) or "it does not answer"
+        return "it is not acknowledging entries; its disk or its network may be slow"
+    return "; ".join(check["detail"] for check in checks if not check["ok"]) or "it does not respond"
 
 
 def link_error(url: str, *, trust: Secrets = NO_TRUST) -> str | None:

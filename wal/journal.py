@@ -541,9 +541,11 @@ class JournalConfig:
 
     def __post_init__(self) -> None:
         if self.bytes_max < 4 * SEGMENT_BYTES_MIN:
-            raise ValueError(f"bytes_max is {self.bytes_max}, at least {4 * SEGMENT_BYTES_MIN}")
+            raise ValueError(f"bytes_max is {self.bytes_max}, but must be at least {4 * SEGMENT_BYTES_MIN}")
         if self.segment_bytes is not None and not SEGMENT_BYTES_MIN <= self.segment_bytes <= self.bytes_max // 2:
-            raise ValueError(f"segment_bytes is {self.segment_bytes}, from {SEGMENT_BYTES_MIN} to half of bytes_max")
+            raise ValueError(
+                f"segment_bytes is {self.segment_bytes}, but must be from {SEGMENT_BYTES_MIN} to half of bytes_max"
+            )
 
     @property
     def segment_size(self) -> int:

@@ -125,7 +125,7 @@ class Bench:
         def answered() -> bool:
             nonlocal found
             found = self.get(node_id, path)
-            return found[0] != 503 and not (found[0] == 500 and b"stored is damaged" in found[1])
+            return found[0] != 503 and not (found[0] == 500 and b"stored on this node is damaged" in found[1])
 
         wait_until(answered, timeout_s=BACK_S)
         return found

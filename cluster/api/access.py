@@ -155,7 +155,7 @@ class Access:
         scheme, _, presented = values[0].strip().partition(" ")
         presented = presented.strip()
         if len(values) > 1 or scheme.lower() != "bearer" or not 0 < len(presented) <= TOKEN_CHARS_MAX:
-            return Caller(Role.NOBODY, author, why="Authorization is not one `Bearer TOKEN`")
+            return Caller(Role.NOBODY, author, why="expected a single Authorization header of the form `Bearer TOKEN`")
         token = self._tokens.find(presented)
         if token is None:
             return Caller(Role.NOBODY, author, why="the token is not known here")
@@ -241,7 +241,7 @@ class Access:
             if self._now() - self._told_at >= TOLD_EVERY_S:
                 self._told_at = self._now()
                 log.warning("http.no_node", claimed=sender[:64], address=request.remote)
-            raise ProblemError("forbidden", f"{FORWARDED} is for nodes of this cluster, and this one has not proved it")
+            raise ProblemError("forbidden", f"{FORWARDED} is reserved for authenticated nodes of this cluster")
         return Caller(Role.ADMIN, forwarded=True)
 
 

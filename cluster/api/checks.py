@@ -43,13 +43,13 @@ def check_identity(asked: requests.Seated) -> Answer | None:
     if session is None:
         if seq is None and ack is None:
             return None
-        return _bad("seq or ack without session")
+        return _bad("seq and ack require session")
     if seq is None or ack is None:
-        return _bad("session without seq and ack")
+        return _bad("session requires seq and ack")
     if asked.idempotency_key is not None:
-        return _bad("session and idempotency_key: at most one of them")
+        return _bad("session and idempotency_key are mutually exclusive")
     if ack > seq:
-        return _bad(f"ack is {ack}, above seq {seq}")
+        return _bad(f"ack is {ack}, but must not exceed seq {seq}")
     return None
 
 
@@ -58,18 +58,18 @@ def check_member(asked: requests.AddMember | requests.UpdateMember) -> Answer | 
         text = getattr(asked, name)
         port = text.rpartition(":")[2]
         if port.isdigit() and not 0 < int(port) < 65_536:
-            return _bad(f"{name} is {text!r}, its port is not 1 to 65535")
+            return _bad(f"{name} is {text!r}, but its port must be 1 to 65535")
     if asked.raft == asked.bulk:
-        return _bad(f"raft and bulk are both {asked.raft!r}, they are two listeners")
+        return _bad(f"raft and bulk are both {asked.raft!r}, but must be different addresses")
     return check_identity(asked)
 
 
 def check_put_data(asked: requests.PutData) -> Answer | None:
     size = len(asked.data)
     if size == 0:
-        return _bad("the body is empty, at least 1 byte is written")
+        return _bad("the body is empty; a write requires at least 1 byte")
     if size > DATA_BYTES_MAX:
-        return problem("too_large", f"data has {size} bytes, at most {DATA_BYTES_MAX}")
+        return problem("too_large", f"data has {size} bytes; the limit is {DATA_BYTES_MAX}")
     return _check_match(asked.if_match) or check_identity(asked)
 
 
@@ -85,22 +85,22 @@ def check_put_state(asked: requests.PutState) -> Answer | None:
 
 def check_post_tx(asked: requests.PostTx) -> Answer | None:
     if not asked.writes and asked.size is None:
-        return _bad("neither writes nor size: at least one of them")
+        return _bad("specify writes, size or both")
     if len(asked.writes) > TX_RANGES_MAX:
-        return problem("too_large", f"{len(asked.writes)} ranges, at most {TX_RANGES_MAX} a transaction")
+        return problem("too_large", f"{len(asked.writes)} ranges, at most {TX_RANGES_MAX} are allowed per transaction")
     total = 0
     for position, write in enumerate(asked.writes):
         if not write.data:
-            return _bad(f"writes[{position}].data is empty, at least 1 byte is written")
+            return _bad(f"writes[{position}].data is empty; a write requires at least 1 byte")
         total += len(write.data)
     if total > TX_BYTES_MAX:
-        return problem("too_large", f"the writes have {total} bytes, at most {TX_BYTES_MAX} a transaction")
+        return problem("too_large", f"the writes have {total} bytes; the limit is {TX_BYTES_MAX} per transaction")
     if asked.if_ is not None:
         if (refused := _check_one_epoch(asked.epoch, asked.if_.epoch)) is not None:
             return refused
         for page in asked.if_.pages or ():
             if _PAGE.fullmatch(page) is None:
-                return _bad(f"if.pages names {page[:40]!r}, expected a page number")
+                return _bad(f"if.pages contains {page[:40]!r}, expected a page number")
     return _check_match(asked.if_match) or check_identity(asked)
 
 
@@ -155,7 +155,7 @@ def check_read(asked: requests.GetData | requests.GetSnapshotData) -> Answer | N
         except BadRange as error:
             return _bad(str(error))
         if asked.offset is not None or asked.length is not None:
-            return _bad("Range beside offset or length: one way to say it")
+            return _bad("Range cannot be combined with offset or length")
     return _check_match(asked.if_match) or _check_match(asked.if_none_match, "If-None-Match")
 
 
@@ -174,15 +174,15 @@ def check_labelled(asked: requests.CreateSnapshot | requests.OpenUpdate) -> Answ
 def check_several(asked: requests.CreateSnapshots | requests.OpenUpdates) -> Answer | None:
     only_keys = isinstance(asked, requests.OpenUpdates) and asked.keys is not UNSET and asked.spaces is None
     if (asked.spaces is None) == (asked.prefix is None) and not only_keys:
-        return _bad("spaces or prefix: exactly one of them")
+        return _bad("specify exactly one of spaces or prefix")
     if asked.spaces is not None and len(set(asked.spaces)) != len(asked.spaces):
-        return _bad("spaces names one space twice")
+        return _bad("spaces lists the same space twice")
     return _check_label(asked.label) or check_identity(asked)
 
 
 def check_rollback(asked: requests.PostRollback) -> Answer | None:
     if [asked.to is None, asked.lvc is None, asked.update is UNSET, asked.at is UNSET].count(False) != 1:
-        return _bad("to, lvc, update or at: exactly one of them")
+        return _bad("specify exactly one of to, lvc, update or at")
     return check_adopt(asked)
 
 
@@ -194,24 +194,24 @@ def check_adopt(asked: requests.PostRollback | requests.PostAdopt) -> Answer | N
 
 def check_list_keys(asked: requests.ListKeys) -> Answer | None:
     if (asked.key is None) == (asked.prefix is None):
-        return _bad("key or prefix: exactly one of them")
+        return _bad("specify exactly one of key or prefix")
     if asked.after is not None and (asked.key is not None or asked.index is not None):
-        return _bad("after is for a prefix, and without waiting")
+        return _bad("after requires prefix and cannot be used in a blocking query")
     return _check_wait(asked.wait)
 
 
 def check_watch(asked: requests.WatchSpaces) -> Answer | None:
     if (asked.space is None) == (asked.prefix is None):
-        return _bad("space or prefix: exactly one of them")
+        return _bad("specify exactly one of space or prefix")
     return _check_wait(asked.wait)
 
 
 def check_post_keys(asked: requests.PostKeys | requests.ExtendUpdate | requests.PostRollbacks) -> Answer | None:
     for number, step in enumerate(asked.steps):
         if step.flags > FLAGS_MAX:
-            return _bad(f"steps[{number}].flags is {step.flags}, at most {FLAGS_MAX}")
+            return _bad(f"steps[{number}].flags is {step.flags}; the limit is {FLAGS_MAX}")
         if step.verb.startswith("get") and (asked.idempotency_key is not None or asked.session is not None):
-            return _bad(f"steps[{number}] reads: what is read can't be repeated under a key or in a session")
+            return _bad(f"steps[{number}] is a read, which cannot be combined with an idempotency key or a session")
     return check_identity(asked)
 
 
@@ -233,7 +233,7 @@ def check_events(asked: requests.GetEvents) -> Answer | None:
     if asked.types is not None:
         for name in asked.types.split(","):
             if name not in EVENT_TYPES:
-                return _bad(f"types names {name[:80]!r}, known are {', '.join(sorted(EVENT_TYPES))}")
+                return _bad(f"types contains {name[:80]!r}; valid types are {', '.join(sorted(EVENT_TYPES))}")
     last = asked.last_event_id
     if last is not None and _NATURAL.fullmatch(last) is None:
         return _bad(f"Last-Event-ID is {last[:80]!r}, expected the seq of an event")
@@ -242,20 +242,20 @@ def check_events(asked: requests.GetEvents) -> Answer | None:
 
 def check_events_on_stream(asked: requests.GetEvents) -> Answer | None:
     if asked.sse:
-        return _bad("sse is for HTTP: server-sent events have no place on the stream")
+        return _bad("sse is available only over HTTP, not on the stream")
     return check_events(asked)
 
 
 def _check_label(label: str | None) -> Answer | None:
     if label is None or is_label(label):
         return None
-    return _bad(f"label is {label!r}: up to 128 printable characters, no leading @, not all digits")
+    return _bad(f"label is {label!r}; use up to 128 printable characters, not all digits and without a leading @")
 
 
 def _check_one_epoch(epoch: int | None, if_epoch: int | None) -> Answer | None:
     if epoch is None or if_epoch is None or epoch == if_epoch:
         return None
-    return _bad(f"epoch is {epoch} and if.epoch is {if_epoch}: one epoch a request")
+    return _bad(f"epoch is {epoch} and if.epoch is {if_epoch}, but they must match")
 
 
 def _check_match(tags: str | None, name: str = "If-Match") -> Answer | None:
@@ -268,7 +268,7 @@ def check_keys_rollback(asked: requests.PostKeysRollback) -> Answer | None:
     if (asked.index is None) == (asked.at is UNSET):
         return _bad("exactly one of index and at is needed")
     if asked.undo and asked.index is None:
-        return _bad("undo goes with an index")
+        return _bad("undo requires an index")
     return check_identity(asked)
 
 

@@ -346,13 +346,13 @@ class HttpConnection(RequestHandler):
     def frames(self) -> Frames:
         """Frames received since the connection became a WebSocket."""
         if self._frames is None:
-            raise RuntimeError("this is no WebSocket")
+            raise RuntimeError("not a WebSocket connection")
         return self._frames
 
     def write(self, message: bytes) -> None:
         """Sends one message over the WebSocket. Raises ConnectionError."""
         if self.transport is None or self.transport.is_closing():
-            raise ConnectionResetError("the client has gone")
+            raise ConnectionResetError("the client disconnected")
         _send(self.transport, head_of(len(message)), message)
 
     def resume_writing(self) -> None:
@@ -379,11 +379,13 @@ class HttpConnection(RequestHandler):
     ) -> web.StreamResponse:
         """Answers an error and closes. Raises ConnectionError if a part of another answer was already sent."""
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer is under way, there is no place for an error")
+            raise ConnectionError("cannot send an error after the response has started")
         if isinstance(exc, LineTooLong):
-            answer = problem("too_large", f"a line of the head is too long, at most {HEADER_BYTES_MAX} bytes")
+            answer = problem(
+                "too_large", f"a request or header line is too long; the limit is {HEADER_BYTES_MAX} bytes"
+            )
         elif status < 500:
-            answer = problem("bad_request", f"this is no HTTP request: {(message or str(exc)).splitlines()[0][:200]}")
+            answer = problem("bad_request", f"invalid HTTP request: {(message or str(exc)).splitlines()[0][:200]}")
         else:
             if not isinstance(exc, ConnectionError):  # a client that disconnects is no fault of the node
                 _log.error("http.protocol_failed", error=exc)
@@ -453,8 +455,8 @@ class ConnectionServer(web.Server):
         self.most = max(16, min(limits.connections_max, descriptors))
         # Without those that are being closed to make room, or whose handler outlives them.
         self._living: set[RequestHandler] = set()
-        self._refusal = canned("rate_limited", f"{self.most} connections are open on this node, that is the limit")
-        self._too_slow = canned("bad_request", f"the head of the request was not complete within {limits.header_s:g} s")
+        self._refusal = canned("rate_limited", f"{self.most} connections are open on this node, which is the limit")
+        self._too_slow = canned("bad_request", f"the request headers were not complete within {limits.header_s:g} s")
         self._refused = 0  # since the last log line
         self._sweeper = loop.create_task(self._sweep())
         metrics.sample_with(lambda found: found.set("http_connections", len(self._living)))

@@ -70,7 +70,7 @@ def console(request: web.BaseRequest, path: str) -> web.Response | None:
     if path != ROOT and not path.startswith(f"{ROOT}/"):
         return None
     if request.method not in ("GET", "HEAD"):
-        detail = f"{request.method[:40]} {path[:200]}: allowed are GET, HEAD"
+        detail = f"{request.method[:40]} {path[:200]}: allowed methods are GET, HEAD"
         raise ProblemError("method_not_allowed", detail, headers={"Allow": "GET, HEAD"})
     if path == ROOT:  # relative, because a proxy may serve this node below another path
         return web.Response(status=308, headers={**HEADERS, "Location": "ui/"})

@@ -29,7 +29,7 @@ _WRITING: Final = frozenset({"set", "cas", "delete", "delete-cas", "delete-tree"
 _DURATION: Final = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{0,9})?(?:ns|us|µs|ms|s|m|h))+|0")
 _PART: Final = re.compile(r"([0-9.]+)([a-zµ]+)")
 _UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
-_NO_LOCKS: Final = "there are no sessions and locks here, only keys"
+_NO_LOCKS: Final = "sessions and locks are not supported, only keys"
 _LOCKS: Final = ("lock", "unlock", "check-session")
 # Paths of Consul that new users also guess, and the routes that they look for.
 _OURS: Final = {"status": "GET /v1/cluster", "health": "GET /readyz", "snapshot": "GET /v1/spaces/{space}/snapshots"}
@@ -48,7 +48,7 @@ def not_served(request: web.BaseRequest) -> ProblemError | None:
     if found is None or found[1] in ("kv", "txn"):
         return None
     guess = f". Did you mean {_OURS[found[1]]}?" if found[1] in _OURS else ""
-    return _refused(501, f"of Consul's API only /v1/kv and /v1/txn are served here, not /v1/{found[1]}{guess}")
+    return _refused(501, f"only /v1/kv and /v1/txn of Consul's API are supported, not /v1/{found[1]}{guess}")
 
 
 def token_of(request: web.BaseRequest) -> str | None:
@@ -81,7 +81,7 @@ def translate(asked: Request) -> ListKeys | PostKeys:
     if not isinstance(asked, DeleteKv):
         raise TypeError(type(asked).__name__)
     if asked.recurse is not None and asked.cas is not None:
-        raise ProblemError("bad_request", "recurse and cas: at most one of them")
+        raise ProblemError("bad_request", "recurse and cas are mutually exclusive")
     verb = "delete-tree" if asked.recurse is not None else "delete" if asked.cas is None else "delete-cas"
     return PostKeys(steps=[KeyStep(verb, asked.key, index=asked.cas or 0)], idempotency_key=asked.idempotency_key)
 
@@ -92,7 +92,7 @@ def writes(asked: PostKeys) -> bool:
 
 def _list(asked: GetKv) -> ListKeys:
     if asked.stale is not None and asked.consistent is not None:
-        raise ProblemError("bad_request", "stale and consistent: at most one of them")
+        raise ProblemError("bad_request", "stale and consistent are mutually exclusive")
     many = asked.recurse is not None or asked.keys is not None
     if not asked.key and not many:
         raise ProblemError("bad_request", "a key is missing")
@@ -109,11 +109,11 @@ def _list(asked: GetKv) -> ListKeys:
 
 def _wait_ms(text: str) -> int:
     if _DURATION.fullmatch(text) is None:
-        raise ProblemError("bad_request", f"wait is {text[:80]!r}, expected a duration as 10s, 1m30s or 500ms")
+        raise ProblemError("bad_request", f"wait is {text[:80]!r}, expected a duration such as 10s, 1m30s or 500ms")
     try:
         total = sum(float(number) * _UNIT_MS[unit] for number, unit in _PART.findall(text))
     except ValueError:
-        raise ProblemError("bad_request", f"wait is {text[:80]!r}, which is no duration") from None
+        raise ProblemError("bad_request", f"wait is {text[:80]!r}, which is not a valid duration") from None
     return min(ceil(total), WAIT_MS_MAX)
 
 
@@ -121,9 +121,11 @@ def _steps(body: bytes) -> list[KeyStep]:
     try:
         operations = _operations(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ProblemError("bad_request", f"the body is no transaction: {error}") from error
+        raise ProblemError("bad_request", f"invalid transaction: {error}") from error
     if len(operations) > KEY_STEPS_MAX:
-        raise ProblemError("too_large", f"{len(operations)} operations, at most {KEY_STEPS_MAX} in a transaction")
+        raise ProblemError(
+            "too_large", f"the transaction has {len(operations)} operations; the limit is {KEY_STEPS_MAX}"
+        )
     return [_step(number, _members(one).get("kv")) for number, one in enumerate(operations)]
 
 
@@ -134,15 +136,15 @@ def _members(given: dict[str, Any]) -> dict[str, Any]:
 
 def _step(number: int, given: object) -> KeyStep:
     if given is None:
-        raise _refused(501, "only operations on KV are known here")
+        raise _refused(501, "only KV operations are supported")
     if not isinstance(given, dict):
-        raise ProblemError("bad_request", f"the body is no transaction: KV of operation {number} is no object")
+        raise ProblemError("bad_request", f"invalid transaction: KV of operation {number} is not an object")
     row = _members(given)
     if row.get("verb") in _LOCKS:
         raise _refused(501, _NO_LOCKS)
     for name in ("namespace", "partition"):  # if ignored, the operation would hit the key of somebody else
         if row.get(name, "") not in ("", "default"):
-            raise ProblemError("bad_request", f"operation {number}: there are no {name}s here, only keys")
+            raise ProblemError("bad_request", f"operation {number}: {name}s are not supported, only keys")
     if isinstance(row.get("value"), str):
         row["value"] = row["value"].replace("\r", "").replace("\n", "")  # the command `base64` wraps its lines
     if row.get("verb") == "get-tree":
@@ -150,7 +152,7 @@ def _step(number: int, given: object) -> KeyStep:
     try:
         return msgspec.convert({name: row[name] for name in KeyStep.__struct_fields__ if name in row}, KeyStep)
     except msgspec.ValidationError as error:
-        raise ProblemError("bad_request", f"the body is no transaction: operation {number}: {error}") from error
+        raise ProblemError("bad_request", f"invalid transaction: operation {number}: {error}") from error
 
 
 def _refused(status: int, why: str) -> ProblemError:

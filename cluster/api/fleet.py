@@ -100,7 +100,7 @@ class FleetDoor:
         if (place := view.place) is None:
             return None
         if place.name is None:
-            detail = "this node can't find its cluster in the map of the fleet: repeat `lastgood fleet create`"
+            detail = "this node can't find its cluster in the fleet map; run `lastgood fleet create` again"
             raise ProblemError("wrong_cluster", detail)
         here = Here(view, place.map, place.name)
         if view.has_cluster(named):
@@ -147,7 +147,7 @@ class FleetDoor:
             usable = [url for url in nodes if may_get_token(url, {host_name(request.headers.get("Host", ""))})]
         detail = f"{why}: {', '.join(nodes)}"
         if not usable:
-            detail += ". Ask there: without TLS, a token is not redirected to another host"
+            detail += ". Send the request there: without TLS, a request with a token is not redirected to another host"
         answer = problem("wrong_cluster", detail, cluster=home, nodes=nodes)
         # Nodes refuse the pages of other nodes, so the console shows the address.
         if usable and is_problem(answer.body) and program_of(request) != CONSOLE:
@@ -188,7 +188,10 @@ def _cluster_of(here: Here, asked: Any) -> str:
     if (space := getattr(asked, "space", None)) is not None:
         source = getattr(asked, "from_", None)
         if isinstance(source, Fork) and source.space[0] != "." and found.home(source.space) != found.home(space):
-            detail = f"{source.space} and {space} are in two clusters of the fleet: `lastgood send` copies there"
+            detail = (
+                f"{source.space} and {space} are in different clusters of the fleet; use `lastgood send` to copy "
+                "between them"
+            )
             raise ProblemError("bad_request", detail)
         return found.home(space)
     if isinstance(asked, OF_FIRST):
@@ -234,7 +237,7 @@ def _over_many(here: Here, asked: Request) -> ProblemError:
     instead = f"`{command}` or the SDK" if (command := _command(asked)) else "the SDK"
     if isinstance(asked, requests.HoldUpdate):
         instead = f"POST /v1/updates/{asked.id}/hold"
-    detail = f"this concerns several clusters of the fleet, and a node reaches only its own. Use {instead}"
+    detail = f"this request spans several clusters of the fleet, but a node serves only its own. Use {instead}"
     return ProblemError("bad_request", f"{detail}. For this cluster alone, send the header `{CLUSTER}: {here.name}`")
 
 

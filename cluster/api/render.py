@@ -160,13 +160,13 @@ async def send_stream(request: web.BaseRequest, answer: Answer, body: DataStream
                 sent += len(chunk)
                 await response.write(_as_bytes(chunk))
             if sent != body.length:
-                raise RuntimeError(f"{sent} of {body.length} bytes came")
+                raise RuntimeError(f"only {sent} of {body.length} bytes were sent")
     except ConnectionError:
         raise
     except Exception as error:
         _log.error("http.body_broken", sent_bytes=sent, length=body.length, error=error)
         abort(request)
-        raise ConnectionResetError("the body broke off") from error
+        raise ConnectionResetError("the response body was interrupted") from error
     finally:
         await body.aclose()
     return response
@@ -184,7 +184,7 @@ def abort(request: web.BaseRequest) -> None:
 
 EVENTS_TYPE: Final = "text/event-stream"
 COMMENT: Final = b": still here\n\n"
-STOPPING: Final = b": this node stops; go on at another one with Last-Event-ID\n\n"
+STOPPING: Final = b": this node is stopping; reconnect to another node with Last-Event-ID\n\n"
 BEHIND: Final = b": too slow: events that were not sent are no longer kept; read the state anew\n\n"
 
 

@@ -270,7 +270,7 @@ class Router:
         return f". Did you mean {named}?" if named else ""
 
     def _no_resource(self, method: str, path: str) -> ProblemError:
-        detail = f"there is no resource {path}: /openapi.json lists them, and /ui/ is for browsers"
+        detail = f"there is no resource {path}; see /openapi.json for the API, or /ui/ for the console"
         return ProblemError("not_found", detail + self._guess(method, path))
 
     def route(self, method: str, raw_path: str) -> Route:
@@ -297,7 +297,7 @@ class Router:
         found = node.methods.get("GET" if method == "HEAD" else method)
         if found is None:
             allowed = sorted({*node.methods, *(("HEAD",) if "GET" in node.methods else ())})
-            detail = f"{method[:40]} {raw_path[:200]}: allowed are {', '.join(allowed)}"
+            detail = f"{method[:40]} {raw_path[:200]}: allowed methods are {', '.join(allowed)}"
             detail += self._guess(method, raw_path[:200])
             raise ProblemError("method_not_allowed", detail, headers={"Allow": ", ".join(allowed)})
         operation, names = found
@@ -322,7 +322,7 @@ class BodyBudget(ByteBudget):
     def need(self, count: int) -> None:
         """Takes `count` bytes of the budget. Raises ProblemError rate_limited if that is too much."""
         if not self.take(count):
-            detail = f"request bodies under way hold {self.held} bytes, at most {self.bytes_max} together"
+            detail = f"request bodies in flight hold {self.held} bytes; the limit is {self.bytes_max}"
             raise ProblemError("rate_limited", detail)
 
 
@@ -349,7 +349,7 @@ def split_target(raw_path: str, hosts: HostRule, reached: str | None) -> tuple[s
             detail = f"the request target is {target[:200]!r}, expected a path that begins with /"
             raise ProblemError("bad_request", detail, close=True)
         if not hosts.allows_host(match[1], reached):
-            detail = f"{match[1][:200]!r} in the request target is not one of this node's, see allowed_hosts"
+            detail = f"host {match[1][:200]!r} in the request target is not allowed; see allowed_hosts"
             raise ProblemError("forbidden", detail, close=True)
         rest = match[2] or "/"
         target = rest if rest.startswith("/") else f"/{rest}"
@@ -363,7 +363,7 @@ def _check_coding(request: web.BaseRequest, value: bytes) -> None:
     if value.strip(b" \t").lower() != b"chunked" or request.version < HttpVersion11:
         shown = value[:80].decode("latin-1")
         version = f"HTTP/{request.version.major}.{request.version.minor}"
-        detail = f"Transfer-Encoding is {shown!r} in {version}, understood is chunked in HTTP/1.1"
+        detail = f"Transfer-Encoding is {shown!r} in {version}; only chunked in HTTP/1.1 is supported"
         raise ProblemError("bad_request", detail, close=True)
 
 
@@ -374,7 +374,7 @@ def check_headers(request: web.BaseRequest, hosts: HostRule, reached: str | None
     Raises ProblemError.
     """
     if request.version < HttpVersion10:
-        raise ProblemError("bad_request", "this is HTTP/0.9, expected HTTP/1.1", close=True)
+        raise ProblemError("bad_request", "HTTP/0.9 is not supported; use HTTP/1.1", close=True)
     size = 0
     host_values: list[str] = []
     origins: list[str] = []
@@ -389,16 +389,16 @@ def check_headers(request: web.BaseRequest, hosts: HostRule, reached: str | None
         elif len(name) == 17 and name.lower() == b"transfer-encoding":
             _check_coding(request, value)
     if size > HEADER_BYTES_MAX:
-        raise ProblemError("too_large", f"the headers have {size} bytes, at most {HEADER_BYTES_MAX}")
+        raise ProblemError("too_large", f"the headers have {size} bytes; the limit is {HEADER_BYTES_MAX}")
     if not host_values and request.version < HttpVersion11:
         return  # a plain health check; browsers, which this rule is for, always send a Host
     if len(host_values) != 1:
         raise ProblemError("bad_request", f"{len(host_values)} Host headers, expected one")
     if not hosts.allows_host(host_values[0], reached):
-        raise ProblemError("forbidden", f"Host {host_values[0][:200]!r} is not one of this node's, see allowed_hosts")
+        raise ProblemError("forbidden", f"Host {host_values[0][:200]!r} is not allowed; see allowed_hosts")
     for origin in origins:
         if not hosts.allows_origin(origin, reached):
-            raise ProblemError("forbidden", f"Origin {origin[:200]!r} is foreign, see allowed_hosts")
+            raise ProblemError("forbidden", f"Origin {origin[:200]!r} is not allowed; see allowed_hosts")
 
 
 def media_type(request: web.BaseRequest) -> str:
@@ -424,7 +424,9 @@ def is_msgpack_body(operation: Operation, request: web.BaseRequest) -> bool:
         raise ProblemError("bad_request", f"{operation.method} {operation.path} takes no body")
     encoding = request.headers.get("Content-Encoding", "identity")
     if encoding.lower() != "identity":
-        raise ProblemError("unsupported_media_type", f"Content-Encoding is {encoding[:40]!r}, bodies come as they are")
+        raise ProblemError(
+            "unsupported_media_type", f"Content-Encoding is {encoding[:40]!r}; send the body uncompressed"
+        )
     if operation.body == "raw":
         return False
     kind = media_type(request)
@@ -467,7 +469,7 @@ async def read_body(request: web.BaseRequest, limit: int, budget: BodyBudget, pa
     """
     declared = request.content_length
     if declared is not None and declared > limit:
-        raise ProblemError("too_large", f"the body has {declared} bytes, at most {limit}")
+        raise ProblemError("too_large", f"the body has {declared} bytes; the limit is {limit}")
     await _answer_expect(request)
     content = request.content
     if content.is_eof() and content.exception() is None and content.total_bytes == declared:
@@ -496,10 +498,13 @@ async def read_body(request: web.BaseRequest, limit: int, budget: BodyBudget, pa
             if total == declared:
                 break
             if now() > patience_s + total / pace.bytes_per_s_min:
-                detail = f"the body comes with less than {pace.bytes_per_s_min} bytes a second: {total} so far"
+                detail = (
+                    f"the body is arriving at less than {pace.bytes_per_s_min} bytes per second ({total} received so "
+                    "far)"
+                )
                 raise ProblemError("bad_request", detail, close=True)
         if declared is not None and total != declared:
-            raise ProblemError("bad_request", f"the body has {total} bytes, Content-Length says {declared}")
+            raise ProblemError("bad_request", f"the body has {total} bytes, but Content-Length is {declared}")
         return await joined(chunks)
     except TimeoutError:
         budget.give_back(total)
@@ -519,7 +524,7 @@ async def _answer_expect(request: web.BaseRequest) -> None:
     if expect is None:
         return
     if expect.lower() != "100-continue":
-        raise ProblemError("bad_request", f"Expect is {expect[:80]!r}, known is 100-continue")
+        raise ProblemError("bad_request", f"Expect is {expect[:80]!r}; only 100-continue is supported")
     # A client that sent `Expect: 100-continue` waits for this before it sends the body. So the refusals above cost no
     # upload.
     transport = request.transport

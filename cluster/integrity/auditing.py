@@ -201,11 +201,11 @@ class Auditing:
             self._diverged(index, right, mine)
 
     def _diverged(self, index: int, right: bytes, mine: bytes) -> None:
-        reason = f"at index {index} the state had digest {mine.hex()}, that of the others {right.hex()}"
+        reason = f"at index {index} the state had digest {mine.hex()}, but the other nodes had {right.hex()}"
         log.error("node.diverged", index=index, expected=right.hex(), found=mine.hex())
         now = self._now()
         often = len(self._diverged_s) == DIVERGENCES_MAX and now - self._diverged_s[0] < DIVERGENCES_S
         self._diverged_s.append(now)
         self._lost.lose(DIVERGED, reason)
         if often:
-            self._on_fatal(FailStop("the state of this node differs again and again", newest=reason))
+            self._on_fatal(FailStop("the state of this node has diverged repeatedly", newest=reason))

@@ -36,7 +36,9 @@ RETRY_S: Final = 0.2  # pause between two rounds over all peers, doubled up to â
 RETRY_S_MAX: Final = 5.0
 LOOK_S: Final = 0.5
 OWNERS_KEPT: Final = 64  # remembered places of one slot
-WAY_ON: Final = "start a node that has it, or replace what is named from a backup; everything else is served"
+WAY_ON: Final = (
+    "start a node that has the page, or restore the affected data from a backup; all other data remains available"
+)
 DOES_NOT_HAVE: Final = "does not have it"
 HOPELESS_ROUNDS: Final = 3
 HOPELESS_ROUNDS_AWAY: Final = 20  # a minute or two: a peer that is down for so long may never return
@@ -148,7 +150,7 @@ class Repairer:
         lost = self._lost.get((damage.heap.page_size, damage.slot)) if isinstance(damage, RottenSlot) else None
         if lost is None or not lost.why:
             return f"{damage}; the repair is not done yet"
-        return f"{lost.where} is rotten here: {lost.why}"
+        return f"{lost.where} is corrupt on this node: {lost.why}"
 
     # ------------------------------------------------------------ the work
 
@@ -219,7 +221,7 @@ class Repairer:
                 pages = await in_thread(self._pool.submit, self._post, ask)
             except (OSError, Damaged) as error:
                 self._silent.add(peer.id)
-                said.append(f"{peer.id} can't be asked ({error})")
+                said.append(f"{peer.id} is unreachable ({error})")
                 continue
             self._silent.discard(peer.id)
             came = {one.slot: page for one, page in zip(missing, pages, strict=True) if page is not None}
@@ -341,11 +343,11 @@ def fetch_pages(link: TransferContext, peer: PeerAddress, page_size: int, wants:
         link, peer, "", frames.encode_frame(FrameKind.FIND_PAGES, REQUEST, frames.encode_wants(page_size, wants))
     )
     if kind is not FrameKind.FOUND_PAGES:
-        raise Damaged(f"{kind.name} instead of pages")
+        raise Damaged(f"expected pages, got {kind.name}")
     pages = frames.decode_found(body, len(wants), page_size)
     for page, want in zip(pages, wants, strict=True):
         if page is not None and page_digest(page) != want["digest"].tobytes():
-            raise Damaged(f"a page from {peer.id} is not what its digest says")
+            raise Damaged(f"a page from {peer.id} does not match its digest")
     return pages
 
 
@@ -373,7 +375,7 @@ def _ask(link: TransferContext, peer: PeerAddress, transfer: str, frame: bytes) 
         body = wire.receive_body(header)
         if header.kind is not FrameKind.WELCOME:
             refusal = frames.decode_control(header.kind, body) if header.kind is FrameKind.REFUSED else header.kind.name
-            raise Damaged(f"no welcome, but {refusal}")
+            raise Damaged(f"the handshake was refused: {refusal}")
         wire.send(frame)
         for _ in range(WAITS_MAX):
             header = wire.receive_header()
@@ -382,7 +384,7 @@ def _ask(link: TransferContext, peer: PeerAddress, transfer: str, frame: bytes) 
                 return header.kind, body
     finally:
         wire.release()
-    raise Damaged(f"{WAITS_MAX} times nothing but WAIT")
+    raise Damaged(f"the peer responded with WAIT {WAITS_MAX} times in a row")
 
 
 # ------------------------------------------------------------------

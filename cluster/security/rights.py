@@ -26,7 +26,7 @@ from lastgood_server.node.log.results import KeptKeys, UpdateInfo
 def why_closed(prefixes: Prefixes, operation: Operation) -> str | None:
     """Returns the reason why a limited token may not use an operation at all, or None."""
     if operation.reach in (None, "closed"):
-        return with_limits(prefixes, f"{operation.id} needs a token without limits")
+        return with_limits(prefixes, f"{operation.id} requires an unrestricted token")
     return None
 
 
@@ -43,11 +43,15 @@ def why_refused(prefixes: Prefixes, asked: requests.Request) -> str | None:
     # A rollback may also be named by its moment, which takes a look-up.
     if operation.reach == "named" and not is_named and not isinstance(asked, requests.PostRollbacks):
         members = " or ".join(f"`{member}`" for _, member, _ in _marked(type(asked)))
-        return with_limits(prefixes, f"without {members} this is about everything, which needs a token without limits")
+        return with_limits(
+            prefixes, f"without {members} the request covers all data, which requires an unrestricted token"
+        )
     if isinstance(asked, requests.Seated) and asked.session is not None and asked.session < DRAWN_SESSIONS.start:
         return with_limits(prefixes, "`session` is a number that others can guess: open a new session")
     if isinstance(asked, requests.CreateSnapshots) and (asked.label or "").startswith(UNDO):
-        return with_limits(prefixes, f"`label` begins with {UNDO}, so it could replace the undo of another's rollback")
+        return with_limits(
+            prefixes, f"`label` begins with {UNDO}, so it could replace the undo snapshot of another client's rollback"
+        )
     return None
 
 
@@ -110,19 +114,19 @@ def _has(prefixes: Prefixes, kind: Names, name: str) -> bool:
 def _fault(kind: Names, name: str) -> str:
     """Says what is wrong with a foreign name, and what its use needs."""
     if kind is Names.ROUTE:
-        return f"is a route, which needs the prefix {service_prefix('SERVICE')} of keys"
+        return f"is a route, which requires the key prefix {service_prefix('SERVICE')}"
     what = "keys" if kind is Names.KEYS else "spaces"
     if not name:
-        return f"is empty and means all {what}, which needs a token without limits"
-    fault = f"begins with none of the token's prefixes of {what}"
+        return f"is empty and selects all {what}, which requires an unrestricted token"
+    fault = f"does not match any of the token's prefixes for {what}"
     if kind is Names.KEYS and name.startswith(FLEET_KEYS):
-        return f"{fault}: steps over several clusters of a fleet need a token without limits"
+        return f"{fault}: an operation across several clusters of a fleet requires an unrestricted token"
     if kind is Names.KEYS and name == ROUTES:
-        return f"{fault}: the list of all routes needs a token without limits"
+        return f"{fault}: listing all routes requires an unrestricted token"
     if kind is Names.KEYS and name.startswith(APPLIED_KEYS):
-        return f"{fault}: to apply the file of a route, it needs the prefix {APPLIED_KEYS}SERVICE"
+        return f"{fault}: applying a route from a file requires the prefix {APPLIED_KEYS}SERVICE"
     if kind is Names.SPACES and name.startswith(hidden_spaces.PREFIX):
-        return f"{fault}: the list of arriving streams needs a token without limits"
+        return f"{fault}: listing incoming streams requires an unrestricted token"
     if kind is Names.SPACE and name.startswith(record.PREFIX):
         return f"{fault}: a repair with the name game-1 needs a prefix such as {record.PREFIX}game- for its record"
     return fault

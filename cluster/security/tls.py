@@ -93,7 +93,7 @@ class NodeTls:
         names = node_names(own)
         if self._node_id not in names:
             named = ", ".join(sorted(names)) or "no node"
-            raise TlsError(f"tls_cert {files.cert}: it names {named}, this is {self._node_id}")
+            raise TlsError(f"tls_cert {files.cert}: it was issued for {named}, but this node is {self._node_id}")
         server.sslobject_class = http_server.sslobject_class = self._accepted
         self.expires = str(own.get("notAfter", ""))  # in OpenSSL's format
         self.expires_s = ssl.cert_time_to_seconds(self.expires)  # seconds since 1970
@@ -142,12 +142,12 @@ def node_names(certificate: Mapping[str, Any]) -> frozenset[str]:
 
 def _load_own(context: ssl.SSLContext, files: TlsFiles) -> None:
     def no_password() -> NoReturn:
-        raise TlsError(f"tls_key {files.key}: it is encrypted, and a node has nobody to ask for the password")
+        raise TlsError(f"tls_key {files.key}: the key is encrypted; provide one without a password")
 
     try:
         context.load_cert_chain(files.cert, files.key, password=no_password)
     except ssl.SSLError as error:
-        why = "the key is not that of the certificate" if "MISMATCH" in str(error) else (error.reason or "no PEM")
+        why = "the key does not match the certificate" if "MISMATCH" in str(error) else (error.reason or "no PEM")
         raise TlsError(f"tls_cert {files.cert}, tls_key {files.key}: {why}") from None
     except OSError as error:
         raise TlsError(f"tls_cert {files.cert}, tls_key {files.key}: {error.strerror}") from None
@@ -161,7 +161,7 @@ def _load_ca(context: ssl.SSLContext, files: TlsFiles) -> None:
     except OSError as error:
         raise TlsError(f"tls_ca {files.ca}: {error.strerror}") from None
     if not context.get_ca_certs():
-        raise TlsError(f"tls_ca {files.ca}: none of its certificates is that of a CA")
+        raise TlsError(f"tls_ca {files.ca}: the file contains no CA certificate")
 
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) -> Mapping[str, Any]:
@@ -185,7 +185,7 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
                 raise TlsError(f"tls_cert {files.cert}: {error.reason}") from None
         if not left:
             return here.getpeercert() or {}
-    raise TlsError(f"tls_cert {files.cert}: the handshake with ourselves does not end")
+    raise TlsError(f"tls_cert {files.cert}: the self-test handshake did not complete")
 
 
 # ------------------------------------------------------------------

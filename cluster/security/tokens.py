@@ -58,16 +58,19 @@ def parse_prefixes(role: Role, words: Sequence[str]) -> Prefixes | None:
     if len(found) != len(words) or not found.keys() <= {*Prefixes._fields}:
         raise ValueError(f"{3 + len(words)} words, expected `role sha256-of-token name [spaces=…] [keys=…]`")
     if found and role is Role.ADMIN:
-        raise ValueError("a token of the role admin can't be limited to prefixes")
+        raise ValueError("an admin token can't be limited to prefixes")
     prefixes = Prefixes(**found)
     for number, prefix in enumerate(prefixes.spaces, 1):
         if not is_space_name(prefix):
-            raise ValueError(f"prefix {number} of spaces is not a letter or digit, then letters, digits, '.', '_', '-'")
+            raise ValueError(
+                f"prefix {number} of spaces must start with a letter or digit and contain only letters, digits, '.', "
+                "'_' or '-'"
+            )
     for number, prefix in enumerate(prefixes.keys, 1):
         if prefix[:1] in ("", ".", "/") or " " in prefix or not prefix.isprintable():
-            raise ValueError(f"prefix {number} of keys is empty, begins with '.' or '/', or has a blank")
+            raise ValueError(f"prefix {number} of keys is empty, begins with '.' or '/', or contains whitespace")
         if prefix.startswith(FLEET_KEYS) or FLEET_KEYS.startswith(prefix):
-            raise ValueError(f"prefix {number} of keys overlaps {FLEET_KEYS}, which needs a token without limits")
+            raise ValueError(f"prefix {number} of keys overlaps {FLEET_KEYS}, which requires an unrestricted token")
     return prefixes if found else None
 
 
@@ -131,11 +134,11 @@ def parse_tokens(text: str, path: str) -> TokenTable:
             raise TokenFileError(f"{where}: {len(fields)} words, expected `role sha256-of-token name`")
         role = ROLES.get(fields[0].lower())
         if role is None:
-            raise TokenFileError(f"{where}: the role is none of {', '.join(ROLES)}")
+            raise TokenFileError(f"{where}: the role must be one of {', '.join(ROLES)}")
         if not _HEX.fullmatch(fields[1]):
             raise TokenFileError(f"{where}: the second word is not the SHA-256 of a token, 64 hex digits")
         if not _NAME.fullmatch(fields[2]):
-            raise TokenFileError(f"{where}: the name is not [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
+            raise TokenFileError(f"{where}: the name must match [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
         try:
             prefixes = parse_prefixes(role, fields[3:])
         except ValueError as error:
@@ -198,9 +201,9 @@ def new_token() -> str:
 def token_line(token: str, role: str, name: str, limits: Sequence[str] = ()) -> str:
     """Makes the line of the token file for `token`. `limits`: its words behind the name. Raises ValueError."""
     if role not in ROLES:
-        raise ValueError(f"the role is none of {', '.join(ROLES)}")
+        raise ValueError(f"the role must be one of {', '.join(ROLES)}")
     if not _NAME.fullmatch(name):
-        raise ValueError(f"the name {name!r} is not [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
+        raise ValueError(f"the name {name!r} must match [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
     parse_prefixes(ROLES[role], limits)
     return " ".join([role, hashlib.sha256(token.encode()).hexdigest(), name, *limits])
 

@@ -262,8 +262,8 @@ def moment_of(text: str | None) -> Moment:
     try:
         return Moment(snapshot=snapshot_ref(text))
     except ProblemError:
-        known = "a time with its zone (2026-12-21T14:05:00Z), a snapshot's id, @label, lvc:N and update:LABEL"
-        raise ProblemError("bad_request", f"{text!r} is none of {known}") from None
+        known = "a time with its zone (2026-12-21T14:05:00Z), a snapshot ID, @label, lvc:N or update:LABEL"
+        raise ProblemError("bad_request", f"{text!r} is not a valid moment; use {known}") from None
 
 
 def is_snapshot(text: str) -> bool:
@@ -289,7 +289,7 @@ def snapshot_ref(ref: int | str) -> str:
         return text
     if text.startswith("@") and is_label(text[1:]):
         return text
-    raise ProblemError("bad_request", f"{text!r} is neither a snapshot's id nor @label")
+    raise ProblemError("bad_request", f"{text!r} is neither a snapshot ID nor @label")
 
 
 # ------------------------------------------------------------------

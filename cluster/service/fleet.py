@@ -116,9 +116,9 @@ class FleetView:
             asked = requests.ListKeys(key=FLEET_MAP)
             answer = await called_back(partial(self._forwarder.call, leader, "listKeys", asked))
             if answer.status != 200:
-                raise ProblemError("no_leader", f"this node has just started, and leader {leader} did not answer it")
+                raise ProblemError("no_leader", f"this node has just started, and leader {leader} did not respond")
             if any(is_map(one.value) for one in msgspec.convert(answer.body, Found).entries) and self.place is None:
-                raise ProblemError("installing", "this node does not have the map of its fleet yet; ask another one")
+                raise ProblemError("installing", "this node does not have the fleet map yet; try another node")
 
     # ------------------------------------------------------------ updates
 

@@ -91,7 +91,10 @@ class Limited:
             self._levels.need(RANDOM_SESSION_IDS, "a session of a limited token")
         for update in _releases(args):  # a rollback of the route acts on these, whoever asks for it
             if not updates.is_forgotten(update) and not self._has_update(prefixes, update):
-                raise ProblemError("forbidden", with_limits(prefixes, "`steps` has a release of another's update"))
+                raise ProblemError(
+                    "forbidden",
+                    with_limits(prefixes, "`steps` contains a release whose update this token cannot access"),
+                )
         if (waiting := self._dispatch(args.operation.id, args, reply)) is not None:
             try:
                 await asyncio.wait([waiting])  # it replies by itself, also if it fails
@@ -111,7 +114,10 @@ class Limited:
             if row.value is not None and place and place.part == "spaces":
                 is_own = row.value.decode("utf-8", "replace").startswith(prefixes.spaces)
                 if not is_own and overlap(below, service_prefix(place.service)):
-                    raise ProblemError("forbidden", with_limits(prefixes, "`prefix` has a route of others' spaces"))
+                    raise ProblemError(
+                        "forbidden",
+                        with_limits(prefixes, "`prefix` includes a route whose spaces this token cannot access"),
+                    )
 
     # ------------------------------------------------------------ rollbacks of many spaces
 
@@ -122,7 +128,7 @@ class Limited:
         moments = [moment for moment in given if isinstance(moment, str)]
         found = [self._owns(prefixes, moment) for moment in moments]
         if args.prefix is None and args.names is UNSET and not (found and all(one and all(one) for one in found)):
-            why = "give `prefix` or `names`. Only your own undo, or the id of your own update, needs neither"
+            why = "specify `prefix` or `names`. They may be omitted only for your own undo label or update ID"
             raise ProblemError("forbidden", with_limits(prefixes, why))
         for moment, owned in zip(moments, found, strict=True):
             if owned and not any(owned):  # the usual refusals would tell what it is about

@@ -23,8 +23,7 @@ from lastgood_server.node.log.commands import CLOCKS_MS
 from lastgood_server.node.machine import StateMachine
 
 SET_BACK: Final = (
-    "the leader's clock was set back since, and has shown the same time again: name a snapshot, or an LVC as "
-    "`lastgood wal` lists them"
+    "that time is ambiguous because the leader's clock was set back; specify a snapshot, or an LVC from `lastgood wal`"
 )
 
 
@@ -70,5 +69,7 @@ class Timeline:
     def check_past(self, at_ms: int) -> int:
         """Returns the time. Raises ProblemError if it is in the future: a mistake that would otherwise mean "now"."""
         if at_ms > (now_ms := self._feed.wall_ms()) + CLOCKS_MS:
-            raise ProblemError("bad_request", f"{rfc3339(at_ms)} is still to come: here it is {rfc3339(now_ms)}")
+            raise ProblemError(
+                "bad_request", f"{rfc3339(at_ms)} is in the future; the current time is {rfc3339(now_ms)}"
+            )
         return at_ms

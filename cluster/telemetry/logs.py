@@ -50,7 +50,7 @@ def configure(
     `bridge_stdlib` also logs what libraries write to `logging`. Raises ValueError for an unknown level.
     """
     if level not in LEVELS:
-        raise ValueError(f"log level {level!r}: one of {', '.join(LEVELS)}")
+        raise ValueError(f"log level {level!r} must be one of {', '.join(LEVELS)}")
     _sink.stream = stream
     _sink.threshold = LEVELS[level]
     _sink.facts = dict(facts)

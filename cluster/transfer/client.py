@@ -65,7 +65,7 @@ class FrameReader:
             header = self._wire.receive_header()
             read = self._read.get(header.kind)
             if read is None:
-                raise Damaged(f"a sender does not say {header.kind.name}")
+                raise Damaged(f"unexpected {header.kind.name} frame from the sender")
             if header.kind is not FrameKind.WAIT:
                 self._waits = 0
             read(header)
@@ -73,7 +73,7 @@ class FrameReader:
     def _asked(self, header: Header) -> FetchRequest:
         ask = self._client.ask_of(header.request)
         if ask is None or ask.kind + 1 != header.kind:
-            raise Damaged(f"{header.kind.name} of request {header.request} that was not asked for")
+            raise Damaged(f"unexpected {header.kind.name} frame for request {header.request}")
         return ask
 
     def _pages(self, header: Header) -> None:
@@ -117,7 +117,7 @@ class FrameReader:
         self._waits = self._waits + 1 if steps == self._steps else 0
         self._steps = steps
         if self._waits > WAITS_MAX:
-            raise Damaged(f"{self._waits} times nothing but WAIT")
+            raise Damaged(f"the peer responded with WAIT {self._waits} times in a row")
 
 
 # ------------------------------------------------------------------

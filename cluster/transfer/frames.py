@@ -186,9 +186,9 @@ def decode_header(raw: bytes | bytearray | memoryview) -> Header:
     if magic != MAGIC:
         raise Damaged(f"frame magic {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
-        raise Damaged(f"frame version {version}, known is {VERSION}")
+        raise Damaged(f"unsupported frame version {version}, expected {VERSION}")
     if crc != zlib.crc32(bytes(raw[:_HEADER_CRC_AT])):
-        raise Damaged("frame header checksum")
+        raise Damaged("frame header checksum mismatch")
     if body_bytes > BODY_BYTES_MAX or zero != 0:
         raise Damaged(f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}")
     try:
@@ -202,7 +202,7 @@ def check_body(header: Header, body: bytes | bytearray | memoryview) -> None:
     if len(body) != header.body_bytes:
         raise Damaged(f"body of {len(body)} bytes, header says {header.body_bytes}")
     if header.kind not in WITHOUT_CRC and zlib.crc32(body) != header.body_crc:
-        raise Damaged(f"checksum of a {header.kind.name} frame")
+        raise Damaged(f"checksum mismatch in a {header.kind.name} frame")
 
 
 def decode_control(kind: FrameKind, body: bytes | bytearray | memoryview) -> ControlBody:

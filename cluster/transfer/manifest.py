@@ -147,7 +147,7 @@ def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
     if magic != MAGIC or version != VERSION or flags != 0:
         raise Damaged(f"manifest {magic!r} version {version} flags {flags}, known is {MAGIC!r} version {VERSION}")
     if manifest_digest(body) != digest:
-        raise Damaged("manifest digest")
+        raise Damaged("manifest digest mismatch")
     chunks_at = HEAD.size + leaf_count * LEAF_ROW.itemsize
     if len(body) != chunks_at + chunk_count * CHUNK_ROW.itemsize:
         raise Damaged(f"manifest of {len(body)} bytes for {leaf_count} leaves and {chunk_count} chunks")

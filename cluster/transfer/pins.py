@@ -111,7 +111,7 @@ class Pins:
                 kept.wires.append(wire)
             if self._unclaimed is not None and self._unclaimed[0] is checkpoint:
                 self._unclaimed = None
-        tracked.doing = f"{hello.node} asks for no pages now; its own list says why"
+        tracked.doing = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
         tracked.update(state="running", reason=None, resumes=tracked.row.resumes + again)
         self._registry.event("transfer.resumed" if again else "transfer.started", tracked)
         return kept
@@ -175,7 +175,7 @@ class Pins:
         if now - kept.moved_at > patience * (WORK_S if works else STALL_S):
             return f"no progress for {now - kept.moved_at:.0f} s"
         if now - since > patience * TIGHT_S and self._is_in_the_way(kept.checkpoint):
-            return "this node needs the room that the state of the copy keeps"
+            return "this node needs the disk space that the transfer's snapshot occupies"
         return None
 
     def _release(self, kept: PinnedTransfer, reason: str) -> None:

@@ -78,8 +78,8 @@ BACKED_UP_MAX: Final = 32  # prefixes with a known time of their last backup
 SHRINKS: Final = 0.9  # largest size relative to the install before; above it, there is no progress
 GAP_S: Final = 10.0  # after a longer time without an install, the next one has another cause
 OUTRUN: Final = (
-    "writes outrun it: it has to bring {} bytes that changed since the install before, which brought {}; it ends when "
-    "writes slow down, or the link, transfer_bytes_per_s_max or journal_bytes_max allows more"
+    "writes outrun the transfer: {} bytes changed since the previous transfer, which sent {}; reduce the write load, "
+    "or increase the bandwidth, transfer_bytes_per_s_max or journal_bytes_max"
 )
 
 
@@ -303,7 +303,7 @@ class TransferRegistry:
         for tracked in self._tracked.values():
             silent = tracked.told_at is not None and now - tracked.told_at > TOLD_S
             if silent and tracked.finished_at is None:
-                reason = f"its client has said nothing for {TOLD_S:.0f} s"
+                reason = f"its client has not reported progress for {TOLD_S:.0f} s"
                 tracked.row = replace(tracked.row, state="failed", reason=reason)
                 tracked.finished_at = now
                 self.event("transfer.finished", tracked)

@@ -117,7 +117,7 @@ class SlotPool:
             found = page_digests(received, size)
         wanted = self.digests[ordinals]
         if len(found) != wanted.size or found != wanted.tobytes():
-            raise Damaged(f"some of {len(ordinals)} pages are not what their digests say")
+            raise Damaged(f"some of {len(ordinals)} pages do not match their digests")
         slots = self.slots[ordinals]
         invariant((slots != NO_SLOT).all(), "a received page has a slot (invariant 7)")
         at = 0

@@ -414,7 +414,7 @@ class TransferStore:
             key = current.key(leaf_id)
             if leaf_digest(complete.page_digests(current.page_size(leaf_id))) + complete.meta_digest() != key:
                 if not since:
-                    raise Damaged(f"leaf {leaf_id} is not what its digests say")
+                    raise Damaged(f"leaf {leaf_id} does not match its digests")
                 whole.append(WantedLeaf(leaf_id, 0))
                 continue
             kept[key] = encode_leaf(leaf_id, complete) if since else sent
@@ -428,7 +428,7 @@ class TransferStore:
         rows = self._current_round().chunk_rows(ask)
         raw, stops = frames.unpack(body, codec, ask.nbytes), rows["raw_bytes"].cumsum().tolist()
         if self._keep_chunks(rows, [raw[start:stop] for start, stop in pairwise([0, *stops])], 1.0):
-            raise Damaged("a chunk is not what its digest says")
+            raise Damaged("a chunk does not match its digest")
 
     def take_refs(self, ask: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
         """Verifies and keeps chunks, whose pages it fills in from local data. Returns requests for chunks with pages

@@ -161,7 +161,7 @@ class TransferSocket:
                     piece = waiting[0][:TLS_SEND_BYTES]
                     sent = self._patiently(self._tls.send, piece, select.POLLOUT, self._send_ms)
             except BlockingIOError as error:
-                raise Silent("the peer takes no bytes") from error
+                raise Silent("the peer is not accepting data") from error
             self.sent_bytes += sent
             waiting = _advance(waiting, sent)
 
@@ -204,7 +204,7 @@ class TransferSocket:
             except ValueError:
                 raise ConnectionAbortedError("closed") from None
             if not poll.poll(wait_ms):
-                raise BlockingIOError(f"nothing for {wait_ms} ms")
+                raise BlockingIOError(f"no data received for {wait_ms} ms")
 
     def receive(self, nbytes: int) -> bytearray:
         buffer = bytearray(nbytes)

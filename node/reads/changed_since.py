@@ -151,7 +151,10 @@ def deleted_since(
 
 
 def too_many(prefix: str) -> Refusal:
-    detail = f"more than {RECALLED_MAX:,} spaces below {prefix!r} have changed since: take fewer, or a label"
+    detail = (
+        f"more than {RECALLED_MAX:,} spaces under {prefix!r} have changed since then; select fewer, or roll back to a "
+        "label"
+    )
     return Refusal("too_large", detail)
 
 

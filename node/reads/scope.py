@@ -90,7 +90,7 @@ class Scope:
                 below = yield from names_below(registry, moment.info.prefix)
                 names = [*dict.fromkeys([*names, *filter(moment.info.covers, below)])]
         else:
-            return Refusal("bad_request", "name the spaces: a prefix, names, or the @label of a rollback")
+            return Refusal("bad_request", "specify the spaces with a prefix, names, or the @label of a rollback")
         if isinstance(moment, Together) and is_undo(self._to) and (uids := moment.listed()) is not None:
             names = [name for name in names if registry.spaces.uids.get(name) in uids]
         return [name for name in names if name.startswith(prefix or "")]

@@ -34,7 +34,7 @@ class Search:
         last = (await self._space.info()).lvc if bad is None else (await self._space.moment(bad)).lvc
         if await self._verdict(last) is not False:
             words = "passes the check" if self._known[last] else "can't be checked"
-            raise ValueError(f"the state of lvc:{last} {words}: name a moment at which it was bad")
+            raise ValueError(f"the state of lvc:{last} {words}; specify a moment at which it was bad")
         if good is None:
             first = await self._oldest(last)
         else:
@@ -43,7 +43,7 @@ class Search:
                 raise ValueError(f"the good moment (lvc:{first}) is not before the bad one (lvc:{last})")
             if await self._verdict(first) is not True:
                 words = "fails the check" if self._known[first] is False else "can't be checked"
-                raise ValueError(f"the state of lvc:{first} {words}: name a moment at which it was good")
+                raise ValueError(f"the state of lvc:{first} {words}; specify a moment at which it was good")
         if self._known.get(first) is not True:
             return await self._told(None, first)
         return await self._told(*await self._narrowed(first, last))

@@ -42,9 +42,9 @@ class Unavailable(LastgoodError):
 class NoAnswer(LastgoodError):
     """A read reached a node, and took longer than `timeout_s`. (A change that does so raises `UnknownOutcome`.)
 
-    >>> raise lastgood.NoAnswer("no answer to listVersions within 0.1 s (timeout_s), though a node was asked")
+    >>> raise lastgood.NoAnswer("no response to listVersions within 0.1 s (timeout_s), although the request was sent")
     Traceback (most recent call last):
-    lastgood.errors.NoAnswer: no answer to listVersions within 0.1 s (timeout_s), though a node was asked
+    lastgood.errors.NoAnswer: no response to listVersions within 0.1 s (timeout_s), although the request was sent
     """
 
 
@@ -178,7 +178,9 @@ class StaleEpoch(Refused, code="stale_epoch"):
     def __str__(self) -> str:
         if "owner" in self.extra:
             return super().__str__()
-        return f"{super().__str__()}; it was rolled back or made anew since: load() again, or read() and resync()"
+        return (
+            f"{super().__str__()}; the space was rolled back or recreated, so call load() again, or read() and resync()"
+        )
 
 
 class UpdateInProgress(Refused, code="update_in_progress"):
@@ -398,7 +400,7 @@ def from_problem(status: int, problem: object, *, changing: bool) -> LastgoodErr
     code = members.get("code")
     if not isinstance(code, str):
         code = "internal" if status >= 500 else "bad_request"
-    proxy = f"a proxy answered in place of a node: status {status} without a problem document"
+    proxy = f"a proxy responded instead of a node: status {status} without a problem document"
     detail = str(members.get("detail") or members.get("title") or proxy)
     row = CODES.get(code)
     open_outcome = (row is not None and not row.outcome_known) or (row is None and status >= 500)

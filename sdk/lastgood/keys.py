@@ -94,7 +94,9 @@ class Keys:
         else:
             time = index if isinstance(index, datetime) else await self._store.when(index)
             if time is None:
-                raise BadRequest(f"{index!r} is no time such as '14:05', '10m ago' or '2026-12-21T14:05+01:00'")
+                raise BadRequest(
+                    f"{index!r} is not a valid time; use a value such as '14:05', '10m ago' or '2026-12-21T14:05+01:00'"
+                )
             args.at = time_text(time)
         done: KeysRolledBack = await self._store.ask(args)
         return done
@@ -132,7 +134,7 @@ class Keys:
                 found.entries.extend(page.entries)
             if page.index == found.index:
                 return found
-        raise TooLarge(f"the keys below {prefix!r} change faster than they can be read: ask for fewer")
+        raise TooLarge(f"the keys under {prefix!r} change faster than they can be read; use a longer prefix")
 
     async def put(self, key: str, value: bytes | str, flags: int = 0, cas: int | None = None) -> bool:
         """Writes a key. With `cas` only if that is its `modify_index` (0: if there is no key); else returns False."""
@@ -145,7 +147,7 @@ class Keys:
         With `cas` only if that is the key's `modify_index`; else returns False.
         """
         if recurse and cas is not None:
-            raise ValueError("cas is of one key, recurse of many")
+            raise ValueError("cas applies to a single key and cannot be combined with recurse")
         verb: Verb = "delete-tree" if recurse else "delete" if cas is None else "delete-cas"
         return await self._do(KeyStep(verb, key, index=cas or 0))
 

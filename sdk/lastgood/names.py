@@ -25,7 +25,7 @@ def snapshot_text(target: int | str) -> str:
     if isinstance(target, int):
         return str(target)
     if not isinstance(target, str):
-        raise TypeError(f"{target!r:.80} is no snapshot: name its id or its label, or give what snapshot() returned")
+        raise TypeError(f"{target!r:.80} is not a snapshot; pass an ID, a label or the result of snapshot()")
     return target if target.isdigit() or target.startswith("@") else f"@{target}"
 
 
@@ -46,7 +46,7 @@ def check_seconds(**given: float) -> None:
     timedelta."""
     for name, value in given.items():
         if not isinstance(value, int | float):
-            raise TypeError(f"{name} is a number of seconds, this is {value!r:.80}")
+            raise TypeError(f"{name} must be a number of seconds, got {value!r:.80}")
 
 
 def is_space_name(name: str) -> bool:
@@ -140,7 +140,9 @@ def _here(shown: datetime, now: datetime) -> datetime:
     shown = shown.replace(tzinfo=None)
     later, earlier = (shown.replace(fold=fold).astimezone() for fold in (1, 0))
     if datetime.fromtimestamp(later.timestamp()) != shown:
-        raise BadRequest(f"clocks here never showed {shown:%Y-%m-%d %H:%M}: they were put forward over it")
+        raise BadRequest(
+            f"{shown:%Y-%m-%d %H:%M} does not exist in the local time zone, because the clocks were put forward"
+        )
     return later if later <= now else earlier
 
 

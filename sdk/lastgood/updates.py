@@ -130,7 +130,7 @@ class Updates:
         NotFound, BadRequest (`deadline_s` is 0.01 to 604800).
         """
         if (spaces is None) == (prefix is None) and (keys is None or spaces is not None):
-            raise ValueError("name either spaces or a prefix")
+            raise ValueError("specify either spaces or a prefix")
         return opening(self._store, spaces, prefix, label, deadline_s, keys=keys)()
 
     def extend(
@@ -219,7 +219,7 @@ async def _insist(ask: Callable[[], Awaitable[Update]], until: float) -> Update:
             if isinstance(error, Refused) and not error.retryable:
                 raise
             if loop.time() > until:
-                raise UnknownOutcome(f"nobody could say how it ended: {error}") from error
+                raise UnknownOutcome(f"its outcome could not be determined: {error}") from error
         await asyncio.sleep(pause)
         pause = min(2 * pause, AGAIN_MAX_S)
 
@@ -441,7 +441,10 @@ class Window:
         try:
             found = await self.abort(reason)
         except LastgoodError as failed:
-            error.add_note(f"lastgood: update {self.known.id} could not be aborted, its deadline will: {failed}")
+            error.add_note(
+                f"lastgood: update {self.known.id} could not be aborted and will be rolled back at its deadline: "
+                f"{failed}"
+            )
             return
         if found.state == "confirmed":
             error.add_note(_CONFIRMED.format(found.id))

@@ -74,7 +74,7 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path) -> None:
             finally:
                 writer.terminate()
             written = len(writer.stdout.readlines())
-        assert "went back                2" in said, said
+        assert "rolled back              2" in said, said
         for node in new.nodes:
             asyncio.run(compare(node.http, facts))
         with lastgood.sync.connect(endpoints) as store:

@@ -84,7 +84,7 @@ def test_nginx_agrees_with_the_sdk(rules: Rules, spaces: str, tmp_path: Path) ->
 
 
 def test_a_name_that_is_no_variable_is_refused() -> None:
-    with pytest.raises(ValueError, match="is no variable of NGINX"):
+    with pytest.raises(ValueError, match="is not an NGINX variable"):
         render(Rules(default="v1", weights=WEIGHTS), "shop", user="$x; }")
     with pytest.raises(ValueError, match=r"attribute 'a\.b'"):
         render(Rules(default="v1", cohorts=(Cohort("c", Match("a.b", ("x",)), "v2"),)), "shop")

@@ -38,7 +38,7 @@ def test_what_differs_is_shown_and_made(api: Client, user: User, tmp_path: Path)
 def test_what_cant_be_changed_is_said_and_the_rest_is_done(api: Client, user: User, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("spaces:\n  fix-a: {page_size: 8192}\n  fix-b:\n")
     api.good("PUT", "/v1/spaces/fix-a", {})
-    assert "page_size is 4096 for good, the files say 8192" in user.run("apply", "a.yaml", code=1)
+    assert "page_size is 4096 and cannot be changed, but the files specify 8192" in user.run("apply", "a.yaml", code=1)
     assert api.ask("GET", "/v1/spaces/fix-b").status == 200
 
 
@@ -59,7 +59,7 @@ def test_prune_deletes_what_is_not_named(api: Client, user: User, tmp_path: Path
     assert [api.ask("GET", f"/v1/spaces/{name}").status for name in ("prune-a", "prune-b", "prune")] == [200, 404, 200]
     (tmp_path / "a.yaml").write_text("spaces:\n")
     assert "would delete all" in user.run("apply", "a.yaml", "--prune", code=2)
-    assert "--watch never deletes" in user.run("apply", "a.yaml", "--prune", "--watch", code=2)
+    assert "--watch cannot be combined" in user.run("apply", "a.yaml", "--prune", "--watch", code=2)
 
 
 def test_a_route_follows_its_file_and_not_what_was_there_before(user: User, tmp_path: Path) -> None:

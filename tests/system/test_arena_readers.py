@@ -191,7 +191,7 @@ def test_what_is_no_reader_does_no_harm(arena: Arena) -> None:
     with attach(arena._settings.path).snapshot() as state:
         assert bytes(state.page(1)) == bytes(arena.memory[PAGE : 2 * PAGE])
     silent.close()
-    with pytest.raises(ArenaError, match="no arena answers"):
+    with pytest.raises(ArenaError, match="no arena is listening"):
         attach("/nowhere").snapshot()
 
 
@@ -320,7 +320,7 @@ def test_other_users_get_nothing(arena: Arena, folder: str) -> None:
         said.append(here.recv())
         child.join()
     assert "Permission denied" in said[0]
-    assert said[1] == "LeaseRefused: the arena is user 0's, not user 65534's"
+    assert said[1] == "LeaseRefused: the arena belongs to user 0, not user 65534"
 
 
 def test_a_forked_owner_serves_nobody_and_harms_nobody(arena: Arena) -> None:
@@ -344,7 +344,7 @@ def test_golden_messages() -> None:
     frames = np.frombuffer(bytes(range(256)) * (8 * PAGE // 256), dtype=np.uint8).reshape(8, PAGE)
     fd = wire.make_table(table, wire.page_sums(frames, table))
     said: list[Any] = [wire.Ask(1, None), wire.Ask(1, "good"), wire.Grant(7, "good", 99, PAGE, 8, 100)]
-    said.append(wire.LeaseRefusal("lease_refused", "no more"))
+    said.append(wire.LeaseRefusal("lease_refused", "which is the limit"))
     messages = [wire.encode(one) for one in said]
     lines = [len(message).to_bytes(2, "big") + message for message in messages]
     assert b"".join(lines) + os.pread(fd, 1000, 0) == (GOLDEN / "arena-lease.bin").read_bytes()
@@ -371,5 +371,5 @@ def test_any_frames_in_a_row(numbers: list[int], ascending: bool, frames_a_page:
 
 def test_too_scattered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader_module, "RUNS_MAX", 3)
-    with pytest.raises(ArenaError, match="4 places, at most 3"):
+    with pytest.raises(ArenaError, match="4 ranges, but the limit is 3"):
         reader_module.stitched(None, -1, np.array([1, 3, 5, 7], dtype=np.uint32), PAGE)

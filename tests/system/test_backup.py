@@ -128,7 +128,7 @@ def test_one_damaged_backup_is_named_and_blocks_no_other(user: User) -> None:
     # What was made is told, and then why nothing was deleted.
     change(user, "r", b"more")
     told = user.run("backup", "run", "bk", "r", "--keep-last", "1", "--full-every", "1", code=1)
-    assert told.index("r: full backup") < told.index(f"no old backup was deleted, as {rotten}")
+    assert told.index("r: full backup") < told.index(f"no old backup was deleted, because {rotten}")
     assert len(user.json("backup", "list", "bk")) == 4
 
 
@@ -346,7 +346,7 @@ def test_all_spaces_come_back_at_once(user: User) -> None:
     user.run("backup", "run", "bk", "--prefix", "all-")
     change(user, "all-2", b"new")
     user.run("backup", "run", "bk", "--prefix", "all-")
-    assert "all-1 is what its backup" in user.run("backup", "restore", "bk", "--all", "--prefix", "all-")
+    assert "all-1 already matches backup" in user.run("backup", "restore", "bk", "--all", "--prefix", "all-")
     roots = {name: user.root(name) for name in names}
     assert user.run("backup", "restore", "bk", "--all", "--drill").count("came back") == 3
 
@@ -489,7 +489,7 @@ def test_keys_are_in_it(user: User) -> None:
         assert store.kv.get("c").value == b"3"
         (part, *_) = sorted((user.folder / "bk" / "keys").glob("*/*/part-*"))
         part.write_bytes(part.read_bytes()[:-1] + b"?")
-        assert "does not have the bytes" in user.run("backup", "verify", "bk", code=1)
+        assert "does not match the checksum" in user.run("backup", "verify", "bk", code=1)
         store.kv.delete("", recurse=True)
 
 
@@ -528,7 +528,7 @@ def test_a_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeyp
     user.run(*run)
     user.run("space", "restore", "undone-1")
     monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
-    assert "is no more" not in user.run(*run)
+    assert "no longer exists" not in user.run(*run)
     assert len(backups_of(user, "undone-1")) == 4
 
 
@@ -582,7 +582,7 @@ def test_keys_stay_as_long_as_any_run_names_them_and_damage_hides_none(user: Use
     assert len(saved) == 5, "each is named by a run"
     saved[-1].write_bytes(b"rotten")
     restore = ("backup", "restore", "bk", "--keys", "rules", "--replace")
-    assert "delete it to use the one before" in user.run(*restore, code=1)
+    assert "delete it if you want to use the previous" in user.run(*restore, code=1)
     assert user.run("kv", "get", "rules") == "e"
     saved[-1].unlink()
     user.run(*restore)
@@ -602,7 +602,7 @@ def test_a_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
     assert user.run(*drill).count("came back") == 2
     user.run("backup", "verify", "bk")
     newest.write_bytes(b"rotten")
-    assert "delete it to use the one before" in user.run(*drill, code=1)
+    assert "delete it if you want to use the previous" in user.run(*drill, code=1)
     assert newest.name in user.run("backup", "verify", "bk", code=1)
 
 
@@ -618,7 +618,7 @@ def test_a_run_that_is_not_whole_replaces_nothing_until_its_lost_backup_is_delet
     shutil.rmtree(user.folder / "bk" / "spaces" / "half-2")
     restore = ("backup", "restore", "bk", "--all", "--prefix", "half-", "--replace")
     assert "nothing was restored" in user.run(*restore, code=1) and user.root("half-1") == now
-    assert "1 of its 2 backups are gone or damaged, as half-2@" in user.run("backup", "verify", "bk", code=1)
+    assert "1 of its 2 backups are missing or damaged, including half-2@" in user.run("backup", "verify", "bk", code=1)
     user.run("backup", "delete", "bk", "half-2")
     user.run("backup", "verify", "bk")
     assert "backup of half-2 was deleted on request" in user.run(*restore) and user.root("half-1") == then

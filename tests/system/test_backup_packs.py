@@ -103,7 +103,7 @@ def test_rooms_share_objects_and_come_back(game):
         game.each([*range(30), "empty", "large", "odd"], lambda room: room.delete())
         game.play(4, [39])
         assert game.backup("restore", "--all", "--drill").count("came back") == 43
-        assert f"{game.name(39)} exists and is something else" in game.backup("restore", "--all", code=1)
+        assert f"{game.name(39)} exists with different content" in game.backup("restore", "--all", code=1)
         assert game.turns() == [3] * 15 + [2] + [1] * 23 + [4]
         game.backup("restore", "--all", "--replace")
         assert game.turns([39]) == [1]
@@ -209,7 +209,7 @@ def test_a_damaged_index_costs_nothing_and_is_mended(game):
     game.play(1)
     game.back_up()
     game.packs()[0].with_suffix(".index").write_bytes(b"rot")
-    assert "costs no backup" in game.backup("verify", code=1)
+    assert "does not affect any backup" in game.backup("verify", code=1)
     assert game.saved() == set()
     game.backup("verify")
 

@@ -74,6 +74,6 @@ def test_a_length_of_time_by_every_door(started, tmp_path):
         cluster.kill("n1")
         room = store.space("room-1")
         room.save({"gold": 18})
-        with pytest.raises(lastgood.OutsideWindow, match="the leader's clock was set back since"):
+        with pytest.raises(lastgood.OutsideWindow, match="ambiguous because the leader's clock was set back"):
             room.rollback(ago())
         assert room.load() == {"gold": 18}

@@ -240,7 +240,7 @@ async def test_users_move_promoted_and_back_by_clicks(page, endpoint):
         await page.until(shown(f"group in {MARKUP}"))
         await page.click("section[aria-label=shop] [aria-label='Share of v3'] button:nth-child(3)")
         await press_button(page, "Apply")
-        await page.until(shown("weights[1].percent: 50, so the weights are 110 % together, at most 100"))
+        await page.until(shown("weights[1].percent: 50 brings the total weight to 110 %; the limit is 100"))
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
 

@@ -226,8 +226,8 @@ def test_routes(api):
     assert api.ask("GET", "/v1/route/shop?attr.a=1&attr.a=2").code == "bad_request"
     bad = {"default": "v1", "weights": [{"name": "a", "percent": 101, "target": "v2"}]}
     for key, value, says in (
-        ("v2/rules", json.dumps(bad).encode(), "weights[0].percent"), ("current", b"v 2", "no name of a version"),
-        ("v 2/rules", b"{}", "no name of a service or version"),
+        ("v2/rules", json.dumps(bad).encode(), "weights[0].percent"), ("current", b"v 2", "not a valid version name"),
+        ("v 2/rules", b"{}", "not a valid service or version name"),
     ):  # fmt: skip
         step = {"verb": "set", "key": f"route/shop/{key}", "value": b64(value)}
         refused = api.ask("POST", "/v1/keys", {"steps": [step]})

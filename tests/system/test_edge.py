@@ -155,7 +155,7 @@ def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
     node = urlsplit(next(iter(api.endpoints.values())))
 
     def complaints() -> int:
-        return (tmp_path / "errors").read_text().count("no link")
+        return (tmp_path / "errors").read_text().count("no connection")
 
     # The second piece comes with a wrong byte, then its answer breaks off, then it comes whole.
     link = Proxy((node.hostname, node.port), [("flip", 1_500_000), 500_000])

@@ -100,19 +100,19 @@ def test_codecs() -> None:
 @pytest.mark.parametrize(
     ("attempt", "words"),
     [
-        (lambda store, room: room.write(0, "text"), "a bytes-like object is written here, not a str"),
-        (lambda store, room: room.tx((0, b"a")), r"pairs of an offset and bytes, as \[\(0, b'gold=17'\)\]"),
-        (lambda store, room: room.rollback(1.0), "1.0 is no snapshot"),
-        (lambda store, room: room.load(Game()), "give the class Game"),
-        (lambda store, room: store.routes.start("tries-words", 2.1), "a version is a text such as 'v2', this is 2.1"),
-        (lambda store, room: store.routes.start("tries-words", "v1", "10%"), "a number from 0 to 100, this is '10%'"),
-        (lambda store, room: store.release("x", "v2", every_s=timedelta(1)), "every_s is a number of seconds"),
+        (lambda store, room: room.write(0, "text"), "expected a bytes-like object, not a str"),
+        (lambda store, room: room.tx((0, b"a")), r"pairs of an offset and bytes, as in \[\(0, b'gold=17'\)\]"),
+        (lambda store, room: room.rollback(1.0), "1.0 is not a snapshot"),
+        (lambda store, room: room.load(Game()), "pass the class Game"),
+        (lambda store, room: store.routes.start("tries-words", 2.1), "must be a string such as 'v2', got 2.1"),
+        (lambda store, room: store.routes.start("tries-words", "v1", "10%"), "a number from 0 to 100, got '10%'"),
+        (lambda store, room: store.release("x", "v2", every_s=timedelta(1)), "every_s must be a number of seconds"),
         (lambda store, room: lastgood.connect(os.environ.get("NOT_SET")), "no endpoint given"),
-        (lambda store, room: lastgood.connect("127.0.0.1", timeout_s="5"), "timeout_s is a number of seconds"),
-        (lambda store, room: lastgood.StructCodec(Game(), version=1), "give the class Game"),
-        (lambda store, room: lastgood.StructCodec(Game, version="1"), "a whole number from 1 on, this is '1'"),
-        (lambda store, room: lastgood.FixedCodec([("hp", "u2")], name="r", version=1), r"as \{'hp': 'u2'\}"),
-        (lambda store, room: lastgood.FixedCodec({"hp": int}, name="r", version=1), "is no type of a field: "),
+        (lambda store, room: lastgood.connect("127.0.0.1", timeout_s="5"), "timeout_s must be a number of seconds"),
+        (lambda store, room: lastgood.StructCodec(Game(), version=1), "pass the class Game"),
+        (lambda store, room: lastgood.StructCodec(Game, version="1"), "a positive integer, got '1'"),
+        (lambda store, room: lastgood.FixedCodec([("hp", "u2")], name="r", version=1), r"as in \{'hp': 'u2'\}"),
+        (lambda store, room: lastgood.FixedCodec({"hp": int}, name="r", version=1), "is not a valid field type; use "),
     ],
 )  # fmt: skip
 def test_words_for_what_can_not_be(store, attempt: Callable[..., Any], words: str) -> None:
@@ -124,5 +124,5 @@ def test_words_for_what_can_not_be(store, attempt: Callable[..., Any], words: st
 
 def test_a_host_needs_a_handle(tmp_path: Path) -> None:
     (tmp_path / "rules.py").write_text("def tick(state): pass")
-    with pytest.raises(TypeError, match="'game-17' is the name of a room"):
+    with pytest.raises(TypeError, match="'game-17' is a room name"):
         hotswap.Host(hotswap.load(tmp_path / "rules.py"), room="game-17")

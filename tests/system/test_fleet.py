@@ -61,7 +61,7 @@ def test_a_cluster_with_spaces_of_another_is_refused(clusters, saved):
         space.delete()
         assert "has the deleted space" in run("fleet", "create", *words[:2], code=1)  # a rollback would restore it
         alias = clusters["a"].endpoints[0].replace("127.0.0.1", "localhost")
-        assert "named twice" in run("fleet", "create", *words[:2], f"c={alias}", code=1)
+        assert "listed twice" in run("fleet", "create", *words[:2], f"c={alias}", code=1)
         assert "letters a to z" in run("fleet", "create", "x1=localhost", "b=localhost:1", code=2)
 
 
@@ -527,7 +527,7 @@ async def test_what_is_written_down_is_not_called_unsent(fleet, monkeypatch):
         await written(store, b"good")
         await store.snapshot_many(prefix="room-", label="sent")
         await written(store, b"baad")
-        with monkeypatch.context() as patched, pytest.raises(lastgood.UnknownOutcome, match="is written down"):
+        with monkeypatch.context() as patched, pytest.raises(lastgood.UnknownOutcome, match="is recorded"):
             patched.setattr("lastgood.fleet.steps.Steps._do", unreachable)
             patched.setattr("lastgood.fleet.steps.Held.free", unreachable)
             await store.rollback("room-", to="@sent")
@@ -567,7 +567,7 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path, caplog):
         quick = "--timeout", "5", "--endpoints", fleet["a"].endpoints[0]
         for words, shown in ((("space", "list"), there[0]), (("history",), "b: "), (("status",), "ready")):
             told = await asyncio.to_thread(run, *words, *quick)
-            assert "cluster c gave no answer" in told and shown in told
+            assert "cluster c did not respond" in told and shown in told
         told = await asyncio.to_thread(run, *saving, *quick, code=3)
         assert "no backup of cluster c" in told and told.count("full backup") == sum("-2" in name for name in there)
         # `restore --all` needs the backups of the last complete run.

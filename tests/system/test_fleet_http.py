@@ -271,7 +271,7 @@ def test_a_request_may_mean_one_cluster(fleet):
     both = {"spaces": list(rooms.values())}
     assert "several clusters" in fleet.ask("a", "POST", "/v1/snapshots", both).body["detail"]
     fork = {"from": {"space": rooms["a"], "snapshot": "@v1"}}
-    assert "two clusters" in fleet.ask("b", "PUT", f"/v1/spaces/{name_in('b')}", fork).body["detail"]
+    assert "different clusters" in fleet.ask("b", "PUT", f"/v1/spaces/{name_in('b')}", fork).body["detail"]
 
 
 def test_updates_and_undos_have_the_names_that_the_sdk_gives_them(fleet):

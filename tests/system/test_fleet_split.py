@@ -88,7 +88,7 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
         await refused("key 'late' of cluster c")
         await copies["c"].kv.delete("late")
         await (await copies["b"].space(of_b)).delete()
-        await refused(f"cluster a has the space {of_b!r}, but cluster b, where it belongs, has not")
+        await refused(f"cluster a has the space {of_b!r}, but its home cluster b does not match")
         await copies["b"].restore_space(of_b)
         for one in copies.values():
             await write(one, b"then")
@@ -114,7 +114,7 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
 
         async def dies_before_the_map(*args):
             await split(*args)
-            raise lastgood.Unavailable("no map")
+            raise lastgood.Unavailable("not a valid map")
 
         with monkeypatch.context() as patched:
             patched.setattr(command, "_remove", written_meanwhile)
@@ -124,10 +124,10 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
                 await (await copies[name].space(of_b)).write(0, b"v2  ")
             patched.setattr(command, "_remove", dies)
             assert "killed" in await run(*words, "--split", code=3)
-        assert "has begun to become cluster a of a, b, c" in await run(*words[:-1], "--split", code=1)
+        assert "is already being converted to cluster a of a, b, c" in await run(*words[:-1], "--split", code=1)
         with monkeypatch.context() as patched:
             patched.setattr(command, "_split", dies_before_the_map)
-            assert "no map" in await run(*words, "--split", code=3)
+            assert "not a valid map" in await run(*words, "--split", code=3)
         for node in cluster.ids:
             cluster.kill(node)
         await asyncio.to_thread(cluster.start)

@@ -83,7 +83,7 @@ async def test_keys_go_back_to_a_time(running: LocalCluster) -> None:
         assert (await store.kv.rollback("t/", timedelta(milliseconds=-1))).keys == 0, "nothing has changed since"
         assert (await store.kv.rollback("t/", before)).keys == 1
         assert (await store.kv.rollback("none/", "10m ago")).keys == 0
-        with pytest.raises(lastgood.BadRequest, match="'soon' is no time"):
+        with pytest.raises(lastgood.BadRequest, match="'soon' is not a valid time"):
             await store.kv.rollback("t/", "soon")
 
 

@@ -55,7 +55,7 @@ def test_back_to_before_an_update_that_was_confirmed(user: User, api: Client, ro
     assert listed[0].split()[:5] == ["ID", "LABEL", "STATE", "SPACES", "SNAPSHOT"]
     assert listed[1].split()[:5] == [str(opened["id"]), "v9", "confirmed", room, str(opened["snapshot"])]
     assert api.ask("GET", f"/v1/spaces/{room}/snapshots/@v9").code == "not_found"
-    assert "1 pages would change" in user.run("rollback", room, "--update", "v9", "--dry-run")
+    assert "1 page would change" in user.run("rollback", room, "--update", "v9", "--dry-run")
     user.run("rollback", room, "--update", "v9")
     assert user.invoke("read", room).stdout_bytes == before
     for name in ("v9", opened["id"]):
@@ -65,7 +65,7 @@ def test_back_to_before_an_update_that_was_confirmed(user: User, api: Client, ro
         assert store.space(room).rollback(update="v9").snapshot == opened["snapshot"]
         with pytest.raises(lastgood.NotFound, match="there is no update 'v8'"):
             store.space(room).rollback(update="v8")
-        with pytest.raises(ValueError, match="one of"):
+        with pytest.raises(ValueError, match="exactly one rollback target"):
             store.space(room).rollback(1, update="v9")
     user.run("rollback", room, "@good", "--update", "v9", code=2)
     assert api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1, "update": "v9"}).code == "bad_request"

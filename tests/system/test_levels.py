@@ -100,7 +100,7 @@ def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
 
         new.stop(["n2"])
         old.start(["n2"])
-        refused = f"status 2: the cluster's feature level is {NEXT}, this build can do {LEVEL}"
+        refused = f"status 2: the cluster's feature level is {NEXT}, but this build supports only {LEVEL}"
         with pytest.raises(LocalClusterError, match=refused):
             old.wait_ready(timeout_s=60, node_ids=["n2"])
         change(new, "n2")

@@ -183,7 +183,7 @@ async def test_each_operation_with_a_foreign_name_in_each_member_at_each_door(cl
                     for key in ("game/max", SECRET)] == [False, True]  # fmt: skip
         assert (await http("PUT", "/v1/txn", b'[{"KV": {"Verb": "get-tree"}}]'))[0] == 403
         there, none = [await http("GET", f"/v1/spaces/{name}/state") for name in (SECRET, "shop-none")]
-        assert there == none and b"`space` begins with none" in there[1] and " ".join(LIMITS).encode() in there[1]
+        assert there == none and b"`space` does not match any" in there[1] and " ".join(LIMITS).encode() in there[1]
         shown = msgspec.json.decode((await http("GET", "/v1/token"))[1])
         assert (shown["spaces"], shown["keys"]) == (["room-", "repair.game-"], ["game/", "route/game/"])
 
@@ -270,8 +270,8 @@ async def test_a_reused_idempotency_key_is_named_as_the_client_wrote_it(game):
 
 async def test_commands_that_choose_their_own_names_say_what_they_need(game, user):
     for command in ("route list", "receive --pending"):
-        assert "needs a token without limits" in await asyncio.to_thread(user.run, *command.split(), code=1)
-    with pytest.raises(lastgood.Forbidden, match="needs the prefix applied/route/SERVICE"):
+        assert "requires an unrestricted token" in await asyncio.to_thread(user.run, *command.split(), code=1)
+    with pytest.raises(lastgood.Forbidden, match="requires the prefix applied/route/SERVICE"):
         await game.kv.get(f"{APPLIED_KEYS}game")  # as `lastgood apply` does
 
 

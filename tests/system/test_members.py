@@ -21,7 +21,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 SMALL = {"journal_bytes_max": 256 * 1024, "segment_bytes": 64 * 1024, "checkpoint_bytes": 64 * 1024}
-NOT_NOW = re.compile("in progress|did not take over within|leads now, not|is on its way already")
+NOT_NOW = re.compile("in progress|did not take over within|the leader is now")
 
 
 @pytest.fixture
@@ -220,7 +220,7 @@ def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) 
     assert "is an older one" in until(lambda: checks(three, "n3").get("disk"))["detail"]
     until(lambda: seen()["reachable"] and seen()["state"] == "down")
     refused = api.ask("GET", "/v1/cluster/members/n2/safe-to-restart")
-    assert refused.status == 409 and "n3 acknowledges nothing" in refused.body["detail"]
+    assert refused.status == 409 and "n3 is not acknowledging entries" in refused.body["detail"]
 
 
 @pytest.mark.slow

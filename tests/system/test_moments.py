@@ -74,7 +74,7 @@ def test_any_moment_from_any_node(started, tmp_path):
         assert told.exit_code and "was made at" in told.stderr
         tomorrow = datetime.now(UTC) + timedelta(days=1)
         for ask in (room.rollback, room.moment, lambda at: store.rollback("room", to=at)):
-            with pytest.raises(lastgood.BadRequest, match="still to come"):
+            with pytest.raises(lastgood.BadRequest, match="in the future"):
                 ask(tomorrow)
         with pytest.raises(lastgood.OutsideWindow):
             room.load(at="lvc:99999")

@@ -149,7 +149,7 @@ def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
             break
         assert status == -signal.SIGKILL
         again = CliRunner().invoke(cli, ["recover", str(copy), "--as", "new", "--yes"])
-        assert ("start it" if again.exit_code == 0 else "its only member: start it as that") in again.output
+        assert ("start it" if again.exit_code == 0 else "its only member: start it with that ID") in again.output
         codes.append(again.exit_code)
         found = look(real_system(), str(copy))
         assert (found.cluster_id, found.members) == ("new", ("n1",))

@@ -335,7 +335,7 @@ async def test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes
                 await forbidden
         words = ["update", "confirm", "v2", "--endpoints", running.endpoints[0]]
         confirmed = await asyncio.to_thread(CliRunner().invoke, cli, words)  # it would stay, and nobody would watch it
-        assert confirmed.exit_code == 1 and "`lastgood route rollback bank` rolls it back" in confirmed.output
+        assert confirmed.exit_code == 1 and "`lastgood route rollback bank` to roll it back" in confirmed.output
         await store.routes.start("bank", "v1", url="http://127.0.0.1:3")  # an instance may say where it is at any time
         assert (await store.routes.rollback("bank")).rules.default == "v1"
         old = await route.space("bank-1", "v1")
@@ -391,7 +391,7 @@ async def test_users_meet_the_version_that_serves_their_space(running: LocalClus
         assert await agree() == set()
         beta = {"default": "v1", "cohorts": [{"name": "b", "match": {"attr": "group", "in": ["b"]}, "target": "v2"}]}
         await store.kv.put("route/accounts/v1/rules", json.dumps(beta))
-        with pytest.raises(lastgood.BadRequest, match="nobody knows whose spaces"):
+        with pytest.raises(lastgood.BadRequest, match="the spaces of its users cannot be determined"):
             await store.release("accounts", "v2", prefix="account-")
 
 
@@ -570,7 +570,7 @@ def test_commands(running: LocalCluster, tmp_path) -> None:
     again = CliRunner().invoke(
         cli, ["route", "start", "mail", "v2", *where]
     )  # an instance may say so, a person wonders
-    assert again.exit_code == 0 and "`lastgood route start mail v2 --percent 10` brings it back" in again.stderr
+    assert again.exit_code == 0 and "`lastgood route start mail v2 --percent 10` to route users to it" in again.stderr
     assert "100 % of mail meet v2, 0 spaces moved" in run(
         "release", "mail", "v2", "--weights", "100", "--every", "10ms"
     )

@@ -285,7 +285,7 @@ async def test_a_space_gets_no_repair_for_an_earlier_one_of_its_name(store):
     scene.rooms = [await store.space(scene.names[0], create=True)]
     await scene.rooms[0].save({"gold": 1})
     done = await scene.repair(lambda case: {"gold": -1}, since=since, prefix=None, names=scene.names)
-    assert (done.left, await scene.gold()) == ({scene.names[0]: "it was deleted and made anew since"}, [1])
+    assert (done.left, await scene.gold()) == ({scene.names[0]: "it has since been deleted and recreated"}, [1])
 
 
 @pytest.mark.parametrize("update", ["open", "aborted", "confirmed"])
@@ -405,10 +405,10 @@ def test_for_threads(running):
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [
-        ("a/b --undo", 2, "no name of a repair"),
+        ("a/b --undo", 2, "not a valid repair name"),
         ("x --undo --prefix a", 2, "only --add and --dry-run"),
         ("x --prefix a --since 1h", 2, "--run"),
-        ("x --prefix a --since never --run cat", 2, "no moment"),
+        ("x --prefix a --since never --run cat", 2, "not a valid moment"),
         ("x --prefix a --since 1m --until 1h --run cat", 1, "is before since"),
         ("x --undo", 1, "there is no repair 'x'"),
     ],
@@ -452,5 +452,5 @@ async def test_in_a_fleet(started, tmp_path):
         assert await scene.gold() == [100] * 12
         down = "a" if (await store.home(f"repair.{scene.name}")).name == "b" else "b"
         clusters[down].kill("n1")
-        with pytest.raises(lastgood.Unavailable, match=f"cluster {down} gave no answer"):
+        with pytest.raises(lastgood.Unavailable, match=f"cluster {down} did not respond"):
             await scene.repair()

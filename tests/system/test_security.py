@@ -238,7 +238,7 @@ async def test_the_sdk_says_what_was_wrong(cluster):
             await store.space("no", create=True)
     timing = lastgood.Timing(unreachable_s=0.3, connect_s=20)  # or the last failure may be a slow handshake
     async with lastgood.connect(cluster.endpoints, token="t", timing=timing) as store:
-        with pytest.raises(lastgood.Unavailable, match="its certificate does not hold here"):
+        with pytest.raises(lastgood.Unavailable, match="certificate verification failed"):
             await store.cluster()
     plain = [url.replace("https", "http") for url in cluster.endpoints]
     async with lastgood.connect(plain, token=cluster.trust().token, unreachable_s=0.3) as store:
@@ -340,9 +340,9 @@ def test_files_that_cannot_be_used_stop_the_start_and_are_named(cluster, tmp_pat
     token = cluster.trust().token
     (tmp_path / "swapped").write_text(f"{token} admin ops\n")
     code, told = start(token_file=tmp_path / "swapped")
-    assert code == 2 and "line 1: the role is none" in told and token not in told, told
+    assert code == 2 and "line 1: the role must be one of" in told and token not in told, told
     code, told = start(tls_cert=certificates(cluster) / "n2.pem", tls_key=certificates(cluster) / "n2.key")
-    assert code == 2 and "it names n2, this is n1" in told
+    assert code == 2 and "it was issued for n2, but this node is n1" in told
     nothing = dict.fromkeys(("token_file", "tls_cert", "tls_key", "tls_ca"), "")
     for listen in ("http_listen", "raft_listen", "bulk_listen"):
         code, told = start(**{**nothing, listen: "0.0.0.0:1"})

@@ -228,7 +228,7 @@ def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> Non
     for by, wanted in (("game 2.3.1", 3), ("game 2", 0), ("nobody", 0), ("game", 5)):
         for how in ({"where": "gold < 0"}, {"to": began}, {"to": began, "only": "gold"}):
             assert lastgood_store.rollback_dry_run("who-", by=by, **how).changed == wanted, (by, how)
-    with pytest.raises(ValueError, match="name a label, a time"):
+    with pytest.raises(ValueError, match="specify a label, a time"):
         lastgood_store.rollback("who-", by="game")
     assert lastgood_store.rollback("who-", by="game 2.3.1", to=began).changed == 3
     assert [lastgood_store.space(name).load()["gold"] for name in names] == [17, 17, 17, -1, -1]

@@ -145,7 +145,7 @@ def test_a_member_that_was_left_out_follows_the_skip(day) -> None:
         store.space("poison").delete()
     entry = today.supervise(*faulty)
     cluster.stop([leader])
-    assert "no member: n7" in today.user.run("skip", entry, "--without", "n7", code=1)
+    assert "unknown member: n7" in today.user.run("skip", entry, "--without", "n7", code=1)
     assert today.user.json("skip", entry, "--without", leader, "--timeout", "2m")["action"] == "skip"
     today.serves(*faulty)
     cluster.start([leader])

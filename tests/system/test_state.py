@@ -154,7 +154,7 @@ def test_bytes_and_bad_json_are_refused_by_name(api: Client, space: str) -> None
     assert api.ask("PUT", place, b'{"a":', Content_Type="application/json").status == 400
     api.good("PUT", f"/v1/spaces/{space}/data?offset=0", b"no state")
     refused = api.ask("GET", place)
-    assert refused.status == 415 and "no saved state" in refused.body["detail"]
+    assert refused.status == 415 and "not a saved state" in refused.body["detail"]
 
 
 def test_in_the_shell_beside_a_program(user: User, tmp_path, space: str) -> None:
@@ -208,7 +208,7 @@ def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> Non
     assert json.loads(shown) == msgspec.to_builtins(found[1])
     api.good("PUT", f"/v1/spaces/{space}-bytes", {})
     api.good("PUT", f"/v1/spaces/{space}-bytes/data?offset=0", b"no state")
-    assert "no saved state" in user.run("log", f"{space}-bytes", "gold", code=1)
+    assert "not a saved state" in user.run("log", f"{space}-bytes", "gold", code=1)
 
 
 def test_the_time_of_a_line_leads_to_what_it_tells(user: User, tmp_path, space: str) -> None:
@@ -286,7 +286,7 @@ def test_edited_by_a_person(user: User, tmp_path, editor: Path, space: str) -> N
     said = editing.communicate(b"y\n", timeout=60)
     assert b"lvc 2" in said[0] and b"Expecting ',' delimiter: line 1 column 11" in said[1], said
     assert user.json("state", "show", space) == {"ann": 2, "bob": 3}
-    assert "is not at LVC 1 any more" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
+    assert "is no longer at LVC 1" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
 
 
 def test_an_edit_is_refused_when_somebody_was_quicker(
@@ -299,7 +299,7 @@ def test_an_edit_is_refused_when_somebody_was_quicker(
         room.save({"ann": 1})
         monkeypatch.setattr("click.edit", lambda filename: (room.save({"ann": 7}), Path(filename).write_text("[2]")))
         said = user.run("state", "edit", space, code=1)
-        assert "not at LVC 1 any more" in said
+        assert "no longer at LVC 1" in said
         assert Path(said.partition("your text is in ")[2].splitlines()[0]).read_text() == "[2]"
         assert room.load() == {"ann": 7}
 

@@ -172,7 +172,7 @@ def told_too(events, end):
 def check_outrun(all_rows, told, text, count):
     first, second = [one for one in reversed(all_rows) if one["total_bytes"] > BYTES // 4]
     assert first["reason"] is None
-    assert second["reason"].startswith("writes outrun it: it has to bring ")
+    assert second["reason"].startswith("writes outrun the transfer: ")
     assert second["total_bytes"] >= 0.9 * first["total_bytes"] and count == 1
     assert {one["state"] for one in all_rows} == {"done"}
     assert second["reason"] in text

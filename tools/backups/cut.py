@@ -108,7 +108,9 @@ class Cutter:
             except lastgood.LastgoodError as error:
                 self.failed[space.name] = error
             except StopAsyncIteration:
-                self.failed[space.name] = lastgood.NotFound(f"the snapshot of {space.name!r} is gone: run again")
+                self.failed[space.name] = lastgood.NotFound(
+                    f"the snapshot of {space.name!r} no longer exists; run the command again"
+                )
             else:
                 found.append(newest)
 

@@ -288,7 +288,9 @@ def owner_among(found: Iterable[Owner], asked: str | None, living: Owner, place:
     if len(meant) == 1:
         return meant.pop()
     there = f"{place} has backups of these clusters: {', '.join(sorted(map(str, known))) or 'none'}"
-    raise SeveralSpaces(f"{there}; name one with --cluster") if meant else NoBackup(f"{there}; not of {asked}")
+    raise (
+        SeveralSpaces(f"{there}; select one with --cluster") if meant else NoBackup(f"{there}; it has none of {asked}")
+    )
 
 
 def newest_of_each(backups: Sequence[Backup], runs: Iterable[Run]) -> dict[tuple[Origin, Owner | None], Backup]:
@@ -335,7 +337,7 @@ def moment_of(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text).astimezone(UTC)
     except (ValueError, OverflowError) as error:  # a time zone can push it beyond the last year
-        raise DamagedStream(f"{text!r} is no time") from error
+        raise DamagedStream(f"{text!r} is not a valid time") from error
 
 
 def rfc3339(at: datetime) -> str:
@@ -356,14 +358,14 @@ def decode_document(name: str, raw: bytes, kind: type[T]) -> T:
     """Decodes the document in the object `name`. Raises DamagedStream, NewerStream."""
     body = raw[:-_CHECK_BYTES]
     if seal_document(body) != raw:
-        raise DamagedStream(f"{name} does not have the bytes that its check says")
+        raise DamagedStream(f"{name} failed checksum verification")
     try:
         version = msgspec.json.decode(body, type=_Versioned).version
         if version != VERSION:
-            raise NewerStream(f"{name} has version {version}, known is {VERSION}")
+            raise NewerStream(f"{name} has unsupported version {version}, expected {VERSION}")
         found: Any = msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise DamagedStream(f"{name}: {error}") from error
     if not is_id(found.id) or f"/{found.space}/{found.id}" not in f"/{name}":
-        raise DamagedStream(f"{name} says that it is {found.id!r} of {found.space!r}")
+        raise DamagedStream(f"{name} identifies a different backup: {found.id!r} of {found.space!r}")
     return found  # type: ignore[no-any-return]

@@ -104,7 +104,7 @@ async def save(
     try:
         found = await if_there(store.kv.list(""))
     except lastgood.Forbidden:
-        raise lastgood.Forbidden("a run of backups reads all keys, so it needs a token without limits") from None
+        raise lastgood.Forbidden("a backup run reads all keys, so it requires an unrestricted token") from None
     if found is not None and any(one.key == FLEET_MAP and is_map(one.value) for one in found.entries):
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
     if found is None or not (before or found.entries):  # also if the nodes are of an older release
@@ -164,7 +164,7 @@ async def of_run(repository: Repository, run: Run) -> KeysBackup | None:
     for error in damaged.values():
         raise error
     if not shelf or not await _is_whole(repository, shelf[0]):
-        raise NoBackup(f"{repository.objects.place}: the keys of run {run.id} are gone, backup {run.keys}")
+        raise NoBackup(f"{repository.objects.place}: the keys of run {run.id} are missing (backup {run.keys})")
     return shelf[0]
 
 
@@ -208,7 +208,9 @@ def _raise_if_newer(
         folder, _, identity = name.removeprefix(FOLDER).removesuffix("/keys.json").partition("/")
         is_own = folder in (_folder(owner.folder), _folder(owner.name))
         if is_own and is_in_time(identity) and (found is None or identity > found.id):
-            raise DamagedStream(f"{error}; it may have the keys that you mean: delete it to use the one before")
+            raise DamagedStream(
+                f"{error}; it may contain the requested keys, so delete it if you want to use the previous backup"
+            )
 
 
 async def read(repository: Repository, saved: KeysBackup) -> AsyncIterator[_Rows]:
@@ -216,7 +218,7 @@ async def read(repository: Repository, saved: KeysBackup) -> AsyncIterator[_Rows
     for name, digest in zip(saved.part_names, saved.parts, strict=True):
         body = await repository.objects.get(name)
         if blake3(body).hexdigest(16) != digest:
-            raise DamagedStream(f"{name} does not have the bytes that keys.json says")
+            raise DamagedStream(f"{name} does not match the checksum in keys.json")
         rows: Any = msgspec.msgpack.decode(body, type=_Rows)
         yield rows
 

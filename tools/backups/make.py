@@ -155,9 +155,9 @@ async def check(repository: Repository, backup: Backup, backups: Sequence[Backup
     rows = stored_rows(repository.objects, backup.prefix, backup.tables)
     chosen, root = await choose(rows, below, page_size=backup.page_size, size=backup.size)
     if root.hex() != backup.root:
-        raise DamagedStream(f"the digests of {backup.id} make the root {root.hex()}, not {backup.root}")
+        raise DamagedStream(f"the digests of {backup.id} produce root {root.hex()}, expected {backup.root}")
     if len(chosen) != backup.pages:
-        raise DamagedStream(f"{backup.id} has {backup.pages} pages, {len(chosen)} differ from what it builds on")
+        raise DamagedStream(f"{backup.id} has {backup.pages} pages, but {len(chosen)} differ from its base backup")
     digests = PageDigests(stored_rows(repository.objects, backup.prefix, backup.tables), backup.page_size)
     wanted = chosen.frames(source.head.frame_pages)
     done = 0
@@ -167,9 +167,13 @@ async def check(repository: Repository, backup: Backup, backups: Sequence[Backup
                 continue
             number, pages = next(wanted, (None, None))
             if pages is None or number != item.frame.number or runs_of(pages) != item.frame.runs:
-                raise DamagedStream(f"frame {item.frame.number} of {backup.id} has other pages than differ")
+                raise DamagedStream(
+                    f"frame {item.frame.number} of {backup.id} does not contain the expected changed pages"
+                )
             if page_digests(item.frame.data, backup.page_size) != await digests.of(pages):
-                raise DamagedStream(f"frame {item.frame.number} of {backup.id} has pages of other digests")
+                raise DamagedStream(
+                    f"frame {item.frame.number} of {backup.id} contains pages that do not match their digests"
+                )
             done += len(item.frame.data)
             if progress is not None:
                 progress(done, source.bytes_in_all)
@@ -180,7 +184,7 @@ def _agree(backup: Backup, head: StreamHead) -> None:
     said = (backup.root, backup.base_root, backup.page_size, backup.size, backup.pages)
     base = head.base.hex() if head.base is not None else None
     if said != (head.root.hex(), base, head.page_size, head.size, head.pages):
-        raise DamagedStream(f"backup.json of {backup.id} and the head of its stream say different things")
+        raise DamagedStream(f"backup.json of {backup.id} does not match its stream header")
 
 
 # ---------------------------------------------------------------- bringing back
@@ -290,15 +294,15 @@ def encode_table(rows: Rows) -> bytes:
 def decode_table(raw: bytes | memoryview) -> Rows:
     """Decodes the rows of one object. Raises DamagedStream, NewerStream."""
     if len(raw) < HEAD.size:
-        raise DamagedStream(f"a table of digests of {len(raw)} bytes")
+        raise DamagedStream(f"digest table has an invalid length of {len(raw)} bytes")
     magic, version, zero, count, digest = HEAD.unpack_from(raw)
     if magic != MAGIC or zero:
-        raise DamagedStream(f"no table of digests: {bytes(magic)!r}, expected {MAGIC!r}")
+        raise DamagedStream(f"invalid digest table magic {bytes(magic)!r}, expected {MAGIC!r}")
     if version != TABLE_VERSION:
-        raise NewerStream(f"a table of digests of version {version}, known is version {TABLE_VERSION}")
+        raise NewerStream(f"unsupported digest table version {version}, expected {TABLE_VERSION}")
     body = memoryview(raw)[HEAD.size :]
     if len(body) != count * DIGEST_ROW.size or count > ROWS_MAX or _digest(body) != digest:
-        raise DamagedStream(f"a table of {count} digest rows does not have the bytes that its digest says")
+        raise DamagedStream(f"digest table with {count} rows failed checksum verification")
     try:
         return decode_rows(body)
     except ValueError as error:

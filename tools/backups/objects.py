@@ -93,7 +93,7 @@ class FolderObjects:
 
     def _file(self, name: str) -> str:
         if not name or any(part in ("", ".", "..") for part in name.split("/")):
-            raise StorageFailed(f"{name!r} is no name of an object")
+            raise StorageFailed(f"{name!r} is not a valid object name")
         return os.path.join(self._path, name)
 
     async def _do(self, work: Callable[..., T], *arguments: Any, but: type[OSError] | tuple[()] = ()) -> T:
@@ -112,7 +112,7 @@ class FolderObjects:
         try:
             await self._do(_put, self._path, self._file(name), body, _name_first, but=FileExistsError)
         except FileExistsError:
-            raise AlreadyThere(f"{self.place} has {name}") from None
+            raise AlreadyThere(f"{self.place} already contains {name}") from None
 
     async def get(self, name: str) -> bytes:
         try:
@@ -197,14 +197,14 @@ def _stage(root: str, folder: str) -> tuple[int, str]:
             staged = os.path.join(folder, f"{_STAGED}{secrets.token_hex(8)}")
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             return os.open(staged, flags, 0o600 | rights & 0o060), staged
-    raise FileNotFoundError(f"{folder} was removed {_TRIES_MAX} times while a file was put into it")
+    raise FileNotFoundError(f"{folder} was removed {_TRIES_MAX} times while a file was being written to it")
 
 
 def _get(path: str) -> bytes:
     with open(path, "rb", buffering=0) as file:
         nbytes = os.fstat(file.fileno()).st_size
         if nbytes > OBJECT_BYTES_MAX:
-            raise ObjectTooLarge(f"{path} has {nbytes} bytes, at most {OBJECT_BYTES_MAX}")
+            raise ObjectTooLarge(f"{path} has {nbytes} bytes; the limit is {OBJECT_BYTES_MAX}")
         return file.readall()
 
 

@@ -60,7 +60,7 @@ def decode_pack(raw: bytes) -> list[Item]:
     index = index_in(raw)
     backups, contents = decode_index(index), _decode(raw[len(index) :], list[Content])
     if [one.size for one in backups] != [len(one.data) for one in contents]:
-        raise DamagedStream("its contents are not those of its index")
+        raise DamagedStream("its contents do not match its index")
     return list(zip(backups, contents, strict=True))
 
 
@@ -75,12 +75,12 @@ def _encode(rows: object) -> bytes:
 def _decode(raw: bytes, kind: type[T]) -> T:
     version, body = int.from_bytes(raw[4:6]), raw[SECTION.size :]
     if seal_section(body, version) != raw:
-        raise DamagedStream("it does not have the bytes that its digest says")
+        raise DamagedStream("its contents do not match its digest")
     if version != VERSION:
-        raise NewerStream(f"it has version {version}, known is {VERSION}")
+        raise NewerStream(f"it has unsupported version {version}, expected {VERSION}")
     try:
         if not 0 <= (nbytes := zstandard.frame_content_size(body)) <= SECTION_BYTES_MAX:
-            raise DamagedStream(f"it has a section of {nbytes} bytes, at most {SECTION_BYTES_MAX}")
+            raise DamagedStream(f"it has a section of {nbytes} bytes; the limit is {SECTION_BYTES_MAX}")
         return msgspec.msgpack.decode(zstandard.decompress(body), type=kind)
     except (zstandard.ZstdError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise DamagedStream(str(error)) from error

@@ -147,7 +147,9 @@ class Packing:
 
     async def _why_missing(self, name: str, cutter: Cutter) -> Exception | None:
         """Returns None for a space below the run's prefix that was deleted before the moment."""
-        why = cutter.failed.get(name) or lastgood.NotFound(f"the snapshot of {name!r} is gone: run again")
+        why = cutter.failed.get(name) or lastgood.NotFound(
+            f"the snapshot of {name!r} no longer exists; run the command again"
+        )
         if self._scope.prefix is None or name not in self._infos or not isinstance(why, lastgood.NotFound):
             return why
         now = await if_there(self._store.space_info(name))
@@ -165,7 +167,7 @@ class Packing:
         if found.data is None:
             handle = await self._store.space(info.name)
             if handle.uid != info.uid:
-                return lastgood.NotFound(f"space {info.name!r} was deleted meanwhile: run again")
+                return lastgood.NotFound(f"space {info.name!r} was deleted during the backup; run the command again")
             return await begin_full(
                 repository, handle, await handle.get_snapshot(found.snapshot or 0), self._scope.cluster
             )
@@ -173,7 +175,7 @@ class Packing:
         if same and (same.backup.uid, same.backup.lvc, same.backup.root) == (info.uid, found.lvc, found.root):
             return same
         if (root := root_of_data(found.data, info.page_size).hex()) != found.root:
-            return WrongPage(f"the bytes of {info.name} make the root {root}, not {found.root}")
+            return WrongPage(f"the content of {info.name} has root {root}, expected {found.root}")
         return None
 
     async def _read(

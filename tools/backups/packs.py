@@ -190,7 +190,7 @@ class Packs:
         except _Moved:
             return []
         name, found = f"{self.prefix}{index.pack}.pack", {(one.space, one.id): content for one, content in items or ()}
-        lost = self.damaged.get(name) or DamagedStream(f"{name} lacks backups of its index")
+        lost = self.damaged.get(name) or DamagedStream(f"{name} lacks backups that its index lists")
         return [(one, found.get((one.space, one.id), lost)) for one in wanted]
 
     async def find(self, ids: Mapping[str, str], checked: Set[str] = frozenset()) -> AsyncIterator[Packed]:
@@ -316,7 +316,7 @@ class Packs:
                     await self.repack([pack], is_needed, now)
             elif there := there or sorted(self.unknown.keys() & self.names):
                 damage = self.damaged[f"{self.prefix}{there[0]}.pack"]
-                raise DamagedStream(f"{damage}; bytes of the space may stay in it until you delete that object")
+                raise DamagedStream(f"{damage}; it may still contain data from the space until you delete that object")
             else:
                 return
         raise StorageFailed(f"{self.objects.place}: other clients keep copying the backups: try again")

@@ -176,14 +176,14 @@ class PartsSource(OneStream):
             for frame, body in split_frames(raw):
                 found = await asyncio.to_thread(decoder.take, frame, body)
                 if decoder.identity != self.identity:
-                    raise DamagedStream(f"{self._objects.place}: another stream has taken the place of this one")
+                    raise DamagedStream(f"{self._objects.place}: this stream was replaced by another stream")
                 if head_alone:
                     break
                 if isinstance(found, PageFrame):
                     yield Pages(found, self.head.size)
             head_alone = False
         if not decoder.ended:
-            raise CutStream(f"{self._objects.place}: the last part has no end")
+            raise CutStream(f"{self._objects.place}: the last part has no end marker")
         yield StateEnd(self.head.size)
 
     async def _get(self, number: int) -> bytes:
@@ -195,7 +195,7 @@ class PartsSource(OneStream):
             self.moved.nbytes += len(raw)
             return raw
         except NoObject as error:
-            raise CutStream(f"part {number} of {parts_of(self.head.frames)} is not there ({error})") from error
+            raise CutStream(f"part {number} of {parts_of(self.head.frames)} is missing ({error})") from error
 
 
 async def open_parts(objects: Objects, prefix: str) -> PartsSource:

@@ -183,10 +183,14 @@ class Repository:
             for run in runs:
                 held, is_meant = run.spaces.get(space), all(one.may_be_of(run.owner) for one in backups)
                 if held and not held.depth and held.backup not in there and is_meant:
-                    damaged[held.backup] = DamagedStream(f"the pack with {space}@{held.backup} is gone or damaged")
+                    damaged[held.backup] = DamagedStream(f"the pack with {space}@{held.backup} is missing or damaged")
         later = max((one for one in damaged if not backups or one > backups[-1].id), default=None)
         if later is not None:
-            other = f"; it may be the newest one: name another, as {space}@{backups[-1].id}" if backups else ""
+            other = (
+                f"; it may be the newest backup, so select another explicitly, such as {space}@{backups[-1].id}"
+                if backups
+                else ""
+            )
             raise DamagedStream(f"{damaged[later]}{other}")
         if not backups:
             what = f"no backup {identity} of {space}" if identity is not None else f"no backup of {space}"
@@ -199,8 +203,7 @@ class Repository:
             for (_, of), one in newest.items()
         )
         return SeveralSpaces(
-            f"{self.objects.place} has backups of {len(newest)} different spaces named {space}; "
-            f"name the one that you mean: {names}"
+            f"{self.objects.place} has backups of {len(newest)} different spaces named {space}; specify one of: {names}"
         )
 
     def chain(self, backup: Backup, backups: Sequence[Backup]) -> list[Backup]:
@@ -210,7 +213,7 @@ class Repository:
         while (base := chain[-1].base) is not None:
             found = by_id.get(base)
             if found is None or found.root != chain[-1].base_root or found in chain:
-                lost = f"{chain[-1].id} of {backup.space} builds on {base}, which is gone or damaged"
+                lost = f"{chain[-1].id} of {backup.space} builds on {base}, which is missing or damaged"
                 raise NoBackup(f"{self.objects.place}: {lost}")
             chain.append(found)
         return chain[::-1]
@@ -335,8 +338,8 @@ class Repository:
             lost = {name, *objects} - {one.name async for one in self.objects.find(backup.prefix)}
             if lost or not stays:
                 await self.objects.delete(name)
-                what = min(lost) if lost else f"{backup.id} or what it builds on"
-                raise NoBackup(f"{self.objects.place}: {what} was deleted while it was needed: run again")
+                what = min(lost) if lost else f"{backup.id} or one of its base backups"
+                raise NoBackup(f"{self.objects.place}: {what} was deleted while in use; run the command again")
             self._named[name] = backup
         await self.objects.delete(self._intent(backup.space, backup.id))
 
@@ -386,7 +389,7 @@ class Repository:
             old = await self.delete_free(space, old, now, needed, half)
         await self.tidy(space, now)
         for identity, error in unreadable.items():
-            raise DamagedStream(f"no old backup was deleted, as {identity} may build on any: {error}")
+            raise DamagedStream(f"no old backup was deleted, because {identity} may depend on any of them: {error}")
         return [one.id for one in reversed(seen.backups) if one.id in old]
 
     async def deletable(self, space: str, identity: str | None, now: datetime) -> set[str]:

@@ -320,7 +320,7 @@ async def note_run(
     ):  # asked only now: a client that begins to delete later finds the run
         await repository.objects.delete(run.name)
         which = f"{min(lost)}@{spaces[min(lost)].backup}"
-        raise NoBackup(f"{repository.objects.place}: {which} was deleted meanwhile: run again")
+        raise NoBackup(f"{repository.objects.place}: {which} was deleted concurrently; run the command again")
     there = [one.name.removeprefix(folder).removesuffix(".json") async for one in repository.objects.find(folder)]
     there = [one for one in there if is_id(one)]
     old = set(there) - kept([Dated(one, moment_of(one[:16]), None) for one in there], keep, run.id)
@@ -409,11 +409,13 @@ async def broken_runs(
             async for _ in packs.read(packed, lost):
                 pass
         bad += [f"{space}@{packed[space]}" for space in sorted(lost)]
-        problem = f"{len(bad)} of its {len(run.spaces)} backups are gone or damaged, as {bad[0]}" if bad else None
+        problem = (
+            f"{len(bad)} of its {len(run.spaces)} backups are missing or damaged, including {bad[0]}" if bad else None
+        )
         try:
             saved = await keys.of_run(repository, run) if isinstance(run.keys, str) else None
             if saved is not None and saved.prefix in damaged_keys:
-                problem = problem or f"its keys are damaged, backup {saved.id}"
+                problem = problem or f"its keys are damaged (backup {saved.id})"
         except (NoBackup, DamagedStream) as error:
             problem = problem or str(error)
         if problem and [one async for one in repository.objects.find(name)]:  # else its rules have deleted it meanwhile
@@ -450,7 +452,9 @@ async def consistent(
     # A cluster counts even if its runs of that time are deleted: those of another cluster would have the wrong state.
     read, damaged = await repository.read_all(sorted(_newest(names) | ended), Run)
     for name in sorted(damaged.keys() & ended):
-        raise DamagedStream(f"{damaged[name]}; it may be the run that you mean: delete it to use the one before")
+        raise DamagedStream(
+            f"{damaged[name]}; it may be the requested run, so delete it if you want to use the previous run"
+        )
     runs = [run for run in read if any(name.startswith(prefix) for name in run.spaces)]
     if not runs and cluster is None and at is None:
         return OneMoment(await _of_one_moment(repository, prefix), None, [])
@@ -463,8 +467,8 @@ async def consistent(
     if not runs:
         when = f" that had ended by {rfc3339(at)}" if at is not None else ""
         others = ", ".join(sorted(str(one) for one in owners if not owner.has(one)))
-        hint = f"; --cluster chooses another: {others}" if others else ""
-        raise NoBackup(f"{place} has no run over such spaces of {owner}{when}{hint}")
+        hint = f"; use --cluster to select another: {others}" if others else ""
+        raise NoBackup(f"{place} has no run covering the requested spaces of {owner}{when}{hint}")
     # A run over all spaces with this prefix wins over newer ones that cover fewer.
     best = max(runs, key=lambda one: (one.prefix is not None and prefix.startswith(one.prefix), one.id))
     backups = {name: held.backup for name, held in best.spaces.items() if name.startswith(prefix)}
@@ -493,6 +497,8 @@ async def _of_one_moment(repository: Repository, prefix: str) -> dict[str, str]:
         which = f" of a space that begins with {prefix!r}" if prefix else ""
         raise NoBackup(f"{repository.objects.place} has no backup{which}")
     if not found or any(one.owner for one in found):  # their run failed, so they are not all
-        raise NoBackup(f"{repository.objects.place} has no complete run over such spaces: restore each by its name")
+        raise NoBackup(
+            f"{repository.objects.place} has no complete run covering the requested spaces; restore each space by name"
+        )
     last = max(found, key=lambda one: moment_of(one.created)).created
     return {one.space: one.id for one in found if one.created == last}

@@ -42,7 +42,7 @@ _PIECE: Final = r"(?!\.{1,2}(?:/|$))[^/?#]+"
 _PLACE: Final = re.compile(rf"s3://([a-z0-9][a-z0-9.-]{{1,61}}[a-z0-9])(?:/+({_PIECE}(?:/{_PIECE})*))?/*")
 _RETRIED: Final = frozenset({408, 409, 429, 500, 502, 503, 504})
 _AWAY: Final = (ConnectionError, HTTPClientError, IncompleteReadError, OSError)
-_ADVICE: Final = {403: "; check the credentials and their rights", 404: "; create the bucket or correct its name"}
+_ADVICE: Final = {403: "; check the credentials and their permissions", 404: "; create the bucket or correct its name"}
 _PAUSE_MAX_S: Final = 5.0
 
 
@@ -54,7 +54,7 @@ def parse_url(text: str) -> tuple[str, str]:
     """Splits `s3://bucket/prefix` into bucket and prefix (empty, or with a / at its end). Raises ValueError."""
     found = _PLACE.fullmatch(text)
     if found is None:
-        raise ValueError(f"{text!r} is no s3://bucket/prefix")
+        raise ValueError(f"{text!r} is not of the form s3://bucket/prefix")
     return found[1], f"{found[2]}/" if found[2] else ""
 
 
@@ -63,7 +63,7 @@ def _client(endpoint: str | None, region: str | None, credentials_file: str | No
     env = os.environ
     endpoint = endpoint or env.get("AWS_ENDPOINT_URL_S3") or env.get("AWS_ENDPOINT_URL") or None
     if endpoint is not None and "@" in endpoint:
-        raise ValueError("the endpoint is no http://host:port or https://host")
+        raise ValueError("the endpoint must be of the form http://host:port or https://host")
     session = Session(profile=(env.get("AWS_PROFILE") or "default") if credentials_file else None)
     if credentials_file:
         session.set_config_variable("credentials_file", credentials_file)
@@ -151,7 +151,7 @@ class S3:
                 if len(raw) <= OBJECT_BYTES_MAX:
                     return raw
             body.close()
-            raise ObjectTooLarge(f"{self.place}: {name} has {length or 'more'} bytes, at most {OBJECT_BYTES_MAX}")
+            raise ObjectTooLarge(f"{self.place}: {name} has {length or 'more'} bytes; the limit is {OBJECT_BYTES_MAX}")
 
         return await self._ask(name, work, {404: NoObject})
 
@@ -161,7 +161,9 @@ class S3:
             answer = await self._ask(prefix, partial(self._client.list_objects_v2, **asked))
             token = answer.get("NextContinuationToken")
             if answer.get("IsTruncated") and not token:  # missing objects would be taken for deleted
-                raise StorageFailed(f"{self.place}: a list goes on and does not say how: the server is too old")
+                raise StorageFailed(
+                    f"{self.place}: a truncated listing has no continuation token; the server is too old"
+                )
             asked = {**asked, "ContinuationToken": token} if answer.get("IsTruncated") else None
             for key, nbytes in sorted((one["Key"], one["Size"]) for one in answer.get("Contents", ())):
                 if key.startswith(self._prefix + prefix):
@@ -190,7 +192,7 @@ class S3:
             except ClientError as error:
                 said, about = error.response["Error"], error.response["ResponseMetadata"]
                 status, code = about["HTTPStatusCode"], said["Code"]
-                failure = f"HTTP {status}, {code}: {said.get('Message', 'no further word')}"
+                failure = f"HTTP {status}, {code}: {said.get('Message', 'no details')}"
                 if code == "RequestTimeTooSkewed" and not corrected and "date" in about["HTTPHeaders"]:
                     _sign_by(about["HTTPHeaders"]["date"])
                     corrected = True

@@ -36,7 +36,9 @@ class Unpacking:
         whole = await hidden.snapshot()
         try:
             if whole.root != one.root:
-                raise WrongRoot(f"what arrived of {one.space}@{one.id} has the root {whole.root}, expected {one.root}")
+                raise WrongRoot(
+                    f"the data received for {one.space}@{one.id} has root {whole.root}, expected {one.root}"
+                )
             if self._drill:
                 return whole, None
             head = StreamHead(
@@ -66,4 +68,4 @@ async def content_of(repository: Repository, backup: Packed) -> Content:
             async for items in packs.read(ids, lost):
                 for _, content in items:
                     return content
-    raise lost.get(backup.space) or NoBackup(f"{backup.space}@{backup.id} was deleted meanwhile")
+    raise lost.get(backup.space) or NoBackup(f"{backup.space}@{backup.id} was deleted during the restore")

@@ -76,19 +76,19 @@ def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, 
     Nothing is applied if any file has an error. Settings omitted from the files keep their values.
     """
     if watch and (dry_run or prune):
-        raise click.UsageError("--watch never deletes, and goes with neither --prune nor --dry-run")
+        raise click.UsageError("--watch cannot be combined with --prune or --dry-run")
     if prefix is not None and not prune:
-        raise click.UsageError("--prefix goes with --prune")
+        raise click.UsageError("--prefix requires --prune")
     if watch and not (place.is_file() or place.is_dir()):
         raise click.UsageError(f"{place} can be read only once: --watch needs a file or a directory")
     if watch:
-        with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {place}; Ctrl-C ends it"):
+        with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {place}; press Ctrl-C to stop"):
             asyncio.run(_watch(client, place))
         return
     with wrong_usage(NotDesired):
         desired = read_desired(files_of(place))
     if prune and not desired.spaces:
-        raise click.UsageError(f"{place} names no space: --prune would delete all")
+        raise click.UsageError(f"{place} declares no spaces, so --prune would delete all spaces")
     gone = prefix or "" if prune else None
     failed = client.run(lambda store: _once(client.out, store, desired, gone, dry_run, Releases(client)))
     if desired.backups:
@@ -225,7 +225,7 @@ async def _settle(out: Output, change: Change, *, dry_run: bool = False, drift: 
     action, kind, name, fields, make = change
     if action == "change" and (fixed := [field for field in FIXED if field in fields]):
         before, after = fields[fixed[0]]
-        return f"space {name}: {fixed[0]} is {before} for good, the files say {after}"
+        return f"space {name}: {fixed[0]} is {before} and cannot be changed, but the files specify {after}"
     try:
         if not dry_run:
             notice(await make())

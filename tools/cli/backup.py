@@ -111,7 +111,7 @@ def run(
     are still saved, and the exit status is 1.
     """
     if bool(spaces) == (prefix is not None):
-        raise click.UsageError("name spaces, or give --prefix ('' for all spaces)")
+        raise click.UsageError("specify space names or --prefix ('' for all spaces)")
     what = Chosen(spaces, prefix)
     kept = Keep(**{name.removeprefix("keep_"): many for name, many in keep.items()})
     rules = Rules(kept, 1 if full else full_every, keep_deleted_s, full)
@@ -161,7 +161,7 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
         is_brief = out.terminal and space is None and bool(await repository.all_packs())
         shelves = await repository.shelves(None if space is None else {space}, with_packs=not is_brief)
         if is_brief:
-            out.say("Backups in packs are not shown here: name a space, or use a pipe.")
+            out.say("Packed backups are not shown. To list them, specify a space or pipe the output.")
         if space is not None and not shelves:
             raise NoBackup(f"{place} has no backup of {space}")
         # A bucket has answered at least. A folder may have been misspelled.
@@ -171,7 +171,10 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
             ran.extend([_row_of(run) async for _, run in runs.all_runs(repository) if isinstance(run, Run)])
         for packs in await repository.all_packs():
             for damage in packs.damaged.values():
-                click.echo(readable(f"warning: {damage}; `lastgood backup verify` tells what that costs"), err=True)
+                click.echo(
+                    readable(f"warning: {damage}; run `lastgood backup verify` to see which backups are affected"),
+                    err=True,
+                )
         return list(shelves.items())
 
     found = _local(place, bucket, work)
@@ -283,11 +286,11 @@ def restore(
     Run it again to continue an interrupted restore.
     """
     if drill and (name is not None or replace):
-        raise click.UsageError("--drill makes no space: --space and --replace do not go with it")
+        raise click.UsageError("--drill cannot be combined with --space or --replace")
     if [all_, ref is not None, keys_below is not None].count(True) != 1:
-        raise click.UsageError("name one space, or give --all or --keys")
+        raise click.UsageError("specify one space, --all or --keys")
     if (ref is None and name is not None) or (not all_ and prefix is not None) or (ref and (cluster or at)):
-        raise click.UsageError("--space is for one space, --prefix, --at and --cluster go with --all")
+        raise click.UsageError("--space applies to a single space; --prefix, --at and --cluster require --all")
     restoring = Restoring(client, place, cluster, name, replace=replace, drill=drill)
 
     async def work(store: lastgood.Store, repository: Repository) -> None:

@@ -91,9 +91,10 @@ class Restoring:
         with self.report.telling("keys"):
             saved = await keys.of_run(repository, run) if run is not None and prefix is None else None
         if self.report.failed and self._replace:  # or the cluster would have a mix of two moments
-            how = "restore spaces by --prefix or by name, or an earlier run by --at"
+            how = "select spaces by name or with --prefix, or select an earlier run with --at"
             raise NoBackup(
-                f"nothing was restored, because {len(self.report.failed)} backups of the run are not whole: {how}"
+                f"nothing was restored, because {len(self.report.failed)} backups of the run are missing or damaged: "
+                f"{how}"
             )
         self._there = {Origin(one.name, one.uid, one.created): one.lvc async for one in store.spaces(prefix or "")}
         self.report.expect(len(chosen))
@@ -112,7 +113,7 @@ class Restoring:
         if saved is not None:
             await self._bring_keys(store, repository, saved, "")
         elif run and run.keys is UNSET and prefix is None and any(map(run.owner.has, await keys.owners(repository))):
-            click.echo("warning: no keys were restored: none of the time of that run are kept", err=True)
+            click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
 
     async def _read(self, packs: Packs, ids: dict[str, str]) -> AsyncIterator[list[Item]]:
         """Yields these backups. Reports those that can't be read, and removes them from `ids`."""
@@ -126,7 +127,7 @@ class Restoring:
     async def _is_needless(self, store: lastgood.Store, one: Backup) -> bool:
         if self._drill or self._there.get(one.origin) != one.lvc or not await has_state_of(store, one):
             return False
-        self.report.line(None, f"{one.space} is what its backup {one.id} holds", "spaces equal to their backups")
+        self.report.line(None, f"{one.space} already matches backup {one.id}", "spaces equal to their backups")
         return True
 
     async def _bring_packed(
@@ -177,7 +178,10 @@ class Restoring:
         told = {"backup": saved.id, "keys": done.written, "differ": done.differ, "drill": self._drill}
         self._out.line(told, text)
         if done.differ:
-            what = f"{len(done.differ)} keys hold something else and stay, as {done.differ[0]}: see --replace"
+            what = (
+                f"{len(done.differ)} keys with different values were skipped, including {done.differ[0]}; use "
+                "--replace to overwrite them"
+            )
             self.report.failed.append(Failure(what))
 
     async def _bring(self, store: lastgood.Store, repository: Repository, one: Backup, progress: Progress) -> None:

@@ -127,7 +127,9 @@ class Saving:
             by_undo = self._by_undo
             made = await self._make_all(store, repository, scope, infos, last, turn)
             if by_undo and not self._by_undo:
-                self._out.say("the undo log does not have every small space as of the moment: again, with snapshots")
+                self._out.say(
+                    "the undo log no longer covers every small space at the backup time; retrying with snapshots"
+                )
                 infos.clear()
                 infos |= await scope.infos(store)
                 made = await self._make_all(store, repository, scope, infos, last, turn)
@@ -135,7 +137,7 @@ class Saving:
             resumed = [one.backup for one in made.values() if one.went_on and not isinstance(one.backup, Packed)]
             if not any([await _has_changed(store, one) for one in resumed]) or (turn and self.report.failed):
                 return done
-        self.report.failed.append(Failure("other runs keep beginning backups of these spaces: run again"))
+        self.report.failed.append(Failure("other runs keep starting backups of these spaces; run the command again"))
         return done
 
     async def _make_all(
@@ -211,7 +213,7 @@ class Saving:
         gone, keep_s = await runs.deleted_spaces(repository, last, backups, now_utc()), self._rules.keep_deleted_s
         expired = {} if keep_s is None else await runs.expire(repository, scope.cluster, gone, keep_s, now_utc())
         for name, ids in expired.items():
-            text = f"{name}, which is no more: deleted {len(ids)}, kept the last"
+            text = f"{name} no longer exists: deleted {len(ids)}, kept the last"
             self.report.line({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
         await runs.note_run(repository, scope, last, backups, infos, self._rules.keep, now_utc(), gone, saved)
 
@@ -226,7 +228,7 @@ class Saving:
             with self.report.telling(name):
                 gone += await pruning.of_space(name, now_utc())
             if gone:
-                text = f"{name}: deleted {len(gone)} that need not stay"
+                text = f"{name}: deleted {len(gone)} under the retention policy"
                 self.report.line({"space": name, "deleted": gone}, text, "old backups deleted", len(gone))
 
         await in_parallel(sorted(due), AT_ONCE, prune)
@@ -240,7 +242,7 @@ class Saving:
     def _tell(self, made: Made) -> None:
         one = made.backup
         kind = "full" if one.base is None else "incremental"
-        text = f"{one.space}: {kind} backup {one.id}, {one.pages} pages, {size_text(one.bytes)}"
+        text = f"{one.space}: {kind} backup {one.id}, {one.pages} page{'s' * (one.pages != 1)}, {size_text(one.bytes)}"
         if made.unchanged:
             text = f"{one.space}: unchanged since backup {one.id}"
         document = {**asdict(one), "went_on": made.went_on, "unchanged": made.unchanged}

@@ -77,7 +77,7 @@ class Verifying:
                 if not isinstance(content, Content):
                     explained.add(problem := content)
                 elif (root := root_of_data(content.data, one.page_size).hex()) != one.root:
-                    problem = f"its bytes make the root {root}, not {one.root}"
+                    problem = f"its content has root {root}, expected {one.root}"
                 if problem or one.space not in self._sound[one.id]:  # two clients may have copied it
                     self._tell(one.space, one.id, problem, one.root, is_brief=is_brief)
             if is_brief:
@@ -85,7 +85,7 @@ class Verifying:
         for name, damage in packs.damaged.items():
             is_pack = name.endswith(".pack")
             if damage not in explained and identity is None and (is_pack or space is None):
-                self._tell(None, name, damage if is_pack else f"{damage}; that alone costs no backup")
+                self._tell(None, name, damage if is_pack else f"{damage}; this alone does not affect any backup")
 
     def _tell(
         self, space: str | None, identity: str, problem: object, root: str | None = None, *, is_brief: bool = False
@@ -111,6 +111,6 @@ class Verifying:
             found = [f"{len(bad) - broken} of {checked - broken} backups are damaged"] if len(bad) > broken else []
             found += [f"{broken} runs can't be restored"] if broken else []
             click.echo(readable(f"Error: {', '.join(found)}: {bad[0]}"), err=True)
-            click.echo("`lastgood backup run … --full` makes sound ones of what the cluster holds", err=True)
+            click.echo("`lastgood backup run … --full` creates intact backups of the cluster's current data", err=True)
             raise SystemExit(REFUSED)
         self._out.say(f"{checked} backups are good")

@@ -48,7 +48,7 @@ def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
     names = [name.strip() for name in only.split(",")] if only else list(measures)
     unknown = [name for name in names if name not in measures]
     if unknown:
-        raise click.UsageError(f"there is no measure {', '.join(unknown)}; choose from {', '.join(measures)}")
+        raise click.UsageError(f"unknown benchmark {', '.join(unknown)}; choose from {', '.join(measures)}")
 
     async def work(store: lastgood.Store) -> None:
         for name in names:
@@ -93,7 +93,7 @@ def quantile(times: list[float], q: float) -> float:
 
 def _report(client: Client, name: str, what: str, rate: float, times: list[float]) -> None:
     half, most = quantile(times, 0.5) * 1000, quantile(times, 0.99) * 1000
-    client.out.say(f"{what:<42} {rate:>9,.0f}/s   half within {half:.3g} ms, 99 % within {most:.3g} ms")
+    client.out.say(f"{what:<42} {rate:>9,.0f}/s   p50 {half:.3g} ms, p99 {most:.3g} ms")
     _print(client, f"{name}_per_s", rate, "1/s")
     _print(client, f"{name}_p50", half, "ms")
     _print(client, f"{name}_p99", most, "ms")
@@ -160,7 +160,7 @@ async def _rollback(client: Client, store: lastgood.Store, seconds: float, pages
             took.append(time.perf_counter() - before)
         half, most = statistics.median(took) * 1000, quantile(took, 0.99) * 1000
         what = f"rollback of {len(changed):,} changed pages of {pages:,}"
-        client.out.say(f"{what:<54} half within {half:.3g} ms, 99 % within {most:.3g} ms")
+        client.out.say(f"{what:<54} p50 {half:.3g} ms, p99 {most:.3g} ms")
         _print(client, f"rollback_{pages}_pages_15pct_p50", half, "ms")
         _print(client, f"rollback_{pages}_pages_15pct_p99", most, "ms")
         await room.unpin(good)

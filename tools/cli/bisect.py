@@ -68,7 +68,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
     found = client.run(work, doing="checking states")
     made = f"lvc:{found.bad}" + (f" of {moment(found.at)}" if found.at else "")
     if found.good is None:
-        raise Failure(f"the oldest state that can be checked, {made}, is bad already", bad=found.bad)
+        raise Failure(f"the oldest state that can be checked, {made}, is already bad", bad=found.bad)
 
     def human() -> None:
         client.out.say(f"the first bad state is {made}{f', by {who}' if (who := author(found)) else ''}")
@@ -77,7 +77,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
         else:
             client.out.say(f"what differs from now: lastgood sql {space}@lvc:{found.good} --diff")
         if found.bad - (found.good or 0) > 1:
-            client.out.say(f"nothing between lvc:{found.good} and lvc:{found.bad} is kept that could be checked")
+            client.out.say(f"no testable state is retained between lvc:{found.good} and lvc:{found.bad}")
         client.out.say(f"roll back: lastgood rollback {space} lvc:{found.good}")
 
     client.out.document(found, human)
@@ -92,5 +92,7 @@ def _check(words: list[str], content: bytes) -> bool | None:
         command = [word.replace(FILE, file.name) for word in words]
         status = subprocess.run(command, input=content, stdout=subprocess.DEVNULL, check=False).returncode
     if not 0 <= status < ENDS:
-        raise Failure(f"{words[0]} was ended by a signal (exit status {status}): nothing is known of this state")
+        raise Failure(
+            f"{words[0]} was terminated by a signal (exit status {status}), so this state could not be checked"
+        )
     return None if status == SKIP else status == 0

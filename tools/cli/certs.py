@@ -90,7 +90,7 @@ def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop
     and keys; run it with --drop-old-cas and copy ca.pem again.
     """
     if new_ca and drop_old_cas:
-        raise click.UsageError("--new-ca and --drop-old-cas are two steps: between them the nodes' own are renewed")
+        raise click.UsageError("--new-ca and --drop-old-cas are two steps; renew the node certificates between them")
     out = Output(as_json=as_json)
     try:
         if new_ca:
@@ -108,7 +108,7 @@ def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop
 
 def _show(folder: Path, issued: list[authority.Issued], as_json: bool, *, days: int, first: bool) -> None:
     if days >= authority.APPLE_DAYS:
-        told = f"Macs and iPhones refuse certificates that are valid for {authority.APPLE_DAYS} days or more"
+        told = f"macOS and iOS reject certificates that are valid for {authority.APPLE_DAYS} days or more"
         click.echo(f"warning: {told}", err=True)
     ca = (folder / CA_CERT).absolute()
     rows: list[dict[str, Any]] = [
@@ -130,6 +130,6 @@ def _show(folder: Path, issued: list[authority.Issued], as_json: bool, *, days: 
             click.echo(
                 f"# Each node gets its own pair and ca.pem. Keep {folder / authority.CA_KEY} away from all nodes."
             )
-            click.echo("# Peers' http must be https:// then; clients take --cacert or LASTGOOD_CACERT.")
+            click.echo("# Peer http addresses must now use https://. Clients need --cacert or LASTGOOD_CACERT.")
 
     Output(as_json=as_json).document({"ca": str(ca), "nodes": rows}, human)

@@ -125,7 +125,7 @@ class Client:
     @property
     def waiting(self) -> str:
         """Text to show while the nodes have not answered."""
-        return f"waiting for an answer from {', '.join(self.endpoints)}"
+        return f"waiting for a response from {', '.join(self.endpoints)}"
 
     def connect(self, endpoints: list[str] | None = None) -> lastgood.Store:
         return lastgood.connect(
@@ -149,7 +149,7 @@ class Client:
             async with self.connect() as store:
                 fleet = await store.fleet() if self.cluster else None
                 if self.cluster and fleet is None:
-                    raise lastgood.NotFound("--cluster is of a fleet, and this cluster belongs to none")
+                    raise lastgood.NotFound("--cluster requires a fleet, but this cluster does not belong to one")
                 one = None if fleet is None or self.cluster is None else fleet.only(self.cluster)
                 if one is not None:
                     one.misplaced = set()
@@ -157,10 +157,13 @@ class Client:
                 if store.stream.fleet and (fleet := await store.fleet()) is not None:
                     down = fleet.ever_down | fleet.down
                     for name, why in down.items():
-                        click.echo(readable(f"cluster {name} gave no answer: {why}"), err=True)
+                        click.echo(readable(f"cluster {name} did not respond: {why}"), err=True)
                     if isinstance(done, lastgood.SpacesRolledBack) and done.missing:
                         for name in sorted(done.missing.keys() - down.keys()):
-                            click.echo(readable(f"the spaces of cluster {name} stay: {done.missing[name]}"), err=True)
+                            click.echo(
+                                readable(f"the spaces of cluster {name} were not rolled back: {done.missing[name]}"),
+                                err=True,
+                            )
                 return done
 
         try:
@@ -242,10 +245,10 @@ def find_endpoints(given: str | None) -> tuple[list[str], Secrets]:
     try:
         found = last_endpoints()
     except BadClusterFile as error:
-        raise click.UsageError(f"{error}; or name nodes with --endpoints") from None
+        raise click.UsageError(f"{error}; or specify nodes with --endpoints") from None
     if not found:
         raise click.UsageError(
-            "no cluster is known: start one with `lastgood up`, or name nodes with --endpoints or LASTGOOD_ENDPOINTS"
+            "no cluster is known: start one with `lastgood up`, or specify nodes with --endpoints or LASTGOOD_ENDPOINTS"
         )
     folder = last_folder()
     return found, trust_of(folder) if folder is not None else Secrets()
@@ -257,7 +260,7 @@ def read_token(path: str) -> str:
     with wrong_usage(OSError, ValueError, what=f"--token-file {path}: "):
         words = words_in(path)
     if len(words) != 1:
-        hint = "; this is the table that nodes read, not a token" if is_token_table(path) else ""
+        hint = "; this is a node's token table, not a client token" if is_token_table(path) else ""
         raise click.UsageError(f"--token-file {path}: {len(words)} words, expected one token{hint}")
     return words[0]
 

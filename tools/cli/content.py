@@ -41,7 +41,9 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
     """Write a file (or - for stdin) to a space in one transaction. Returns once a quorum has stored it on disk."""
     piece = file.read(TX_BYTES_MAX + 1)
     if len(piece) > TX_BYTES_MAX:
-        raise click.UsageError(f"more than {TX_BYTES_MAX} bytes do not fit one transaction; use `lastgood import`")
+        raise click.UsageError(
+            f"the input exceeds the transaction limit of {TX_BYTES_MAX} bytes; use `lastgood import`"
+        )
     if not piece:
         raise click.UsageError("there is nothing to write: the file is empty")
 
@@ -88,7 +90,7 @@ def read(
     With --json, the bytes are base64-encoded unless they are written to a file.
     """
     if [ref, at_lvc, moment].count(None) < 2:
-        raise click.UsageError("--snapshot, --at-lvc and --at exclude each other")
+        raise click.UsageError("--snapshot, --at-lvc and --at are mutually exclusive")
     if output in _STDOUT:
         output = None
 
@@ -106,7 +108,10 @@ def read(
                 while piece:
                     count += len(piece)
                     if held is not None and count > _JSON_BYTES_MAX:
-                        raise click.UsageError(f"more than {_JSON_BYTES_MAX} bytes: use -o FILE with --json")
+                        raise click.UsageError(
+                            f"the data exceeds the JSON output limit of {_JSON_BYTES_MAX} bytes; use -o FILE with "
+                            "--json"
+                        )
                     sink.write(piece)
                     piece = await anext(pieces, b"")
                 sink.flush()
@@ -187,7 +192,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
     space, ref = source
     piped = file in _STDOUT
     if piped and sys.stdout.isatty():
-        raise click.UsageError("these bytes are nothing to look at: pipe them somewhere")
+        raise click.UsageError("refusing to write binary data to a terminal; redirect or pipe the output")
     if not os.path.isdir(file.parent):
         raise click.UsageError(f"the directory {file.parent} does not exist")
 

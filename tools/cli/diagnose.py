@@ -84,7 +84,7 @@ def diagnose(
     text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as written:
         written.write(text)
-    client.out.line({"file": str(path), "bytes": len(text.encode())}, f"wrote {path}: look at it, then send it")
+    client.out.line({"file": str(path), "bytes": len(text.encode())}, f"wrote {path}; review it before sending")
 
 
 def _result_or_problem(read: Callable[[T], Any], what: T) -> Any:

@@ -143,7 +143,9 @@ class Link:
         told = answer.getheader("Content-Digest", "")
         if told != f"sha-256=:{base64.b64encode(digest.digest()).decode()}:":
             raise http.client.HTTPException(
-                "it tells another digest" if told else "it tells no digest, as older releases do"
+                "the node reported a different digest"
+                if told
+                else "the node reported no digest; it may run an older release"
             )
         return answer.getheader("ETag", ""), whole
 
@@ -258,7 +260,7 @@ class Watcher:
             path, moment = "/data", {"at_lvc": version.lvc}
         etag, digest = self._link.fetch(into, digest, path, offset=offset, length=length, **moment)
         if etag != version.etag:
-            raise Refused(404, "the space has changed meanwhile")
+            raise Refused(404, "the space changed during the download")
         return digest
 
     def _drop(self) -> None:
@@ -290,7 +292,7 @@ class Watcher:
         if job.as_json:
             say(json.dumps({**facts, "exit_status": status, "took_s": took_s}))
         else:
-            ending = "done" if status == 0 else f"exit status {status}, tried again later"
+            ending = "done" if status == 0 else f"exit status {status}, will retry"
             say(f"{job.space}: lvc {facts['lvc']}, {size} bytes: {ending}")
 
 
@@ -309,7 +311,7 @@ def watch(job: Job) -> None:
                 watcher.look()
                 now, why = "", ""
             except NoLink as error:  # each node may have another reason
-                now, why = "no link, goes on trying", f": {error}"
+                now, why = "no connection, retrying", f": {error}"
             except (Refused, OSError) as error:  # an OSError is of the command or the disk
                 now, why = f"waits: {error}", ""
             if now != trouble:

@@ -79,13 +79,15 @@ async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool
         looked = await asyncio.gather(*(_look(name, store) for name, store in stores.items()))
         keys = [key for key, _, _ in looked]
         if twice := next((name for name, key in zip(stores, keys, strict=True) if keys.count(key) > 1), None):
-            raise lastgood.Conflict(f"{clusters[twice]} belongs to a cluster that is named twice")
+            raise lastgood.Conflict(f"{clusters[twice]} belongs to a cluster that is listed twice")
         made = new_map({name: urls for name, (_, urls, _) in zip(stores, looked, strict=True)})
         known = max((old for _, _, old in looked if old is not None), key=lambda old: old.version, default=None)
         if known is not None:
             if known.clusters.keys() != made.clusters.keys():
                 names = ", ".join(known.clusters)
-                raise lastgood.Conflict(f"these clusters are a fleet of {names} already, and that can't change")
+                raise lastgood.Conflict(
+                    f"these clusters already form a fleet of {names}, and its membership cannot be changed"
+                )
             made = msgspec.structs.replace(known, version=known.version + 1, clusters=made.clusters)
         elif split:
             made = msgspec.structs.replace(made, copied=await _split(stores, made))
@@ -93,8 +95,8 @@ async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool
             if old is None and (stray := await anext(_strays(name, store, made), None)) is not None:
                 what = "deleted space" if isinstance(stray, DeletedSpace) else "space"
                 raise lastgood.Conflict(
-                    f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {made.home(stray.name)}: "
-                    "take clusters without data, or make a new fleet of copies of one cluster with --split"
+                    f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {made.home(stray.name)}; "
+                    "use empty clusters, or use --split with copies of one cluster"
                 )
         for name, store in stores.items():
             steps = [KeyStep("set", FLEET_NAME, name.encode()), KeyStep("set", FLEET_MAP, msgspec.json.encode(made))]
@@ -118,7 +120,9 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     own = {one.key: one.value for one in (await store.stream.ask(requests.ListKeys(prefix=FLEET_KEYS))).entries}
     old = read_map(own.get(FLEET_MAP))
     if old is None and (taken := min(own.keys() - {SPLIT}, default=None)):
-        raise lastgood.Conflict(f"cluster {name} has the key {taken!r}, and a fleet needs all keys below {FLEET_KEYS}")
+        raise lastgood.Conflict(
+            f"cluster {name} has the key {taken!r}, but a fleet reserves all keys under {FLEET_KEYS}"
+        )
     if (was := own.get(FLEET_NAME, name.encode()).decode(errors="replace")) != name:
         raise lastgood.Conflict(f"{urls.urls[0]} belongs to cluster {was} of its fleet, not to cluster {name}")
     return key, ",".join(urls.urls), old
@@ -148,7 +152,7 @@ async def _split(stores: Mapping[str, lastgood.Store], made: Map) -> int:
     strays, deleted = dict[str, list[Stray]](), set[tuple[str, int]]()
     for name, store in stores.items():
         if await _newest_update(name, store) != copied:
-            raise _differ(f"clusters {made.first} and {name} have had other updates")
+            raise _differ(f"clusters {made.first} and {name} have different update histories")
         if other := min(await _keys(store) - keys, default=None):
             raise _differ(f"key {other[0]!r} of cluster {name} is not the same in cluster {made.first}")
         strays[name] = [one async for one in _strays(name, store, made)]
@@ -162,7 +166,7 @@ async def _split(stores: Mapping[str, lastgood.Store], made: Map) -> int:
         own = await if_there(stores[home].space_info(stray.name))
         if own is None or not isinstance(stray, lastgood.SpaceInfo):
             had = "has deleted the" if is_deleted else "has the"
-            raise _differ(f"cluster {name} {had} space {stray.name!r}, but cluster {home}, where it belongs, has not")
+            raise _differ(f"cluster {name} {had} space {stray.name!r}, but its home cluster {home} does not match")
         if not await _same(lastgood.Space(stores[name], stray), stray, lastgood.Space(stores[home], own), own):
             raise _differ(f"space {stray.name!r} of cluster {name} is not the same in cluster {home}, where it belongs")
 
@@ -185,13 +189,13 @@ async def _has_role(store: lastgood.Store, role: str) -> bool:
     """Tells whether a split has begun in this cluster. Raises Conflict if that was with other names."""
     found = await store.kv.get(SPLIT)
     if found is not None and found.value.decode() != role:
-        told = f"{store.endpoints.urls[0]} has begun to become cluster {found.value.decode()}, not {role}"
+        told = f"{store.endpoints.urls[0]} is already being converted to cluster {found.value.decode()}, not {role}"
         raise lastgood.Conflict(f"{told}: repeat the split with the same names")
     return found is not None
 
 
 def _differ(how: str) -> lastgood.Conflict:
-    return lastgood.Conflict(f"the clusters are not copies of one: {how}. Nothing was changed")
+    return lastgood.Conflict(f"the clusters are not copies of one cluster: {how}. Nothing was changed")
 
 
 async def _keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
@@ -201,7 +205,9 @@ async def _keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
 async def _newest_update(name: str, store: lastgood.Store) -> tuple[int, str]:
     """Returns its id and when it was opened. Raises Conflict if any update is open."""
     if (one := await newest(store, lambda one: one.state == "open")) is not None:
-        raise lastgood.Conflict(f"update {one.id} ({one.label}) is open in cluster {name}: confirm or abort it in all")
+        raise lastgood.Conflict(
+            f"update {one.id} ({one.label}) is open in cluster {name}; confirm or abort it in every cluster"
+        )
     return next(((one.id, one.opened) for one in await store.updates.list(limit=1)), (0, ""))
 
 
@@ -219,7 +225,9 @@ async def _remove(store: lastgood.Store, compared: lastgood.SpaceInfo) -> None:
     """Deletes the copy of a space for good. Raises Conflict if it was written to meanwhile."""
     space = lastgood.Space(store, compared)
     if (await space.take_over()).lvc != compared.lvc:  # from here on nobody else can write
-        raise lastgood.Conflict(f"space {space.name!r} was written to during the split, and stays: stop all programs")
+        raise lastgood.Conflict(
+            f"space {space.name!r} was written to during the split and was not deleted; stop all clients and retry"
+        )
 
     def delete() -> Awaitable[None]:
         return store.ask(requests.DeleteCopy(space=space.name, epoch=space.epoch))

@@ -76,7 +76,7 @@ def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> No
 def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
     """Delete a key. Succeeds even if the key does not exist."""
     if recurse and cas is not None:
-        raise click.UsageError("--cas is of one key, --recurse of many")
+        raise click.UsageError("--cas applies to a single key and cannot be combined with --recurse")
 
     async def remove(store: lastgood.Store) -> tuple[bool, bool]:
         known = bool((await store.kv.list(key)).entries) if recurse else await store.kv.get(key) is not None
@@ -151,7 +151,7 @@ def rollback(
     """Roll all keys that begin with PREFIX back to a time: 14:05, 'yesterday 18:00', '5m ago'."""
     then = time or index or undo
     if then is None or [time, index, undo].count(None) != 2:
-        raise click.UsageError("name a TIME, or an index with --to or --undo")
+        raise click.UsageError("specify a TIME, or an index with --to or --undo")
     if undo and dry_run:
         done = client.run(lambda store: store.kv.undo_dry_run(prefix, undo))
     elif undo:
@@ -164,7 +164,7 @@ def rollback(
     def human() -> None:
         out = client.out
         if not done.keys:
-            out.say(f"nothing to roll back: no key below {prefix!r} differs from then")
+            out.say(f"nothing to roll back: no key under {prefix!r} differs from the target state")
         elif dry_run:
             rows = [(one.key, _shown(one.value), _shown(one.then)) for one in done.changes or []]
             out.table(["key", "is", "was"], rows)

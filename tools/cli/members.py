@@ -17,11 +17,13 @@ from lastgood_server.tools.cli.refs import Duration, Word, when
 
 LOOK_S: Final = 0.1
 
-MEMBER: Final = Word("id", when(ID.match), "is not an id: letters, digits, . _ -, at most 64")
+MEMBER: Final = Word("id", when(ID.match), "is not a valid ID; use up to 64 letters, digits, '.', '_' or '-'")
 # The node checks them more strictly.
 _ADDRESS: Final = when(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
-HOST_PORT: Final = Word("HOST:PORT", _ADDRESS, "is no HOST:PORT, such as 10.0.0.4:7811")
-URL: Final = Word("URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is no URL, such as https://10.0.0.4:7801")
+HOST_PORT: Final = Word("HOST:PORT", _ADDRESS, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
+URL: Final = Word(
+    "URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is not a URL, such as https://10.0.0.4:7801"
+)
 
 
 @click.group(epilog="\b\nExample:\n  lastgood members list")
@@ -91,9 +93,9 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     member, already = client.run(work)
 
     if wait_s and member.role != "voter":
-        text = f"{member.id} is added, but no voter yet after {wait_s:g} s; `lastgood status` shows how far it is"
+        text = f"{member.id} was added, but is not yet a voter after {wait_s:g} s; `lastgood status` shows its progress"
         raise Failure(text, code="not_yet")
-    state = "is a learner and catches up; it becomes a voter by itself"
+    state = "is a learner and is catching up; it becomes a voter automatically"
     if already:
         state = "is a voter already; if it has lost its disk, remove it first"
     elif member.role == "voter":
@@ -116,7 +118,7 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
 def update(client: Client, member_id: str, raft: str | None, bulk: str | None, http: str | None) -> None:
     """Change a member's addresses. It keeps its data, its vote and any addresses that you omit."""
     if raft is bulk is http is None:
-        raise click.UsageError("name --raft, --bulk or --http")
+        raise click.UsageError("specify --raft, --bulk or --http")
 
     async def work(store: lastgood.Store) -> lastgood.Member:
         old = await store.member(member_id)

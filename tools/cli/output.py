@@ -152,10 +152,13 @@ def notice(document: Any) -> None:
     if text:
         click.echo(readable(text), err=True)
     if writers := getattr(document, "writers", None):
-        click.echo("These clients have written to this state lately, and can go on:", err=True)
+        click.echo("These clients recently wrote to this state and are still connected:", err=True)
         for one in writers:
-            click.echo(readable(f"  {one.client} from {one.address}, last at {moment(one.wrote)}"), err=True)
-        click.echo("If one of them is the bad version, it will spoil it again: stop it, then roll back.", err=True)
+            click.echo(readable(f"  {one.client} from {one.address}, last at about {moment(one.wrote)}"), err=True)
+        click.echo(
+            "If one of them runs the faulty version, it will corrupt the state again. Stop it, then roll back.",
+            err=True,
+        )
 
 
 def named(one: Any, members: str, **forms: Callable[[Any], Cell]) -> list[tuple[str, Cell]]:

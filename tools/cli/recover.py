@@ -49,7 +49,7 @@ def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> N
     DIR is the data directory of the surviving node. Changes stored only on the lost nodes are not recovered.
     """
     if not (folder / NAME).is_file():
-        raise click.UsageError(f"{folder} is no node's data directory: it has no file `{NAME}`")
+        raise click.UsageError(f"{folder} is not a node's data directory: it has no file `{NAME}`")
     new = cluster_id or f"recovered-{secrets.token_hex(4)}"
     try:
         lock = DataLock.take(folder)
@@ -68,15 +68,17 @@ def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> N
     finally:
         lock.release()
     document = {"cluster_id": new, "node": seen.node_id, "last_term": seen.last_term, "last_index": seen.last_index}
-    text = f'recovered: write cluster_id = "{new}" and join = true into the settings of {seen.node_id}; start it'
+    text = f'recovered: set cluster_id = "{new}" and join = true in the configuration of {seen.node_id}, then start it'
     Output(as_json=as_json).line(document, text)
 
 
 def _check_id(new: str, seen: Survivor) -> None:
     if new == seen.cluster_id:
-        done = f", and {seen.node_id} is its only member: start it as that" if seen.members == (seen.node_id,) else ""
+        done = (
+            f", and {seen.node_id} is its only member: start it with that ID" if seen.members == (seen.node_id,) else ""
+        )
         raise click.UsageError(
-            f"--as {new}: the directory belongs to a cluster of that id already{done}, or choose another id"
+            f"--as {new}: the directory already belongs to a cluster with that ID{done}, or choose another ID"
         )
     with wrong_usage(ConfigError, what=f"--as {new}: "):
         NodeConfig(id=seen.node_id, cluster_id=new, data="data")
@@ -86,10 +88,9 @@ def _warn(new: str, seen: Survivor) -> None:
     lost = ", ".join(name for name in seen.members if name != seen.node_id) or "other nodes"
     click.echo(
         f"{seen.node_id} becomes the only member of the new cluster {new}, with its log up to term {seen.last_term}, "
-        f"entry {seen.last_index}.\n"
-        f"Writes that {lost} acknowledged and {seen.node_id} never received are lost; nobody can tell whether there "
-        "are any.\nClients follow to the new cluster. The old members are refused until their data directories are "
-        "empty; don't start\nthem before.",
+        f"entry {seen.last_index}.\nWrites that {lost} acknowledged and {seen.node_id} never received are lost. There "
+        "is no way to tell whether any exist.\nClients switch to the new cluster automatically. The old members are "
+        "refused until their data directories\nare empty, so do not start them before then.",
         err=True,
     )
     if seen.level < LEAST.level:
@@ -143,7 +144,7 @@ def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
     folder = posixpath.normpath(folder)
     who = identities.read(system.disk, folder)
     if who is None:
-        raise FolderDamaged(f"{folder} has no identity: it is no node's data directory")
+        raise FolderDamaged(f"{folder} has no identity file, so it is not a node's data directory")
     config = NodeConfig(id=who.node_id, cluster_id=who.cluster_id, data=folder)
     with ThreadPoolExecutor(1) as pool:
         storage = NodeStorage(config, system, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))
@@ -151,7 +152,7 @@ def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
             journal, (name, found, level) = storage.journal, _cluster(storage)
             me = found.find(who.node_id)
             if me is None or not me.voter or me.incarnation != who.incarnation:
-                raise FolderDamaged(f"{who.node_id} does not vote in its cluster, so it may lack what others have")
+                raise FolderDamaged(f"{who.node_id} does not vote in its cluster, so it may lack committed data")
             members = tuple(one.id for one in found.members)
             seen = Survivor(who.node_id, name, members, journal.last_term, journal.last_index, level)
             if cluster_id is not None:
@@ -188,7 +189,7 @@ def _cluster(storage: NodeStorage) -> tuple[str, Configuration, int]:
                     name, found = first.cluster_id, Configuration.initial(first.incarnations)
             before = command
     if found is None:
-        raise FolderDamaged("the cluster was never opened: nothing was written, so there is nothing to recover")
+        raise FolderDamaged("the cluster was never initialized, so there is nothing to recover")
     return name, found, level
 
 

@@ -16,7 +16,7 @@ from lastgood_server.cluster.units import parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
 DAYS_MAX: Final = 36_500
-MOMENTS: Final = "a snapshot's number, @LABEL, lvc:N, update:LABEL or a time as 14:05, 'yesterday 18:00', '5m ago'"
+MOMENTS: Final = "a snapshot ID, @LABEL, lvc:N, update:LABEL or a time such as 14:05, 'yesterday 18:00' or '5m ago'"
 
 
 class Word(click.ParamType[Any]):
@@ -34,8 +34,20 @@ class Word(click.ParamType[Any]):
         except lastgood.BadRequest as error:
             self.fail(str(error), param, ctx)
         if found is None:
-            self.fail(f"{value!r} {self._expected}", param, ctx)
+            self.fail(self._error_text(value), param, ctx)
         return found
+
+    def _error_text(self, value: str) -> str:
+        return f"{value!r} {self._expected}"
+
+
+class Reference(Word):
+    """A snapshot or a moment. If the value looks like a label without its @, the error suggests that label."""
+
+    def _error_text(self, value: str) -> str:
+        if value[:1].isalpha() and is_space_name(value):
+            return f"{super()._error_text(value)}. Did you mean '@{value}'?"
+        return super()._error_text(value)
 
 
 class Duration(click.ParamType[Any]):
@@ -51,7 +63,7 @@ class Duration(click.ParamType[Any]):
         try:
             seconds = float(text) if text[-1:].isdecimal() else parse_ms(text) / 1000
         except ValueError:
-            self.fail(f"{text!r} is no time such as 30s, 5m, 1.5h or 1d", param, ctx)
+            self.fail(f"{text!r} is not a valid duration; use a value such as 30s, 5m, 1.5h or 1d", param, ctx)
         if not self._least_s <= seconds <= self._most_s:
             self.fail(f"{text!r} is not between {self._least_s:g} and {self._most_s:g} seconds", param, ctx)
         return seconds
@@ -121,21 +133,25 @@ def _program(text: str) -> list[str] | None:
     return words if words and shutil.which(words[0]) is not None else None
 
 
-PROGRAM: Final = Word("command", _program, "names no program that can be run")
-SPACE: Final = Word("space", when(is_space_name), "is no name of a space: letters, digits, '.', '_', '-', at most 128")
-SNAPSHOT: Final = Word("snapshot", when(is_snapshot_ref), "names no snapshot: write its number or @LABEL")
-LABEL: Final = Word("label", when(is_label), "is no label: at most 128 characters, no leading @, not all digits")
+PROGRAM: Final = Word("command", _program, "is not an executable command")
+SPACE: Final = Word(
+    "space", when(is_space_name), "is not a valid space name; use up to 128 letters, digits, '.', '_' or '-'"
+)
+SNAPSHOT: Final = Reference("snapshot", when(is_snapshot_ref), "is not a valid snapshot; use its ID or @LABEL")
+LABEL: Final = Word(
+    "label", when(is_label), "is not a valid label; use up to 128 characters, not all digits and without a leading @"
+)
 SPACE_OR_MOMENT: Final = Word(
     "space or moment",
     when(lambda text: is_space_name(text) or is_moment(text)),
-    f"is neither a name of a space nor a moment: {MOMENTS}",
+    f"is neither a space name nor a moment ({MOMENTS})",
 )
-MOMENT: Final = Word("moment", when(is_moment), f"is no moment: write {MOMENTS}")
-MOMENT_OR_LIVE: Final = Word(
-    "moment", when(lambda text: text == "live" or is_moment(text)), f"is no moment: write live, {MOMENTS}"
+MOMENT: Final = Reference("moment", when(is_moment), f"is not a valid moment; use {MOMENTS}")
+MOMENT_OR_LIVE: Final = Reference(
+    "moment", when(lambda text: text == "live" or is_moment(text)), f"is not a valid moment; use live, {MOMENTS}"
 )
-SPACE_AT: Final = Word("space[@moment]", _space_at, "is neither SPACE nor SPACE@SNAPSHOT nor SPACE@TIME")
-BYTES: Final = Word("size", _bytes, "is no size such as 65536, 512KiB or 64MiB")
-TIME: Final = Word("time", _time, "is no time as 14:05, 'yesterday 18:00' or '5m ago'")
+SPACE_AT: Final = Word("space[@moment]", _space_at, "is not of the form SPACE, SPACE@SNAPSHOT or SPACE@TIME")
+BYTES: Final = Word("size", _bytes, "is not a valid size; use a value such as 65536, 512KiB or 64MiB")
+TIME: Final = Word("time", _time, "is not a valid time; use a value such as 14:05, 'yesterday 18:00' or '5m ago'")
 NATURAL: Final = click.IntRange(0, LVC_MAX)
 EVERY: Final = Duration(1)

@@ -44,7 +44,7 @@ def _first(text: str) -> dict[str, list[str]] | None:
 )
 @click.option(
     "--weights",
-    type=Word("percent,…", _weights, "are no weights: numbers that rise to 100, with commas"),
+    type=Word("percent,…", _weights, "is not a valid list of weights; use comma-separated numbers that rise to 100"),
     default=",".join(f"{one:g}" for one in WEIGHTS),
     show_default=True,
     help="Percentage of users on the new version at each step.",
@@ -73,7 +73,7 @@ def _first(text: str) -> dict[str, list[str]] | None:
 )
 @click.option(
     "--first",
-    type=Word("attribute=value,…", _first, "is none of user=ann,bob and group=beta"),
+    type=Word("attribute=value,…", _first, "is not of the form user=ann,bob or group=beta"),
     help="Users who get the new version first, in a separate step.",
 )
 @click.option("--approve", is_flag=True, help="After each step wait for `lastgood route resume`.")
@@ -113,5 +113,5 @@ def _check(text: str | None, prometheus: str | None) -> Check | None:
     if text.startswith(("http://", "https://")):
         return lastgood.url_check(text)
     if prometheus is None:
-        raise click.UsageError("--check is a URL, or an expression for the --prometheus that is named too")
+        raise click.UsageError("--check must be a URL, or a PromQL expression together with --prometheus")
     return lastgood.metric_check(prometheus, text)

@@ -98,9 +98,11 @@ def repair(
     if undo and (
         any(one is not None for one in (prefix, names, since, until, command)) or steps or or_before or rolled_back_too
     ):
-        raise click.UsageError("--undo takes all spaces of the repair, and only --add and --dry-run")
+        raise click.UsageError("--undo applies to all spaces of the repair and accepts only --add and --dry-run")
     if not undo and (add or not since or not command or (prefix is None) == (names is None)):
-        raise click.UsageError("--add goes with --undo" if add else "name --prefix or --names, --since and --run")
+        raise click.UsageError(
+            "--add requires --undo" if add else "specify --since, --run, and either --prefix or --names"
+        )
     chosen = None if names is None else names_in(names)
 
     async def work(store: lastgood.Store) -> lastgood.Repaired:
@@ -124,7 +126,7 @@ def repair(
         done = replace(client, unreachable_s=client.timeout_s).run(told, doing="checking spaces")
     except KeyboardInterrupt:
         if not dry_run:
-            click.echo("spaces that were saved stay so; repeat the command to go on", err=True)
+            click.echo("spaces that were saved keep their changes; run the command again to resume", err=True)
         raise
     client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
     if done.left:

@@ -30,7 +30,7 @@ def _once(context: click.Context, option: click.Parameter, values: tuple[Any, ..
     parts than the user means."""
     if len(values) > 1:
         instead = "join the conditions with `and` or `or`" if option.name == "where" else "run one rollback for each"
-        raise click.BadParameter(f"give it once; {instead}")
+        raise click.BadParameter(f"specify it only once; {instead}")
     return values[0] if values else None
 
 
@@ -107,23 +107,23 @@ def rollback(
             space, target, chosen["names"] = target, None, [space]
         if lvc is not None or if_lvc is not None or keep_new or target is not None:
             raise click.UsageError(
-                "--where, --only, --by and --names go with one moment, and none of --lvc and --keep-new"
+                "--where, --only, --by and --names accept one moment and cannot be combined with --lvc or --keep-new"
             )
         if (space is None) == (update is None) and (space is not None or where is None):
-            raise click.UsageError("name a moment to roll back to, or with --where what is bad")
+            raise click.UsageError("specify a moment to roll back to, or a condition with --where")
         how = {"to": space, "update": update, "or_before": or_before, **chosen}
         selective(client, prefix, reason, dry_run=dry_run, **how)
         return
     if prefix is not None or space is None or not is_space_name(space):
         if target is not None or lvc is not None or if_lvc is not None or (space is None) == (update is None):
-            raise click.UsageError("many spaces roll back to a @LABEL, to a time or with --update LABEL|ID")
+            raise click.UsageError("to roll back multiple spaces, specify a @LABEL, a time or --update LABEL|ID")
         if prefix is None and space is not None and not space.startswith("@"):
-            raise click.UsageError(f"name the space to roll back to {space!r}, or --prefix for many")
+            raise click.UsageError(f"specify the space to roll back to {space!r}, or use --prefix for multiple spaces")
         how = {"to": space, "update": update, "keep_new": keep_new, "or_before": or_before}
         _many(client, prefix, reason, dry_run=dry_run, **how)
         return
     if [target, lvc, update].count(None) != 2:
-        raise click.UsageError("name a moment (ID, @LABEL or a time), --lvc N or --update LABEL|ID")
+        raise click.UsageError("specify a moment (ID, @LABEL or a time), --lvc N or --update LABEL|ID")
 
     fields: StateDiff | None = None
     then: str | None = None
@@ -158,7 +158,10 @@ def _tell_one(
 ) -> None:
     """Prints the answer for one space. `then`: the time that was named."""
     if isinstance(done, lastgood.DryRun):
-        out.say(f"{done.pages_changed} pages would change" + (f", back to {then}" if then else ""))
+        out.say(
+            f"{done.pages_changed} page{'s' * (done.pages_changed != 1)} would change"
+            + (f", back to {then}" if then else "")
+        )
         _tell_undone(out, "changes to undo", done)
         if done.ranges:
             out.table(["first page", "count"], done.ranges)
@@ -180,7 +183,7 @@ async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
     except lastgood.NotFound:
         async for one in store.deleted_spaces(name):
             if one.name == name:
-                way = f"`lastgood space restore {name}` brings it back, then it can be rolled back"
+                way = f"run `lastgood space restore {name}` before rolling it back"
                 raise lastgood.NotFound(f"space {name!r} was deleted at {moment(one.deleted)}: {way}") from None
         raise
 
@@ -191,7 +194,7 @@ def names_in(file: IO[bytes]) -> list[str]:
     is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     names = raw.decode("utf-16" if is_wide else "utf-8-sig", "replace").split()
     if not names:
-        raise click.UsageError("--names: the file names no space")
+        raise click.UsageError("--names: the file contains no space names")
     return names
 
 
@@ -202,15 +205,18 @@ async def _check_label(store: lastgood.Store, to: str | None) -> None:
     prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=to))).prefixes or []
     if len(prefixes) > 1:
         choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:SHOWN])
-        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which to roll back, {choices}")
+        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes; select one with {choices}")
 
 
 async def _tell_of_others(store: lastgood.Store, label: str) -> None:
     """Warns if recent updates of that label covered different spaces: without a prefix only the newest is undone."""
     updates = [one for one in await store.updates.list() if one.label == label]
     if len({one.prefix or frozenset(part.space for part in one.spaces) for one in updates}) > 1:
-        text = f"only the newest update {label!r} is meant, number {updates[0].id}. Other spaces had their own"
-        notice({"notice": f"{text}: name them with --prefix"})
+        text = (
+            f"only the newest update {label!r} (ID {updates[0].id}) is selected. Other spaces had separate updates "
+            "with that label"
+        )
+        notice({"notice": f"{text}; select them with --prefix"})
 
 
 def _run(
@@ -222,7 +228,9 @@ def _run(
     except KeyboardInterrupt:
         if dry_run:
             raise
-        told = "the cluster goes on with a rollback that it has got; `lastgood history` shows it when it is done"
+        told = (
+            "if the cluster received the rollback, it will continue; `lastgood history` shows it once it has finished"
+        )
         raise failure(lastgood.UnknownOutcome(told)) from None
 
 
@@ -239,14 +247,14 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         how["to"], _ = await fixed(store, how["to"])
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    doing = "looking up what they were then"
+    doing = "looking up past states"
     done = _run(client, work, doing, dry_run=dry_run)
 
     def human() -> None:
         if done.only:  # the undo of a part
             _tell_chosen(client.out, done, {**how, "where": None, "by": None})
             return
-        names = ["went back", "changes undone", "deleted, made since", "restored, deleted since"]
+        names = ["rolled back", "changes undone", "deleted, made since", "restored, deleted since"]
         if dry_run:
             names = ["to roll back", "changes to undo", "to delete, made since", "to restore, deleted since"]
         then = None if done.to is None else time_told(time_of(done.to, datetime.now().astimezone()))
@@ -270,7 +278,7 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
 
 def _why_nothing(done: lastgood.SpacesRolledBack, where: str | None, by: str | None) -> str:
     if done.without:
-        return "what matches is named below"
+        return "the matching spaces are listed below"
     none = f"none matches {where!r}" if where else f"none differs from {done.to}"
     if by:
         none = f"none {f'that matches {where!r} ' if where else ''}has a change by {by!r} to roll back"
@@ -290,7 +298,7 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    done = _run(client, work, "looking for what is bad", dry_run=dry_run)
+    done = _run(client, work, "searching for matching spaces", dry_run=dry_run)
     client.out.document(done, lambda: _tell_chosen(client.out, done, how))
 
 

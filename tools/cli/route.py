@@ -49,7 +49,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
         return
     if version not in {rules.default, *(one.target for one in rules.cohorts), *(one.target for one in rules.weights)}:
         again = f"lastgood route start {service} {shell_word(version)} --percent 10"
-        click.echo(f"{version} was there before, and nobody meets it now: `{again}` brings it back", err=True)
+        click.echo(f"{version} already exists but receives no traffic; run `{again}` to route users to it", err=True)
 
 
 @route.command("weight", epilog="\b\nExample:\n  lastgood route weight shop 50")
@@ -216,7 +216,7 @@ def render_nginx(
     if output is None and (watch or reload_ is not None):
         raise click.UsageError("--watch and --reload need --output")
     if output is not None and os.path.exists(output) and not os.path.isfile(output):
-        raise click.UsageError(f"--output {output} is no ordinary file; without --output the route is printed")
+        raise click.UsageError(f"--output {output} is not a regular file; omit --output to print the route")
     with wrong_usage(ValueError, what="--reload: "):
         if reload_ is not None and not shlex.split(reload_):
             raise ValueError("the command is empty")
@@ -243,7 +243,7 @@ def render_nginx(
             await asyncio.wait({changed}, timeout=None if failed is None else AGAIN_S)
 
     try:
-        client.run(follow, doing=f"waiting for changes of route {service}; Ctrl-C ends it" if watch else None)
+        client.run(follow, doing=f"waiting for changes to route {service}; press Ctrl-C to stop" if watch else None)
     except KeyboardInterrupt:
         return
 
@@ -272,7 +272,7 @@ def _write(client: Client, text: str, output: str | None, reload_: str | None) -
     except OSError as error:
         return f"{reload_!r} can't be run: {error}"
     if status:
-        return f"{reload_!r} ended with {status}; {path} has the new route"
+        return f"{reload_!r} exited with status {status}; {path} has the new route"
     install_file(RealDisk(), runs, mark.encode())
     return None
 

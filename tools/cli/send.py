@@ -213,14 +213,14 @@ def send(
     snapshot is taken.
     """
     if (target is None) == (to is None):
-        raise click.UsageError("name a file, -, a directory or a bucket, or give --to")
+        raise click.UsageError("specify a file, -, a directory, a bucket or --to")
     if to is None and (to_token_file or to_cacert or to_space or replace):
-        raise click.UsageError("--to-token-file, --to-cacert, --to-space and --replace go with --to")
+        raise click.UsageError("--to-token-file, --to-cacert, --to-space and --replace require --to")
     if target == "-" and sys.stdout.isatty():
-        raise click.UsageError("a stream is nothing to look at: pipe it somewhere")
+        raise click.UsageError("refusing to write a binary stream to a terminal; redirect or pipe the output")
     token = _token(resume) if resume is not None else None
     if token is not None and target != "-":
-        raise click.UsageError("--resume goes with -: everything else knows what it has")
+        raise click.UsageError("--resume applies only to -; other destinations resume automatically")
     objects = open_objects(target, bucket) if target is not None and (is_bucket(target) or is_folder(target)) else None
     packed = CODEC_NAMES[codec]
 
@@ -235,7 +235,10 @@ def send(
         done = client.run(work)
     except CAUGHT as error:
         raise stopped(error) from None
-    text = f"sent {done['space']}@{done['snapshot'] or source[1]}: {done['pages']} pages, {size_text(done['bytes'])}"
+    text = (
+        f"sent {done['space']}@{done['snapshot'] or source[1]}: {done['pages']} page{'s' * (done['pages'] != 1)}, "
+        f"{size_text(done['bytes'])}"
+    )
     if target == "-":  # stdout has the stream
         click.echo(text, err=True)
     else:
@@ -268,7 +271,7 @@ async def _looked_at(store: lastgood.Store, space: str, ref: str | None, base: s
         done = True
     finally:
         if ref is None and not done:
-            click.echo(f"snapshot {snapshot.id} is kept for a day: go on with {space}@{snapshot.id}", err=True)
+            click.echo(f"snapshot {snapshot.id} is kept for a day; resume with {space}@{snapshot.id}", err=True)
         await let_go(held)
         if ref is None and done:
             await delete_taken(handle, snapshot)
@@ -330,8 +333,8 @@ def _checked(outgoing: Outgoing, token: ResumeToken | None) -> int:
         return 0
     if token.identity != outgoing.identity:
         raise click.UsageError(
-            f"the token is of the stream {token.identity.hex()} of a snapshot with the root {token.root.hex()}; "
-            f"this one is {outgoing.identity.hex()} with {outgoing.head.root.hex()}"
+            f"the resume token is for stream {token.identity.hex()} with snapshot root {token.root.hex()}, but this "
+            f"is stream {outgoing.identity.hex()} with root {outgoing.head.root.hex()}"
         )
     return token.frames
 
@@ -406,7 +409,7 @@ def receive(
     token that this command prints when it stops; --pending also shows it.
     """
     if sum((source is not None, pending, abort is not None)) != 1:
-        raise click.UsageError("name a file, -, a directory or a bucket; or give --pending, or --abort")
+        raise click.UsageError("specify a file, -, a directory, a bucket, --pending or --abort")
     try:
         if pending:
             _show_pending(client)

@@ -56,7 +56,7 @@ def skip(
     --timeout for them, and fails if any member has applied the entry. It is safe to run twice.
     """
     if copy and all_updates:
-        raise click.UsageError("--copy skips nothing, so it takes no --all-updates")
+        raise click.UsageError("--copy cannot be combined with --all-updates")
     client = make_client(endpoints, token_file, cacert, timeout_s, as_json)
     asked = requests.SkipEntry(entry=entry, copy=copy, without=[*without], all_updates=all_updates, dry_run=dry_run)
     try:
@@ -92,7 +92,7 @@ async def _skip(client: Client, asked: requests.SkipEntry) -> answers.SkippedEnt
             if final or time.monotonic() > deadline:
                 raise
         if time.monotonic() > deadline:
-            raise Failure(f"not all halted nodes have gone on within {client.timeout_s:g} s; see `lastgood status`")
+            raise Failure(f"not all halted nodes resumed within {client.timeout_s:g} s; see `lastgood status`")
         await asyncio.sleep(AGAIN_S)
 
 
@@ -121,8 +121,8 @@ async def _require_unapplied(client: Client, entry: int) -> None:
             continue
         if applied >= entry:
             raise Failure(
-                f"{endpoint} has applied entry {entry}, so a skip could lose an acknowledged write. Let the halted "
-                f"nodes reach it, then `lastgood skip {entry} --copy`",
+                f"{endpoint} has applied entry {entry}, so a skip could lose an acknowledged write. Make sure that "
+                f"the halted nodes can reach that node, then run `lastgood skip {entry} --copy`",
                 code="conflict",
             )
 
@@ -144,7 +144,7 @@ def _lines(done: answers.SkippedEntry, dry_run: bool) -> list[str]:
         return [f"entry {entry} is applied, and no running member has halted there"]
     if done.action == "copy":
         verb = "would copy" if dry_run else "copying"
-        return [f"{halted}: {verb} a state that has entry {entry}; `lastgood status` shows how far that is"]
+        return [f"{halted}: {verb} a state that has entry {entry}; `lastgood status` shows the progress"]
     more = f" and {done.operations - len(done.named)} more" if done.operations > len(done.named) else ""
     tense = "was" if done.action == "skipped_before" else "would be" if dry_run else "is"
     lines = [f"entry {entry} {tense} skipped" + (f": {', '.join(done.named)}{more}" if done.named else "")]

@@ -43,10 +43,10 @@ def create(
 ) -> None:
     """Take a snapshot of a space, or of several spaces at the same moment."""
     if bool(spaces) == (prefix is not None):
-        raise click.UsageError("name spaces, or give --prefix")
+        raise click.UsageError("specify space names or --prefix")
     many = prefix is not None or len(spaces) > 1
     if many and kind != "auto":
-        raise click.UsageError("--kind goes with one space")
+        raise click.UsageError("--kind applies only to a single space")
 
     async def take(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
         if label is not None:
@@ -92,7 +92,7 @@ def show(client: Client, place: tuple[str, str | None], ref: str | None) -> None
     """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
     space, at = place
     if (at is None) == (ref is None):
-        raise click.UsageError(f"name one snapshot, as in `{space} 2` or `{space}@2`")
+        raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
     ref = str(SNAPSHOT.convert(at or ref, None, None))
     found = client.on(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(found, lambda: _show(client.out, found))
@@ -109,7 +109,9 @@ def diff(client: Client, space: str, a: str, b: str) -> None:
     found = client.on(space, lambda handle: handle.diff(a, other))
 
     def human() -> None:
-        client.out.say(f"{found.pages_changed} pages changed ({size_text(found.bytes_changed)})")
+        client.out.say(
+            f"{found.pages_changed} page{'s' * (found.pages_changed != 1)} changed ({size_text(found.bytes_changed)})"
+        )
         if found.ranges:
             client.out.table(["first page", "count"], found.ranges)
 
@@ -157,7 +159,7 @@ def delete(client: Client, space: str, ref: str) -> None:
         gone = await handle.get_snapshot(ref)
         await handle.delete_snapshot(gone.id)
         near = (await handle.info()).undo_from_lvc <= gone.lvc
-        return f"; `lastgood rollback {space} lvc:{gone.lvc}` still leads there" if near else ""
+        return f"; `lastgood rollback {space} lvc:{gone.lvc}` can still restore that state" if near else ""
 
     document = {"space": space, "deleted": ref}
     client.out.line(document, f"deleted snapshot {ref} of {space}{client.on(space, work)}")

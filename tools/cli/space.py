@@ -92,7 +92,7 @@ def create(
         with suppress(lastgood.NotFound):
             await store.space_info(name)
             change = "; `lastgood space set` changes its policy" if given else ""
-            click.echo(f"space {name} exists already; it stays as it is{change}", err=True)
+            click.echo(f"space {name} already exists and was not changed{change}", err=True)
         handle = await store.space(
             name,
             create=True,
@@ -119,11 +119,11 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     """
     given: dict[str, float | None] = {key: value for key, value in policy.items() if value is not None}
     if no_ttl and "ttl_s" in given:
-        raise click.UsageError("--ttl-s and --no-ttl exclude each other")
+        raise click.UsageError("--ttl-s and --no-ttl are mutually exclusive")
     if no_ttl:
         given["ttl_s"] = None
     if not given:
-        raise click.UsageError("name what is to change, such as --ring 32")
+        raise click.UsageError("specify a setting to change, such as --ring 32")
     changed = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**given)))  # type: ignore[arg-type]
     client.out.document(changed, lambda: _show(client.out, changed))
 
@@ -213,10 +213,10 @@ def delete(client: Client, name: str, if_lvc: int | None) -> None:
             async for one in first(store.deleted_spaces(name), 100):
                 if one.name == name:
                     if any(node.disk is not None and node.disk.full for node in (await store.cluster()).nodes):
-                        return "a disk is full, so that nothing of it is kept"
+                        return "it cannot be restored, because a disk is full"
                     held = f", and so does update {one.held_by} unless it is confirmed" if one.held_by else ""
                     return f"`lastgood space restore {name}` undoes it{held}"
-        return "nothing of it is kept"
+        return "it cannot be restored"
 
     undo = client.run(work)
     client.out.line({"deleted": name}, f"deleted {name}; {undo}")
@@ -232,7 +232,7 @@ def restore(client: Client, names: tuple[str, ...], uid: int | None) -> None:
     Deleted spaces are retained for a week, or less if disk space is needed.
     """
     if uid is not None and len(names) > 1:
-        raise click.UsageError("--uid is of a single space")
+        raise click.UsageError("--uid applies only to a single space")
 
     async def work(store: lastgood.Store) -> None:
         for name in names:

@@ -65,7 +65,7 @@ def sql(
     if diff and (at is None or queries):
         raise click.UsageError("--diff takes SPACE@SNAPSHOT or SPACE@TIME, and no query")
     if [mode is not None, as_csv, client.out.as_json].count(True) > 1:
-        raise click.UsageError("--mode, --csv and --json exclude each other")
+        raise click.UsageError("--mode, --csv and --json are mutually exclusive")
     typed = not queries and sys.stdin.isatty()
     usual = "list" if not queries and not typed else "box" if client.out.terminal else "column"
     style = Style("csv" if as_csv else "jsonl" if client.out.as_json else mode or usual, headers)
@@ -133,7 +133,7 @@ def _stopped(error: Stopped, script: bool, local: bool) -> Failure:
     """Converts a failed statement into a `Failure`. For a `script` it names the line, and the last committed one."""
     told = _failure(error.__cause__ or error, local)
     went_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
-    text = "the database was rolled back while this ran" if went_back else told.message
+    text = "the database was rolled back during execution" if went_back else told.message
     if script:
         text = f"line {error.line}: {text}"
     if went_back:
@@ -264,7 +264,7 @@ def _table(db: apsw.Connection, schema: str, name: str) -> Table | None:
     keys = [column for column, place, _ in sorted(found, key=lambda one: one[1]) if place]
     foreign = [one for (one,) in list(db.execute(COLLATIONS, (name, schema))) if not _is_known(db, one)]
     if foreign and db.execute("select wr from pragma_table_list(?) where schema = ?", (name, schema)).get:
-        raise Unreadable(f"its primary key has the application's own collation {foreign[0]}")
+        raise Unreadable(f"its primary key uses the application-defined collation {foreign[0]}")
     if foreign or not keys:
         lower = {column.lower() for column in columns}
         keys = [next(alias for alias in ("rowid", "_rowid_", "oid") if alias not in lower)]

@@ -68,8 +68,8 @@ class Sample:
             return None
         name, option = _SEPARATORS[likely]
         if likely in first:
-            return f"is read as one column, but has {name}: to split at them, use {option}"
-        return f"is read as one column, but later lines have {name}: --skip N leaves out a title"
+            return f"is read as one column, but has {name}; to use them as separators, use {option}"
+        return f"is read as one column, but later lines have {name}; use --skip N to skip title lines"
 
 
 def import_csv(db: apsw.Connection, table: str, lines: Iterable[str], separator: str, skip: int) -> dict[str, str]:
@@ -112,7 +112,7 @@ def _fitting(rows: Iterable[tuple[int, list[str]]], table: str, width: int) -> I
     """Yields the rows that are not empty, with their lines. Missing values are NULL."""
     for line, row in rows:
         if any(row[width:]):
-            raise BadCsv(f"line {line} has {len(row)} columns, and {table} has {width}")
+            raise BadCsv(f"line {line} has {len(row)} columns, but {table} has {width}")
         if row:
             yield line, [*row[:width], *[None] * (width - len(row))]
 
@@ -124,8 +124,8 @@ def _unchanged(rows: Iterable[tuple[int, Row]], columns: dict[str, bool]) -> Ite
         for at, name in checked:
             if (value := row[at]) and _would_change(value):
                 raise BadCsv(
-                    f"line {line}: column {name} is ANY, and would make a number of {cut(value)!r}: "
-                    "import into a table where it is TEXT, or NUMERIC if that is meant"
+                    f"line {line}: column {name} is ANY and would convert {cut(value)!r} to a number; use a TEXT "
+                    "column, or NUMERIC if you want the conversion"
                 )
         yield row
 

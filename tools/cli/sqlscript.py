@@ -72,7 +72,7 @@ def utf8(text: str) -> str:
     """Returns the text of `text_lines`. Raises an apsw.Error if it has another encoding."""
     if odd := _SURROGATE.search(text):
         remedy = "save the text as UTF-8, or set .encoding before .import or .read"
-        raise apsw.SQLError(f"the byte 0x{ord(odd[0]) - 0xDC00:x} is no UTF-8: {remedy}")
+        raise apsw.SQLError(f"the byte 0x{ord(odd[0]) - 56320:x} is not valid UTF-8: {remedy}")
     return text
 
 

@@ -81,7 +81,7 @@ async def _replace(
             "PUT", _path(space), headers=headers, body=body, changing=True
         )
     except lastgood.PreconditionFailed as error:
-        words = f"{space} is not at LVC {lvc} any more: `lastgood state diff {space} lvc:{lvc}` shows what was changed"
+        words = f"{space} is no longer at LVC {lvc}; `lastgood state diff {space} lvc:{lvc}` shows what changed"
         raise Failure(words, code=error.code) from None
     return msgspec.json.decode(reply.body, type=Written)
 
@@ -198,7 +198,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
             facts = [f"({named})" if named else "", f"by {who}" if (who := author(one)) else ""]
             client.out.line(one, "  ".join(filter(None, (f"{made:<33}", _short(one.value), *facts))))
         if not found:
-            client.out.say(f"nothing is known of {path or 'a state'}")
+            client.out.say(f"no history was found for {path or 'a state'}")
 
     client.run(ask)
 

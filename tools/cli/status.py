@@ -152,7 +152,7 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
     there = sum(node.reachable is not False for node in voters)
     if 2 * there <= len(voters):
         reached = f"{there} of {len(voters)} nodes can be reached"
-        yield f"{reached}, no majority: nothing is written until another one is back"
+        yield f"{reached}, no quorum: writes are unavailable until another node returns"
     for node in cluster.nodes:
         disk, ahead_s = node.disk, node.clock_ahead_s or 0
         if node.state == "down" and node.reachable:
@@ -167,7 +167,7 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             left = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
             yield f"{node.id}: the disk is full: {left}. Free space there, or delete spaces: `space list --sort size`"
         elif disk is not None and disk.full_in_s is not None and disk.full_in_s < SOON_S:
-            yield f"{node.id}: the disk is full in {span_text(disk.full_in_s)} at the present rate"
+            yield f"{node.id}: the disk will be full in {span_text(disk.full_in_s)} at the current rate"
         if abs(ahead_s) >= CLOCK_S:
             side = "ahead of" if ahead_s > 0 else "behind"
             yield f"{node.id}: the clock is {span_text(abs(ahead_s))} {side} the others"
@@ -183,11 +183,11 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             "large share of the archive (archive_bytes)"
         )
     for node_id in cluster.tokens_refused:
-        yield f"{node_id}: has refused its token file, and keeps its former tokens; its log says why"
+        yield f"{node_id}: has refused its token file and still uses the previous tokens; see its log"
     for node_id in sorted({*cluster.tokens_differ} - {*cluster.tokens_refused}):
-        yield f"{node_id}: its token file is not that of the others: one that was taken out may still work"
+        yield f"{node_id}: its token file differs from those of the other nodes, so a revoked token may still work"
     if cluster.refused_full:
-        yield f"{cluster.refused_full} requests refused within five minutes: too few disks have room"
+        yield f"{cluster.refused_full} requests refused within five minutes: too few nodes have free disk space"
     if cluster.refused_busy:
         yield f"{cluster.refused_busy} requests refused within five minutes: there were too many at once"
 
@@ -254,14 +254,14 @@ def watch(
     later.
     """
     if space is not None and named is not None:
-        raise click.UsageError("SPACE and --space exclude each other")
+        raise click.UsageError("SPACE and --space are mutually exclusive")
     space = space or named
     if words is not None:
         if space is None or types is not None or after is not None or count is not None:
-            raise click.UsageError("--exec goes with a SPACE, and not with --types, --after or --count")
+            raise click.UsageError("--exec requires a SPACE and cannot be combined with --types, --after or --count")
         _hand_over(client, space, words, every_s or 2, unconfirmed)
     if every_s is not None or unconfirmed:
-        raise click.UsageError("--every and --unconfirmed go with --exec")
+        raise click.UsageError("--every and --unconfirmed require --exec")
     wanted = [name.strip() for name in types.split(",") if name.strip()] if types else None
 
     async def follow(store: lastgood.Store) -> None:
@@ -271,7 +271,7 @@ def watch(
             client.out.line(named | event.facts, _event_text(event))
 
     try:
-        client.run(follow, doing="waiting for events; Ctrl-C ends it")
+        client.run(follow, doing="waiting for events; press Ctrl-C to stop")
     except KeyboardInterrupt:
         return
 
@@ -396,4 +396,6 @@ def _text(one: lastgood.Happening) -> str:
         facts.append(f"undo it: lastgood rollback {one.undo}{f' --only {shell_word(one.only)}' if one.only else ''}")
     elif one.kind == "rollback" and one.spaces == 1 and one.named and one.named[0].back is not None:
         facts.append(f"what was there: lastgood rollback {one.named[0].space} {one.named[0].back}")
-    return "; ".join([one.what, *facts])
+    # The API keeps the older wording because released SDKs match it.
+    what = one.what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
+    return "; ".join([what.replace(" deleted came back", " restored"), *facts])

@@ -41,7 +41,7 @@ def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], ou
         line = token_line(made, role, name, limits)
     if out is not None:
         if out.exists():
-            raise Failure(f"{out} is there already", code="conflict")
+            raise Failure(f"{out} already exists", code="conflict")
         with wrong_usage(OSError, what=f"--out {out}: "):
             write_atomically(out, made + "\n", mode=0o600)
         document, text = {"token": None, "file": str(out), "line": line}, line

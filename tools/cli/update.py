@@ -51,7 +51,7 @@ def update() -> None:
 def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: str, deadline_s: float) -> None:
     """Start an update: unless it is confirmed in time, all its spaces are rolled back. Writes continue."""
     if bool(spaces) == (prefix is not None):
-        raise click.UsageError("name spaces, or give --prefix")
+        raise click.UsageError("specify space names or --prefix")
     names = None if prefix is not None else spaces
 
     async def begin(store: lastgood.Store) -> lastgood.Update:
@@ -85,7 +85,7 @@ def abort(client: Client, which: tuple[str, ...], reason: str | None) -> None:
     always an update ID.
     """
     if reason is not None and len(reason) > REASON_CHARS_MAX:
-        raise click.UsageError(f"--reason has {len(reason)} characters, at most {REASON_CHARS_MAX}")
+        raise click.UsageError(f"--reason has {len(reason)} characters; the limit is {REASON_CHARS_MAX}")
     found = _end(client, which, lambda store, number: store.updates.abort(number, reason))
     client.out.document(found, lambda: _show(client.out, found))
 
@@ -156,7 +156,7 @@ def _end(
             found = await store.updates.get(number)
             below = found.prefix is not UNSET and space.startswith(found.prefix)
             if not below and all(part.space != space for part in found.spaces):
-                raise lastgood.NotFound(f"update {number} is not over space {space!r}")
+                raise lastgood.NotFound(f"update {number} does not cover space {space!r}")
         try:
             return await ask(store, number)
         except lastgood.Conflict:
@@ -174,8 +174,8 @@ async def _confirm(store: lastgood.Store, number: int) -> lastgood.Update:
     found = await store.updates.get(number)
     if found.state == "open" and (service := _released(found)) is not None:
         raise lastgood.Conflict(
-            f"update {number} is a release, which confirms it after its last step: `lastgood route resume {service}` "
-            f"lets it go on if it waits, `lastgood route rollback {service}` rolls it back"
+            f"update {number} belongs to a release and is confirmed after its last step; use `lastgood route resume "
+            f"{service}` to resume it if paused, or `lastgood route rollback {service}` to roll it back"
         )
     return await store.updates.confirm(number)
 
@@ -198,9 +198,9 @@ async def _open_one(store: lastgood.Store, word: str) -> int:
     found = [one for one in over if one.state == "open"] or [one for one in labelled if one.state == "open"]
     found = found or await _made_during(store, word, recent)
     if not found:
-        raise lastgood.NotFound(f"no update is open over space {word!r}, or with that label{_last(over or labelled)}")
+        raise lastgood.NotFound(f"no update is open for space {word!r} or with that label{_last(over or labelled)}")
     if len(found) > 1:
-        raise lastgood.Conflict(f"{len(found)} open updates have the label {word!r}: name one by its id")
+        raise lastgood.Conflict(f"{len(found)} open updates have the label {word!r}; specify one by ID")
     return found[0].id
 
 
@@ -231,7 +231,10 @@ async def tell_on_trial(
             over = any(space in spaces or (prefix is not None and space.startswith(prefix)) for space in named)
         if over and one.state == "open":
             before = f"{spaces[0] if spaces else 'SPACE'}@update:{one.label}"
-            tell(f"update {one.label!r} is open: if it rolls back, this still holds what it wrote; {before} does not")
+            tell(
+                f"update {one.label!r} is open: this copy keeps the update's writes even if it is rolled back; use "
+                f"{before} to exclude them"
+            )
 
 
 def _last(newest: list[lastgood.Update]) -> str:
@@ -247,7 +250,7 @@ def _fate(one: lastgood.Update) -> str:
         back = f"rollback --update {one.id}" if service is None else f"route rollback {service} --spaces"
         return f"was confirmed at {moment(one.ended)}: `lastgood {back}` rolls it back"
     undo = _undo(one)
-    again = f": `{undo[0]}` brings back what it wrote" if len(undo) == 1 else ""
+    again = f": `{undo[0]}` restores its writes" if len(undo) == 1 else ""
     return f"is {one.state}, its spaces rolled back at {moment(one.ended)}{again}"
 
 
@@ -271,7 +274,7 @@ def _named(which: tuple[str, ...]) -> tuple[str | None, int | None]:
     *first, last = which
     number = int(last) if last.isascii() and last.isdigit() and 0 < int(last) <= LVC_MAX else None
     if len(which) > 2 or (first and number is None):
-        raise click.UsageError("name an update by its ID, its LABEL, a SPACE, or a SPACE and an ID")
+        raise click.UsageError("specify an update by ID, LABEL, SPACE, or SPACE and ID")
     return SPACE.convert(first[0], None, None) if first else None, number
 
 

@@ -159,7 +159,7 @@ RUNNING_FACTS: Final = (
 def verify_running(client: Client) -> None:
     """Lets every endpoint check all that it has stored, and waits for the results. Exits with 1 if any damage is
     found."""
-    doing = f"{', '.join(client.endpoints)} read and check all that they have stored"
+    doing = f"checking all data stored on {', '.join(client.endpoints)}"
     try:
         found = client.at_each(partial(_one, client), doing=doing)
     except (lastgood.LastgoodError, OSError) as error:
@@ -182,7 +182,7 @@ async def _one(client: Client, endpoint: str) -> dict[str, Any]:
             if found["state"] == "done" and found["pass"] >= begun["pass"]:
                 return found
             if found["pass"] < begun["pass"]:
-                raise lastgood.Unavailable(f"{endpoint} was restarted while it verified itself")
+                raise lastgood.Unavailable(f"{endpoint} was restarted during verification; run the command again")
             await asyncio.sleep(LOOK_S)
 
 
@@ -193,7 +193,7 @@ def verdict(damages: Sequence[object]) -> str:
 def _show_running(client: Client, found: dict[str, Any]) -> None:
     out = client.out
     read = found["journal_bytes"] + found["undo_bytes"] + found["row_bytes"] + found["page_bytes"]
-    repaired = f", {found['pages_rotten']} rotten pages found" if found["pages_rotten"] else ""
+    repaired = f", {found['pages_rotten']} corrupt pages found" if found["pages_rotten"] else ""
     out.say(f"{found['node']}: {verdict(found['damages'])}; {size_text(read)} read{repaired}")
     out.show(found, RUNNING_FACTS)
     for damage in found["damages"]:

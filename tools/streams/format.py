@@ -139,7 +139,7 @@ def encode_head(head: StreamHead) -> bytes:
     """Encodes the first frame of a stream. Raises ValueError if the head is too long."""
     body = _encode_head(head)
     if len(body) > HEAD_BYTES_MAX:
-        raise ValueError(f"a head of {len(body)} bytes, at most {HEAD_BYTES_MAX}")
+        raise ValueError(f"the stream header has {len(body)} bytes; the limit is {HEAD_BYTES_MAX}")
     return b"".join(seal_frame(HEAD_FRAME, PageCodec.RAW, 0, 0, len(body), _NO_STREAM, body))
 
 
@@ -174,20 +174,20 @@ class FrameHead(NamedTuple):
 def decode_frame_head(raw: bytes | memoryview) -> FrameHead:
     """Decodes the 40 bytes of a frame's header. Raises DamagedStream, NewerStream."""
     if len(raw) != FRAME.size:
-        raise CutStream(f"the stream ends in the head of a frame, after {len(raw)} of {FRAME.size} bytes")
+        raise CutStream(f"the stream ends in a frame header, after {len(raw)} of {FRAME.size} bytes")
     magic, version, kind, codec, number, runs, raw_bytes, packed_bytes, digest = FRAME.unpack(raw)
     if magic != MAGIC:
-        raise DamagedStream(f"no frame begins here: {bytes(magic)!r}, expected {MAGIC!r}")
+        raise DamagedStream(f"invalid frame magic {bytes(magic)!r}, expected {MAGIC!r}")
     if version != VERSION:
-        raise NewerStream(f"a stream of version {version}, known is version {VERSION}")
+        raise NewerStream(f"unsupported stream version {version}, expected {VERSION}")
     if kind not in (HEAD_FRAME, PAGES_FRAME, END_FRAME) or codec not in CODECS:
-        raise DamagedStream(f"a frame of kind {kind} and codec {codec}")
+        raise DamagedStream(f"unsupported frame kind {kind} or codec {codec}")
     bounds = {HEAD_FRAME: HEAD_BYTES_MAX, PAGES_FRAME: FRAME_BYTES, END_FRAME: END.size}
     room = runs * RUN.size + raw_bytes
     if raw_bytes > bounds[kind] or not raw_bytes or packed_bytes > room:
-        raise DamagedStream(f"a frame of {raw_bytes} bytes in {packed_bytes}, at most {bounds[kind]}")
+        raise DamagedStream(f"a frame has {raw_bytes} bytes ({packed_bytes} compressed); the limit is {bounds[kind]}")
     if runs > RUNS_MAX or (kind == PAGES_FRAME) != (runs > 0) or (kind != PAGES_FRAME and codec != PageCodec.RAW):
-        raise DamagedStream(f"a frame of kind {kind} with {runs} runs of pages and codec {codec}")
+        raise DamagedStream(f"invalid frame: kind {kind} with {runs} page runs and codec {codec}")
     covered = bytes(raw[:_COVERED])
     return FrameHead(kind, PageCodec(codec), number, runs, raw_bytes, packed_bytes, digest, covered)
 
@@ -209,9 +209,9 @@ class StreamDecoder:
         if self.ended:
             raise DamagedStream("there are bytes after the end of the stream")
         if (frame.kind == HEAD_FRAME) != (self.head is None):
-            raise DamagedStream("a stream has one head, at its beginning")
+            raise DamagedStream("a stream must have exactly one header, at its beginning")
         if _digest(_FRAME, self.identity, frame.covered, body) != frame.digest:
-            raise DamagedStream(f"frame {frame.number} does not have the bytes that its digest says")
+            raise DamagedStream(f"frame {frame.number} does not match its digest")
         if frame.kind == HEAD_FRAME:
             return self._take_head(body)
         head = self.head
@@ -223,15 +223,19 @@ class StreamDecoder:
             head = _decode_head(body)
             msgspec.convert(head.policy, lastgood.Policy)  # the space gets it when all has arrived
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise DamagedStream(f"the head of the stream: {error}") from error
+            raise DamagedStream(f"invalid stream header: {error}") from error
         for name, digest in (("root", head.root), ("base", head.base)):
             if digest is not None and len(digest) != DIGEST_BYTES:
-                raise DamagedStream(f"the head's {name} has {len(digest)} bytes")
+                raise DamagedStream(f"invalid stream header: {name} has {len(digest)} bytes")
         numbers = (head.uid, head.snapshot, head.lvc, head.epoch, head.size, head.pages)
         if head.page_size not in PAGE_SIZES or not all(0 <= number < 2**63 for number in numbers):
-            raise DamagedStream(f"the head says page_size {head.page_size}, size {head.size}, {head.pages} pages")
+            raise DamagedStream(
+                f"invalid stream header: page_size {head.page_size}, size {head.size}, {head.pages} pages"
+            )
         if head.pages > -(-head.size // head.page_size) or head.frames > NUMBER_MAX:
-            raise DamagedStream(f"the head says {head.pages} pages of {head.page_size} bytes in {head.size}")
+            raise DamagedStream(
+                f"invalid stream header: {head.pages} pages of {head.page_size} bytes exceed size {head.size}"
+            )
         self.head = head
         self.identity = stream_id(head)
         return head
@@ -239,7 +243,7 @@ class StreamDecoder:
     def _take_pages(self, frame: FrameHead, body: bytes | memoryview, head: StreamHead) -> PageFrame:
         if frame.number >= head.frames or (self._next is not None and frame.number != self._next):
             expected = "0" if self._next is None else str(self._next)
-            raise DamagedStream(f"frame {frame.number} of {head.frames} came, expected {expected}")
+            raise DamagedStream(f"received frame {frame.number} of {head.frames}, expected {expected}")
         pages = min(head.frame_pages, head.pages - frame.number * head.frame_pages)
         if frame.raw_bytes != pages * head.page_size:
             raise DamagedStream(f"frame {frame.number} has {frame.raw_bytes} bytes for {pages} pages")
@@ -251,10 +255,12 @@ class StreamDecoder:
         last, bound = self._page, -(-head.size // head.page_size)
         for first, count in runs:
             if first <= last or count == 0 or first + count > bound:
-                raise DamagedStream(f"frame {frame.number} has pages {first} and {count} in all after page {last}")
+                raise DamagedStream(
+                    f"frame {frame.number} has an invalid page run: start {first}, count {count}, after page {last}"
+                )
             last = first + count - 1
         if sum(count for _, count in runs) != pages:
-            raise DamagedStream(f"the runs of frame {frame.number} are not {pages} pages")
+            raise DamagedStream(f"the runs of frame {frame.number} do not add up to {pages} pages")
         try:
             data = unpack(view[split:], frame.codec, frame.raw_bytes)
         except Damaged as error:
@@ -264,10 +270,10 @@ class StreamDecoder:
 
     def _take_end(self, frame: FrameHead, body: bytes | memoryview, head: StreamHead) -> EndFrame:
         if len(body) != END.size:
-            raise DamagedStream(f"an end of {len(body)} bytes")
+            raise DamagedStream(f"the end marker has an invalid length of {len(body)} bytes")
         end = EndFrame(*END.unpack(body))
         if end != EndFrame(head.root, head.frames, head.pages) or (self._next or head.frames) != head.frames:
-            raise DamagedStream(f"the stream ends after frame {self._next}, and has {head.frames}")
+            raise DamagedStream(f"the stream ends after frame {self._next} of {head.frames}")
         self.ended = True
         return end
 

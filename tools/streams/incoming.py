@@ -116,9 +116,9 @@ class Destination(NamedTuple):
         lvc, at = await self._place_of(target)
         if at is None and not replace:
             base = self.head.base
-            builds = f"builds on the root {base.hex()}" if base is not None else "is a full one"
+            builds = f"builds on the root {base.hex()}" if base is not None else "is a full snapshot"
             raise WouldReplace(
-                f"{self.name} exists and is something else; the stream {builds}: give --replace, or another name"
+                f"{self.name} exists with different content, and the stream {builds}; use --replace or another name"
             )
         return target, lvc, at
 
@@ -260,8 +260,8 @@ class Incoming:
         if root_of(found) != head.root:
             await self.discard()
             raise WrongRoot(
-                f"what arrived of {head.space}@{head.snapshot} has the root {found.root}, expected {head.root.hex()}; "
-                "it was thrown away"
+                f"the data received for {head.space}@{head.snapshot} has root {found.root}, expected "
+                f"{head.root.hex()}; it was discarded"
             )
         return found
 
@@ -305,7 +305,7 @@ async def find_base(store: lastgood.Store, root: bytes, names: list[str]) -> las
             continue
     where = " or ".join(dict.fromkeys(names))
     raise NoBase(
-        f"the stream builds on a snapshot with the root {wanted}, and {where} has none; receive that one first"
+        f"the stream builds on a snapshot with root {wanted}, which {where} does not have; receive that one first"
     )
 
 
@@ -370,8 +370,8 @@ async def receive(
         there = await standing(store, incoming.name, source.head.root) if publish else None
         if there is None:
             raise ThrownAway(
-                "somebody else received the same stream at the same time, and has ended: what had arrived is gone; "
-                "begin again"
+                "another client was receiving the same stream and removed the partial data when it ended; run the "
+                "command again"
             ) from error
         return there, Received(incoming.name, there, None)
 
@@ -396,7 +396,7 @@ async def _receive(
                     continue
                 expected = max(first, incoming.sent)
                 if item.frame.number > expected:
-                    raise Gap(f"frame {item.frame.number} came, {expected} is the next one that is wanted")
+                    raise Gap(f"received frame {item.frame.number}, expected frame {expected}")
                 if item.frame.number == expected:
                     await incoming.write(item.frame, item.size)
                 if progress is not None:
@@ -455,9 +455,9 @@ def parse_token(text: str) -> ResumeToken:
     """Parses a token. Raises BadToken."""
     found = _TEXT.fullmatch(text.strip())
     if found is None:
-        raise BadToken(f"{text[:100]!r} is no resume token: lgs1-<stream>-<root>-<frames>-<check>")
+        raise BadToken(f"{text[:100]!r} is not a valid resume token; expected lgs1-<stream>-<root>-<frames>-<check>")
     if _check(text.strip().rpartition("-")[0]) != found[4]:
-        raise BadToken("the resume token was not copied whole: its check does not fit")
+        raise BadToken("the resume token has an invalid checksum; check that it was copied completely")
     return ResumeToken(bytes.fromhex(found[1]), bytes.fromhex(found[2]), int(found[3]))
 
 

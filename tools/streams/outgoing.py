@@ -128,7 +128,9 @@ async def look_at(
         size=snapshot.size,
     )
     if root != root_of(snapshot):
-        raise WrongPage(f"the digests of {space.name}@{snapshot.id} make the root {root.hex()}, not {snapshot.root}")
+        raise WrongPage(
+            f"the digests of {space.name}@{snapshot.id} produce root {root.hex()}, expected {snapshot.root}"
+        )
     policy = stored_policy((await space.info()).policy)
     head = StreamHead(
         space=space.name,
@@ -234,7 +236,7 @@ Digests = npt.NDArray[Any]
 def decode_rows(raw: bytes | memoryview) -> Rows:
     """Decodes rows of digests. Raises ValueError if they are not complete and ascending."""
     if len(raw) % DIGEST_ROW.size:
-        raise ValueError(f"{len(raw)} bytes are no digest rows of {DIGEST_ROW.size}")
+        raise ValueError(f"{len(raw)} bytes do not divide into digest rows of {DIGEST_ROW.size} bytes")
     rows = dict(DIGEST_ROW.iter_unpack(raw))
     numbers = list(rows)
     if len(rows) * DIGEST_ROW.size != len(raw) or numbers != sorted(numbers):

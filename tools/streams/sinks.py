@@ -135,14 +135,18 @@ def _sound(descriptor: int, outgoing: Outgoing, path: str) -> tuple[int, int]:
             found = decoder.take(frame, file.read(frame.packed_bytes))
         except CutStream as error:
             if length == 0 and raw[:4] != MAGIC[: len(raw)]:
-                raise OtherStream(f"{path} is there and is no stream: move it away") from error
+                raise OtherStream(f"{path} exists and is not a stream; move it or choose another path") from error
             break
         except DamagedStream as error:
             if length == 0:
-                raise OtherStream(f"{path} is there and is no stream ({error}): move it away") from error
+                raise OtherStream(
+                    f"{path} exists and is not a stream ({error}); move it or choose another path"
+                ) from error
             break
         if isinstance(found, StreamHead) and decoder.identity != outgoing.identity:
-            raise OtherStream(f"{path} is an unfinished stream of {found.space}@{found.snapshot}: move it away")
+            raise OtherStream(
+                f"{path} is an unfinished stream of {found.space}@{found.snapshot}; move it or choose another path"
+            )
         if isinstance(found, PageFrame):
             if found.number != frames:
                 break  # a resumed stream was written here
@@ -241,7 +245,7 @@ class ByteSource(OneStream):
         decoder, moved = StreamDecoder(), Moved()
         found = await asyncio.to_thread(_take, decoder, file, moved, 0)
         if not isinstance(found, StreamHead):
-            raise DamagedStream("a stream begins with its head")
+            raise DamagedStream("the stream does not begin with a header")
         return cls(decoder, found, file, moved)
 
     async def following(self) -> ByteSource | None:
@@ -267,7 +271,7 @@ def _take(decoder: StreamDecoder, file: BinaryIO, moved: Moved, first: int) -> S
     while True:
         raw = file.read(FRAME.size)
         if not raw:
-            raise CutStream("the stream ends without its end")
+            raise CutStream("the stream is truncated: its end marker is missing")
         frame = decode_frame_head(raw)
         moved.nbytes += len(raw)
         if frame.kind == PAGES_FRAME and frame.number < first and file.seekable():

@@ -141,7 +141,7 @@ class Forwarder:
         item = _encode((self._next_id, op, args))
         secret = self._secret_of(leader)
         if secret is None:
-            reply(problem("no_leader", f"the way to leader {leader} is not known"))
+            reply(problem("no_leader", f"the address of leader {leader} is not known"))
             return
         kind = "small" if len(item) <= MESSAGE_BYTES_MAX else "large"
         link = self._links.get(kind)
@@ -191,7 +191,9 @@ class Forwarder:
         self._retire_all_but(leader)
         for link in self._retired:
             if not hears(link.leader):
-                asyncio.get_running_loop().call_later(LAST_WORDS_S, link.abandon, f"it fell silent, and {leader} leads")
+                asyncio.get_running_loop().call_later(
+                    LAST_WORDS_S, link.abandon, f"it stopped responding, and {leader} is now the leader"
+                )
 
     def _retire_all_but(self, leader: str) -> None:
         for kind, link in list(self._links.items()):
@@ -231,10 +233,10 @@ class _Link:
     def send(self, number: int, item: bytes, reply: Reply, timeout_s: float) -> None:
         """Queues an encoded request. Replies at once if too many are unanswered."""
         if len(self._waiting) >= OPEN_MAX:
-            reply(problem("rate_limited", f"{OPEN_MAX} requests are on their way to the leader, that is the limit"))
+            reply(problem("rate_limited", f"{OPEN_MAX} requests to the leader are in flight, which is the limit"))
             return
         if self._waiting and self._waiting_bytes + len(item) > self._bytes_max:
-            detail = f"{self._waiting_bytes} bytes are on their way to the leader, at most {self._bytes_max}"
+            detail = f"{self._waiting_bytes} bytes are in flight to the leader; the limit is {self._bytes_max}"
             reply(problem("rate_limited", detail))
             return
         timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, number, timeout_s)
@@ -264,7 +266,7 @@ class _Link:
             self.abandon("leadership moved")
 
     def _expire(self, number: int, timeout_s: float) -> None:
-        self._fail(number, f"no answer within {timeout_s:g} s")
+        self._fail(number, f"no response within {timeout_s:g} s")
         self._end_if_retired()
 
     def _remove(self, number: int) -> Reply | None:
@@ -283,7 +285,7 @@ class _Link:
             return
         if number in self._sent:
             self._sent.discard(number)
-            reply(problem("unknown_outcome", f"passed on to leader {self.leader}: {why}"))
+            reply(problem("unknown_outcome", f"forwarded to leader {self.leader}: {why}"))
         else:
             reply(problem("no_leader", f"leader {self.leader} could not be reached: {why}; nothing was sent"))
 

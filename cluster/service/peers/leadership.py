@@ -23,7 +23,7 @@ class LeaderWaits:
 
     def __init__(self, *, phase: Phase, replica: Replica, succession: Succession) -> None:
         self._phase, self._replica, self._succession = phase, replica, succession
-        self._places = Places(WAITS_MAX, "requests wait for another leader, the most of this node")
+        self._places = Places(WAITS_MAX, "requests are waiting for a new leader, which is this node's limit")
         self._change = asyncio.Event()
 
     def wake(self) -> None:

@@ -111,7 +111,7 @@ class MemberChanges:
         try:
             await self._replica.read_index()
         except LeaderUnknown:
-            detail = "this node is not sure any more that it leads; nothing was submitted"
+            detail = "this node cannot confirm that it is still the leader; nothing was submitted"
             raise ProblemError("no_leader", detail) from None
         found = unwrap(self._machine.of_cluster.outcome_of(ident))
         if found is not None and not isinstance(found.result, results.NoResult):
@@ -131,7 +131,7 @@ class MemberChanges:
     def _member_answer(self, member_id: str, status: int, *, replayed: bool = False) -> Answer:
         found = self._roster.member_of(member_id)
         if found is None:
-            raise ProblemError("conflict", f"{member_id} was removed again meanwhile")
+            raise ProblemError("conflict", f"{member_id} was removed concurrently")
         return Answer(status, found, replayed=replayed)
 
     def safe_to_restart(self, args: requests.SafeToRestart, reply: Reply) -> None:
@@ -151,7 +151,7 @@ class MemberChanges:
         if args.id != self._config.id:
             await self._hand_over(args.id)
         if args.id is not None and replica.leader != args.id:
-            raise ProblemError("conflict", f"{replica.leader} leads now, not {args.id}")
+            raise ProblemError("conflict", f"the leader is now {replica.leader}, not {args.id}")
         reply(Answer(200, answers.Leadership(replica.leader or "", replica.term)))
 
     async def _hand_over(self, to: str | None) -> None:
@@ -161,20 +161,23 @@ class MemberChanges:
         self._check_successor(to)
         moved = await replica.move_leadership(HANDOVER_S, to=to)
         if not moved:
-            detail = f"{to or 'no other voter'} did not take over within {HANDOVER_S:g} s; {self._config.id} leads on"
+            detail = (
+                f"{to or 'no other voter'} did not take over within {HANDOVER_S:g} s; {self._config.id} remains the "
+                "leader"
+            )
             raise ProblemError("conflict", detail)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SUCCESSOR_S
         while replica.leader in (None, self._config.id):
             if loop.time() >= deadline:
-                raise ProblemError("unknown_outcome", "the leadership was given away, and no new leader is known yet")
+                raise ProblemError("unknown_outcome", "the leader has stepped down, and no new leader is known yet")
             await asyncio.sleep(SUCCESSOR_POLL_S)
 
     def _check_successor(self, to: str | None) -> None:
         """Raises ProblemError unless `to`, or any other member if it is None, can take over."""
         replica = self._replica
         if replica.moving:
-            raise ProblemError("conflict", "the leadership is on its way already")
+            raise ProblemError("conflict", "a leadership transfer is already in progress")
         found = replica.configuration
         member = found.find(to) if found is not None and to is not None else None
         if to is not None and member is None:
@@ -196,7 +199,9 @@ def _problem_of(outcome: Outcome) -> ProblemError:
     if isinstance(outcome, Declined):
         return ProblemError(outcome.code, outcome.reason)
     if isinstance(outcome, Unknown):
-        return ProblemError("unknown_outcome", f"{outcome.reason}; look at /v1/cluster, or repeat the request")
+        return ProblemError("unknown_outcome", f"{outcome.reason}; check /v1/cluster, or retry the request")
     if isinstance(outcome, NotLeader):
         return ProblemError("no_leader", "this node is not the leader any more; nothing was submitted")
-    return ProblemError("no_leader", getattr(outcome, "reason", "consensus takes nothing at the moment"))
+    return ProblemError(
+        "no_leader", getattr(outcome, "reason", "the leader is not accepting proposals at the moment; retry later")
+    )

@@ -43,7 +43,7 @@ async def knock(member: str, host: str, port: int, tls: ssl.SSLContext | None) -
         async with asyncio.timeout(KNOCK_S):
             reader, writer = await asyncio.open_connection(host, port, ssl=tls)
     except TimeoutError:
-        return f"nothing within {KNOCK_S:g} s"
+        return f"timed out after {KNOCK_S:g} s"
     except (socket.gaierror, UnicodeError):
         return "unknown name"
     except ssl.SSLError as error:
@@ -56,7 +56,7 @@ async def knock(member: str, host: str, port: int, tls: ssl.SSLContext | None) -
         with suppress(ConnectionError, ssl.SSLError):
             async with asyncio.timeout(HANG_UP_S):
                 await reader.read(1)
-        return "it hangs up at once"
+        return "the connection is closed immediately"
     except OSError:  # above all TimeoutError: it waits for a request
         return None
     finally:

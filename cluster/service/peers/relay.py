@@ -85,7 +85,7 @@ class Relay:
             await end.send(b"")
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 if await end.next() is None:
-                    raise ConnectionRefusedError("it takes no stream over the Raft connection either")
+                    raise ConnectionRefusedError("the stream could not be opened over the Raft connection either")
             yield end
         finally:
             self._close(key, end)

@@ -47,7 +47,7 @@ class Roster:
         """Reason why writes would stop while that member restarts; None if they would not. Leader only."""
         replica, own = self._replica, self._config.id
         # Voter -> why it can't store writes, None if it can.
-        unfit: dict[str, str | None] = {own: "has no room on its disk" if self._disks.own.full else None}
+        unfit: dict[str, str | None] = {own: "has a full disk" if self._disks.own.full else None}
         for peer in replica.peers():
             if peer.voter:
                 unfit[peer.id] = _unfitness(peer, replica.last_index)
@@ -66,15 +66,15 @@ class Roster:
             return None
         reasons = "".join(f"; {name} {why}" for name, why in unfit.items() if why is not None)
         reasons += "".join(f"; {one} and {other} have no connection to each other" for one, other in apart)
-        return f"without {member_id} only {most} of {voters} voters can store writes, which is no majority{reasons}"
+        return f"without {member_id} only {most} of {voters} voters can store writes, which is not a quorum{reasons}"
 
 
 def _unfitness(peer: PeerStatus, last_index: int) -> str | None:
     if not peer.reachable or not peer.counts:
         return "can't be reached"
     if peer.news is not None and peer.news.disk.full:
-        return "has no room on its disk"
+        return "has a full disk"
     if peer.does_not_acknowledge:
-        return "acknowledges nothing: its /readyz tells why"
+        return "is not acknowledging entries; see its /readyz"
     lag = last_index - (peer.match_index or 0)
     return f"is {lag} entries behind" if peer.installing or lag > HANDOVER_LAG_MAX else None

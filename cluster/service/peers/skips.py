@@ -162,7 +162,7 @@ class Skips:
         entry, replica = args.entry, self._replica
         members = [peer.id for peer in replica.peers()]
         if strangers := sorted(set(args.without) - {self._me, *members}):
-            raise ProblemError("bad_request", f"no member: {_names(strangers)}; see `lastgood members list`")
+            raise ProblemError("bad_request", f"unknown member: {_names(strangers)}; see `lastgood members list`")
         running = [name for name in members if name in replica.linked and name not in self._halted_at(entry)]
         indexes = await asyncio.gather(*map(self._applied_by, running))
         applied = [name for name, index in zip(running, indexes, strict=True) if index >= entry]
@@ -264,14 +264,18 @@ class Skips:
         if term is None or replica.applied_index < entry - 1 or replica.installing:
             raise ProblemError("conflict", f"{self._me} is still applying the entries before {entry}", soon=True)
         if any(isinstance(operation, UNSKIPPABLE) for operation in self._operations(entry)):
-            raise ProblemError("conflict", f"entry {entry} sets the cluster's members: only another release helps")
+            raise ProblemError(
+                "conflict",
+                f"entry {entry} changes the cluster's members and cannot be skipped; install a release that can apply "
+                "it",
+            )
         updates = {halt.update for halt in halted.values()} - {0}
         if args.all_updates:
             updates |= self._machine.of_updates.open.keys()
         known = self._machine.skips.get(entry)
         skip = _joined(Skip(entry, term, tuple(sorted(updates))), known)
         if skip == known:
-            detail = f"entry {entry} was skipped, and still can't be applied: only another release helps"
+            detail = f"entry {entry} was skipped, and still can't be applied; install a release that can apply it"
             raise ProblemError("conflict", detail)
         return skip
 

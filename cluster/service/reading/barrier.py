@@ -63,7 +63,7 @@ class Barrier:
             return
         if consistency == "stale" and self._replica.configuration is None:
             # It would say that nothing exists, perhaps at the address of a member that has lost its disk.
-            reply(problem("no_leader", "this node has nothing of a cluster yet; ask another one"))
+            reply(problem("no_leader", "this node has not joined a cluster yet; try another node"))
             return
         if consistency == "stale":
             self._add_ready([(work, reply)])
@@ -118,18 +118,19 @@ class Barrier:
     def unreadable(self) -> Answer:
         """Reason why this node can't answer reads now."""
         if self._replica.state_invalid:
-            return problem("installing", f"this node has no state ({self._lost_state.reason}); ask another one")
+            return problem("installing", f"this node has no state ({self._lost_state.reason}); try another node")
         damage = self._machine.waits_for
         if damage is not None:
             detail = (
-                f"this node applies nothing before it has repaired a page: {damage}; ask another one, or read stale"
+                f"this node cannot apply entries until it has repaired a page: {damage}; try another node or a stale "
+                "read"
             )
             return problem("installing", detail)
         if self._replica.installing:
-            return problem("installing", "this node is getting a transfer; ask another one, or read stale")
+            return problem("installing", "this node is receiving a snapshot transfer; try another node or a stale read")
         if self._replica.halted_at:
             return problem("installing", f"this node {halted_text(self._replica.halted_at)}")
-        return problem("no_leader", "no majority of the nodes confirmed a leader in time")
+        return problem("no_leader", "no quorum confirmed a leader in time")
 
     def _add_ready(self, reads: list[tuple[Work, Reply]]) -> None:
         """Runs reads now, or in later ticks of the loop: thousands may have waited for the same leader or long entry,
@@ -184,7 +185,7 @@ class Barrier:
         """Begins the repair of what a read has found, and returns the answer to that read."""
         log.error("read.damaged", error=damage)
         self._repairs.on_damage(damage)
-        return problem("internal", f"what this node has stored is damaged: {damage}; ask another node")
+        return problem("internal", f"data stored on this node is damaged: {damage}; try another node")
 
     def _after_repair(
         self,
@@ -208,7 +209,7 @@ class Barrier:
                 self._attempt(work, reply, until_s)
             else:
                 log.error("read.rotten", detail=failure)
-                reply(problem("internal", f"{failure}; ask another node", **names))
+                reply(problem("internal", f"{failure}; try another node", **names))
 
         self._repairs.repairer.when_settled(damage, left_s, repaired)
 

@@ -94,7 +94,7 @@ class KeyReads:
         sizes = [ROW_BYTES + len(change.key) + len(change.value or b"") for change in found]
         if sum(sizes) > FOUND_BYTES_MAX:
             detail = f"the newest {len(found)} changes below {args.prefix!r} have {sum(sizes)} bytes"
-            raise ProblemError("too_large", f"{detail}, at most {FOUND_BYTES_MAX}: set a lower limit")
+            raise ProblemError("too_large", f"{detail}, but the maximum is {FOUND_BYTES_MAX}; set a lower limit")
         reply(Answer(200, found))
 
     def _answer(self, question: Question, index: int = 0) -> Answer:
@@ -129,7 +129,7 @@ class KeyReads:
         try:
             router = _router(rules.value, (spaces.value if spaces is not None else None) or b"")
         except BadRules as error:  # written by a node of a newer release
-            raise ProblemError("not_found", f"key {key!r} holds no rules that this node knows: {error}") from error
+            raise ProblemError("not_found", f"key {key!r} holds no rules that this node supports: {error}") from error
         target, rule = router.choose(args.user, args.attr)
         return Answer(200, RouteChoice(target, rule, version, book.index_below(service_prefix(service))))
 
@@ -152,7 +152,7 @@ def _entries(
 
 def _check_size(prefix: str, size: int) -> None:
     if size > FOUND_BYTES_MAX:
-        raise ProblemError("too_large", f"what is below {prefix!r} has {size} bytes, at most {FOUND_BYTES_MAX}")
+        raise ProblemError("too_large", f"the keys under {prefix!r} have {size} bytes; the limit is {FOUND_BYTES_MAX}")
 
 
 def first_shown(backs: Sequence[KeyBack]) -> list[KeyBack]:
@@ -169,9 +169,9 @@ def check_fleet_stays(book: KeyReader, steps: Iterable[requests.KeyStep]) -> Non
     something else. Without the map, clients would take this cluster for the whole service."""
     for step in steps:
         if step.key == FLEET_MAP and step.verb in ("set", "cas") and book.has_fleet_map() and not is_map(step.value):
-            raise ProblemError("bad_request", f"{FLEET_MAP} is the map of the fleet, and this value is no map")
+            raise ProblemError("bad_request", f"{FLEET_MAP} holds the fleet map, but this value is not a valid map")
         if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and book.has_fleet_map():
-            detail = f"the fleet needs its own keys, {FLEET_KEYS}…: name a prefix that they don't begin with"
+            detail = f"the keys under {FLEET_KEYS} are reserved for the fleet; use a prefix that excludes them"
             raise ProblemError("bad_request", detail)
 
 
@@ -192,21 +192,21 @@ def check_routes(steps: Iterable[requests.KeyStep]) -> None:
             continue
         for name in filter(None, place):
             if not is_space_name(name):
-                raise ProblemError("bad_request", f"key {step.key!r}: {name!r} is no name of a service or version")
+                raise ProblemError("bad_request", f"key {step.key!r}: {name!r} is not a valid service or version name")
         if place.part == "rules":
             try:
                 parse_rules(step.value)
             except BadRules as error:
                 raise ProblemError("bad_request", f"key {step.key!r}: {error}") from error
         elif place.part == "current" and not is_space_name(step.value.decode("utf-8", "replace")):
-            raise ProblemError("bad_request", f"key {step.key!r}: {step.value[:80]!r} is no name of a version")
+            raise ProblemError("bad_request", f"key {step.key!r}: {step.value[:80]!r} is not a valid version name")
         elif place.part == "release":
             try:
                 parse_release(step.value)
             except BadRules as error:
                 raise ProblemError("bad_request", str(error)) from error
         elif place.part == "spaces" and step.value and not is_space_name(step.value.decode("utf-8", "replace")):
-            raise ProblemError("bad_request", f"key {step.key!r}: no name of a space begins with {step.value[:80]!r}")
+            raise ProblemError("bad_request", f"key {step.key!r}: {step.value[:80]!r} is not a valid space name prefix")
 
 
 # ------------------------------------------------------------ effects of a change on a route
@@ -283,8 +283,8 @@ def check_no_release_below(book: KeyReader, prefix: str) -> None:
 def _refused_by_release(release: UpdateInfo, prefix: str) -> ProblemError:
     service = release.keys.prefix.split("/")[1] if isinstance(release.keys, KeptKeys) else "SERVICE"
     detail = (
-        f"the release of {release.label} (update {release.id}) moves what is below {prefix!r}: wait, or roll it back "
-        f"with `lastgood route rollback {service}`"
+        f"the release of {release.label} (update {release.id}) is changing the keys under {prefix!r}; wait, or roll "
+        f"it back with `lastgood route rollback {service}`"
     )
     return ProblemError("update_in_progress", detail, update=release.id)
 

@@ -63,7 +63,7 @@ def select(size: int, *, range_header: str | None, offset: int | None, length: i
         return _of_range(size, asked)
     start = offset or 0
     if start > size:
-        return unsatisfiable(f"offset is {start}, the size is {size}", size)
+        return unsatisfiable(f"offset is {start}, but the size is {size}", size)
     stop = size if length is None else min(size, start + length)
     return Span(start, stop, 200)
 
@@ -75,7 +75,7 @@ def _of_range(size: int, asked: RangeAsked) -> Span | Answer:
             return unsatisfiable("Range asks for the last 0 bytes", size)
         return Span(max(0, size - count), size, 206)
     if asked.first >= size:
-        return unsatisfiable(f"Range starts at {asked.first}, the size is {size}", size)
+        return unsatisfiable(f"Range starts at {asked.first}, but the size is {size}", size)
     stop = size if asked.last is None else min(size, asked.last + 1)
     return Span(asked.first, stop, 206)
 
@@ -89,7 +89,11 @@ def parse_page_ranges(text: str) -> list[tuple[int, int]]:
         low, _, high = piece.partition("-")
         first, last = int(low), int(high or low)
         if first < stop or last < first:
-            raise BadRange(f"ranges has {piece} after page {stop - 1}: they ascend" if stop else f"ranges has {piece}")
+            raise BadRange(
+                f"ranges has {piece} after page {stop - 1}, but must be in ascending order"
+                if stop
+                else f"ranges has an invalid range {piece}"
+            )
         found.append((first, last - first + 1))
         stop = last + 1
     return found
@@ -152,7 +156,7 @@ def plan_read(args: GetData | GetSnapshotData, *, size: int, etag: str, about: A
     """Returns the span to read, or the final answer (304, 412 or 416). The content has `size` bytes and the tag
     `etag`."""
     if args.if_match is not None and not if_match_holds(args.if_match, etag):
-        answer = problem("precondition_failed", f"If-Match is {args.if_match[:200]}, the entity tag is {etag}")
+        answer = problem("precondition_failed", f"If-Match is {args.if_match[:200]}, but the entity tag is {etag}")
         answer.about = about
         return answer
     if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, etag):

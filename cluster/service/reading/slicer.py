@@ -38,7 +38,7 @@ class Slicer:
         """Runs the slices that `begin` makes, and calls `finish` with their result. Calls `begin` again if the read
         found rotten bytes that were then repaired. Replies 429 if too many long reads are open."""
         if self._open >= OPEN_MAX:
-            reply(problem("rate_limited", f"{self._open} long reads are open on this node, that is the limit"))
+            reply(problem("rate_limited", f"{self._open} long reads are open on this node, which is the limit"))
             return
         self._open += 1
 

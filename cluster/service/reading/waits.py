@@ -62,7 +62,11 @@ class Waits:
         """Replies after a change that is newer than entry `index`, or after `wait` with the present state. To cancel
         the wait, cancel the future. Returns None if it was refused. Uses no task, because thousands may wait."""
         if self._open >= WAITS_MAX:
-            reply(problem("rate_limited", f"{self._open} requests wait for {self._what}, the most of this node"))
+            reply(
+                problem(
+                    "rate_limited", f"{self._open} requests are waiting for {self._what}, which is this node's limit"
+                )
+            )
             return None
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()

@@ -64,13 +64,15 @@ async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.Po
     update = None if args.update is UNSET else f"{UPDATE}{args.update}"
     named = [text for text in (args.to, _given(args.at), update) if text is not None]
     if ask.chooses and (args.steps or args.fence is not None or args.keep_new):
-        raise ProblemError("bad_request", "with where, only, changed_by or names nothing but these spaces changes")
+        raise ProblemError(
+            "bad_request", "where, only, changed_by and names cannot be combined with steps, fence or keep_new"
+        )
     if len(named) != 1 and not ask.chooses:
         raise ProblemError("bad_request", "exactly one of to, update and at is needed")
     if len(named) > 1:
         raise ProblemError("bad_request", "at most one of to, update and at may be given")
     if not named and ask.where is None:
-        raise ProblemError("bad_request", "name a moment to roll back to, or with where what is bad")
+        raise ProblemError("bad_request", "specify a moment to roll back to, or a condition with where")
     if named:
         ask = ask._replace(moment=_settled(rollbacks, timeline, ask, await timeline.with_time(named[0])))
     if ask.only is None and (only := rollbacks.part_undone(ask.to)) is not None:
@@ -91,11 +93,11 @@ def _settled(rollbacks: RollbackReader, timeline: Timeline, ask: Ask, text: str)
     if moment.at_ms is None:
         is_of_one = label is None or label.isdigit()
         if moment == Moment() or (is_of_one and len(ask.names or ()) != 1):
-            detail = f"many spaces roll back to a time, @label or update:LABEL, not to {text!r}"
+            detail = f"multiple spaces can be rolled back to a time, @label or update:LABEL, not to {text!r}"
             raise ProblemError("bad_request", detail)
         return moment
     if prefix is None and ask.names is None:
-        raise ProblemError("bad_request", "a rollback to a time needs a prefix of the names of its spaces")
+        raise ProblemError("bad_request", "a rollback to a time needs a prefix to select the spaces")
     if label is not None and rollbacks.knows_label(label, prefix, ask.names):
         return Moment(snapshot=label)
     return Moment(at_ms=timeline.check_past(moment.at_ms))

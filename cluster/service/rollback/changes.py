@@ -105,7 +105,7 @@ class ChangeReads:
             self._time(None if at is None else await self._timeline.with_time(at)) for at in (args.since, args.until)
         ]
         if since_ms is None:
-            raise ProblemError("bad_request", "since is a time")
+            raise ProblemError("bad_request", "since must be a time")
         if until_ms is not None and until_ms < since_ms:
             raise ProblemError("bad_request", f"until ({args.until}) is before since ({args.since})")
         if args.consistency != "stale":
@@ -198,7 +198,7 @@ class ChangeReads:
             return None
         moment = conditions.moment_of(text)
         if moment.at_ms is None:
-            raise ProblemError("bad_request", f"{text!r} is no time (RFC 3339)")
+            raise ProblemError("bad_request", f"{text!r} is not a valid time (RFC 3339)")
         return self._timeline.check_past(moment.at_ms)
 
     async def _lvc_at(self, key: str, edge: Edge, nearest: str) -> int:

@@ -39,7 +39,7 @@ class KeyRollbacks:
         if args.at is not UNSET and not self._writes.replayed(args):
             moment = conditions.moment_of(await self._timeline.with_time(args.at))
             if moment.at_ms is None:
-                raise ProblemError("bad_request", f"{args.at!r} is no time: keys have no labels")
+                raise ProblemError("bad_request", f"{args.at!r} is not a valid time, and keys have no labels")
             at_ms = self._timeline.check_past(moment.at_ms)
             index = await self._reads.found(partial(self._machine.of_keys.index_at_slices, args.prefix, at_ms))
         if args.dry_run:

@@ -107,7 +107,7 @@ class Rollbacks:
 
     async def _of_chosen(self, ask: Ask, started: float) -> Answer:
         """The leader plans, because apply must not decode what users stored."""
-        self._levels.need(SELECTIVE_ROLLBACK, "a rollback of only what is bad")
+        self._levels.need(SELECTIVE_ROLLBACK, "a selective rollback")
         async with self._searches.process(is_read=ask.args.dry_run) as process:
             await self._reads.caught_up()
             plan = Plan(self._reads, process, ask, machine=self._machine)

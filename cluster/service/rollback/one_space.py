@@ -100,7 +100,9 @@ class OneSpace:
         if self._machine.of_versions.uid_of(args.space) is not None and not self._writes.replayed(args):
             # Without a snapshot there is no record of that moment to compare with.
             why = "whether it began as that moment is not known"
-            raise ProblemError("conflict", f"space {args.space!r} exists already; {why}: delete it to make it anew")
+            raise ProblemError(
+                "conflict", f"space {args.space!r} exists already; {why}; delete it before recreating it"
+            )
         async with self._written_down(fork.space, pinned) as source:
             reply(await called_back(lambda end: self._writes.create_space(args, end, source)))
 
@@ -131,7 +133,7 @@ class OneSpace:
         at = f"lvc:{args.lvc}" if isinstance(named, UnsetType) else await self._timeline.with_time(named)
         rollbacks, moment = self._machine.of_rollbacks, conditions.moment_of(at)
         if moment == conditions.Moment():
-            raise ProblemError("bad_request", "a space can't roll back to what it is now")
+            raise ProblemError("bad_request", "a space cannot be rolled back to its current state")
         # The name belonged to another space then, whose state the present one gets.
         if self._reads.key_at(args.space, moment) != args.space:
             return await self._reads.pin(args.space, at, "linearizable")

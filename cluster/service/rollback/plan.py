@@ -119,7 +119,7 @@ class Plan:
             lacking = lacking or (", ".join(self.unknown_paths) if condition.needs(unused) else None)
         if lacking is not None and not self.stays:
             detail = f"none of {spaces} spaces has what the condition names: {lacking}"
-            how = "paths are written a/b; a text is not compared with a number"
+            how = "write paths as a/b; strings are not compared with numbers"
             raise ProblemError("not_found", f"{detail} ({how})", known=True)
 
     async def again(self, moved: list[int]) -> None:
@@ -131,10 +131,10 @@ class Plan:
     async def _look(self, names: Sequence[str]) -> None:
         await each([names[at : at + LOOKED_AT] for at in range(0, len(names), LOOKED_AT)], self._look_at_some)
         if len(self.rows) > SPACES_MAX:
-            raise ProblemError("too_large", f"{len(self.rows)} spaces would roll back, at most {SPACES_MAX} at once")
+            raise ProblemError("too_large", f"{len(self.rows)} spaces would roll back; the limit is {SPACES_MAX}")
         nbytes = sum(len(row.replacement.content) for row in self.rows.values())
         if nbytes > STATE_BYTES_MAX:
-            detail = f"{nbytes} bytes would change, packed, at most {STATE_BYTES_MAX} at once: take fewer spaces"
+            detail = f"{nbytes} compressed bytes would change, but the limit is {STATE_BYTES_MAX}; select fewer spaces"
             raise ProblemError("too_large", detail)
 
     async def _look_at_some(self, names: Sequence[str]) -> None:
@@ -147,7 +147,7 @@ class Plan:
                 if is_decoded and not _is_readable(await self._reads.piece(one, 0, HEAD_BYTES)):
                     self._unknown += 1
                 else:
-                    self.stays[one.space] = f"it has {one.size} bytes, at most {STATE_BYTES_MAX} are looked at"
+                    self.stays[one.space] = f"it has {one.size} bytes; the limit is {STATE_BYTES_MAX}"
                 continue
             if nbytes + one.size > LOOKED_BYTES and some:
                 await self._load(some, nbytes)

@@ -49,7 +49,7 @@ class Process:
         try:
             return await self.sandbox.do(task)
         except TimeIsUp as refusal:
-            raise ProblemError("too_large", f"the search was given up: {refusal}") from None
+            raise ProblemError("too_large", f"the search was abandoned: {refusal}") from None
         except StateRefusal as refusal:
             kind = ProblemError if refusal.code in ("bad_request", "internal", UNAVAILABLE) else Unreadable
             raise kind(refusal.code, str(refusal)) from None
@@ -62,7 +62,7 @@ class Searches:
         self._all = [Process(sandbox()) for _ in range(2 * RUNNING_MAX)]
         self._free = [*self._all]  # the last one was used last, and may still run
         self._running = {is_read: asyncio.Semaphore(RUNNING_MAX) for is_read in (False, True)}
-        self._open = {is_read: Places(OPEN_MAX, "searches are open, that is the limit") for is_read in (False, True)}
+        self._open = {is_read: Places(OPEN_MAX, "searches are open, which is the limit") for is_read in (False, True)}
 
     def close(self) -> None:
         for process in self._all:

@@ -111,7 +111,7 @@ class StatesAtTime:
 def _refuse(refused: ProblemError) -> NoReturn:
     if before_lvc(refused) is None:
         raise refused
-    raise ProblemError("outside_window", f"{detail_of(refused)}; or_before (--or-before) takes the earlier one")
+    raise ProblemError("outside_window", f"{detail_of(refused)}; or_before (--or-before) uses the earlier one")
 
 
 def detail_of(refused: ProblemError) -> str:

@@ -119,7 +119,7 @@ class ToTime:
             self._snapshot_index = (await applied(self._pipeline, ops.BulkSnapshotOp(prefix, counter))).index
             if is_over or counter == await self._counter():
                 return counter
-        raise ProblemError("rate_limited", "by the leader's clock that time is not over yet: try it again")
+        raise ProblemError("rate_limited", "that time has not yet passed on the leader's clock; try again")
 
     async def _find_target(self, name: str) -> None:
         lvc = await self._states.lvc(name)
@@ -199,7 +199,9 @@ class _Submitter:
             nbytes = sum(len(block) for _, block in recalled.writes) + RECALLED_BYTES
         self._left -= nbytes
         if self._left < 0:
-            detail = f"more than {BYTES_MAX >> 20} MiB have changed since: take fewer spaces, or a label"
+            detail = (
+                f"more than {BYTES_MAX >> 20} MiB have changed since then; select fewer spaces, or roll back to a label"
+            )
             raise ProblemError("too_large", detail)
         if nbytes > self._bytes_few:
             await self._submit([recalled], nbytes)

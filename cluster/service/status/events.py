@@ -30,7 +30,7 @@ class EventReads:
 
     def __init__(self, barrier: Barrier, *, feed: EventFeed, machine: StateMachine, replica: Replica) -> None:
         self._feed, self._machine, self._replica = feed, machine, replica
-        self._waits = Places(EVENT_WAITS_MAX, "requests wait for events, the most of this node")
+        self._waits = Places(EVENT_WAITS_MAX, "requests are waiting for events, which is this node's limit")
         self._lines = EventLines()
         self._barrier = barrier
         # The last answer to `list_history`, and counters that show whether it is still right.

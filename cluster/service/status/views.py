@@ -86,7 +86,7 @@ class Views:
         led = f"leader is {replica.leader}" if replica.leader else "no leader is known"
         applied = f"applied {self._applied()} of {replica.commit_index}"
         if not self._phase.caught_up:
-            applied += "; what was committed before the start may be more, and has not come yet"
+            applied += "; more entries may have been committed before this node started"
         checks = [
             ("leader", replica.leader is not None, led),
             ("caught_up", self._phase.caught_up, applied),
@@ -101,15 +101,15 @@ class Views:
         elif (disk := self._disks.own).full:
             room = f"{disk.path} has {disk.free_bytes} bytes free, and writes need {disk.needed_bytes}"
             if not self._disks.others_have_room:
-                room += "; no other node has room, so this one stays in service"
+                room += "; no other node has free disk space, so this one stays in service"
             checks.append(("disk", not self._disks.others_have_room, room))
         if not replica.is_open and (self._phase.caught_up or replica.core.membership.founds):
-            checks.append(("open", False, "a new cluster takes no write before all of its nodes have started"))
+            checks.append(("open", False, "a new cluster accepts no writes until all of its nodes have started"))
         if self._phase.draining:
             checks.append(("draining", False, "this node was told to stop"))
         damage = self._machine.waits_for
         if damage is not None:
-            checks.append(("repair", False, f"nothing is applied before a repair: {damage}"))
+            checks.append(("repair", False, f"no entries are applied until this is repaired: {damage}"))
         if replica.outside is not None:
             checks.append(("member", False, replica.outside))
         if replica.state_invalid:
@@ -240,7 +240,7 @@ class Views:
         """Adds a transfer that a client reports: nodes do not know of streams that clients make."""
         row = self._transfers.tell(args)
         if row is None:
-            reply(problem("rate_limited", f"{TOLD_MAX} streams are told of, the most of this node"))
+            reply(problem("rate_limited", f"{TOLD_MAX} streams are being tracked, which is this node's limit"))
         else:
             reply(Answer(200, row))
 

@@ -42,7 +42,7 @@ class Arena(LinkedArena):
 
     def _linked(self) -> ArenaLink:
         if self._link is None:
-            raise ArenaError("this arena has no space")
+            raise ArenaError("this arena is not linked to a space")
         return self._link
 
     async def commit(self, *, wait: bool = True) -> Committed:

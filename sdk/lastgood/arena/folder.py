@@ -34,7 +34,7 @@ class Folder:
         self._fds: list[int] = []
         if path is None:
             if sys.platform != "linux":
-                raise ArenaError(f"arenas need Linux, this is {sys.platform}")
+                raise ArenaError(f"arenas require Linux, but the platform is {sys.platform}")
             self.pages = self._keep(memory_file("lastgood-arena"))
             return
         try:
@@ -43,7 +43,7 @@ class Folder:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise ArenaBusy(f"another process, or another arena of this one, owns {path}") from None
+                raise ArenaBusy(f"another process, or another arena in this process, owns {path}") from None
             self.index = (self._open(NAMES[0]), self._open(NAMES[1]))
             self.pages = self._open("pages")
         except BaseException:

@@ -206,7 +206,7 @@ class Index:
         if magic != MAGIC or zlib.crc32(head[:-4]) != crc:
             raise ArenaDamaged(f"file {name}: its header is damaged")
         if version != VERSION:
-            raise ArenaDamaged(f"file {name} has version {version}, this library knows {VERSION}")
+            raise ArenaDamaged(f"file {name} has version {version}, but this library supports version {VERSION}")
         if page_size != self._page_size:
             raise ArenaDamaged(f"file {name} has pages of {page_size} bytes, not {self._page_size}")
         return int(generation)
@@ -264,7 +264,7 @@ def _replay(content: bytes, generation: int, history: History, name: str) -> tup
     """Applies all records up to the first incomplete one. Returns the state, and where that record begins."""
     *_, owner, pages, next_number, _page_size, state_crc, _crc = HEADER.unpack_from(content)
     if pages != len(history.table):
-        raise ArenaDamaged(f"file {name} is of an arena with {pages} pages, not {len(history.table)}")
+        raise ArenaDamaged(f"file {name} belongs to an arena with {pages} pages, not {len(history.table)}")
     start = HEADER_BYTES + 12 * pages
     if zlib.crc32(content[HEADER_BYTES:start]) != state_crc:
         raise ArenaDamaged(f"file {name}: its table is damaged")

@@ -57,7 +57,9 @@ class KernelTracker:
     def __init__(self, address: int, size: int, page_size: int) -> None:
         """Tracks `size` bytes at `address`, both multiples of `page_size`. Raises TrackingUnavailable."""
         if page_size % KERNEL_PAGE:
-            raise TrackingUnavailable(f"the kernel's pages have {KERNEL_PAGE} bytes, the arena's {page_size}")
+            raise TrackingUnavailable(
+                f"the kernel page size is {KERNEL_PAGE} bytes, but the arena page size is {page_size}"
+            )
         self._address = address
         self._page_size = page_size
         self._shift = page_size.bit_length() - 1
@@ -215,7 +217,7 @@ class Faults:
             self._mapping = mmap.mmap(self._fd, mmap.PAGESIZE + _RING_BYTES)
         except OSError as error:
             os.close(self._fd)
-            raise TrackingUnavailable(f"perf events have no room: {error}") from error
+            raise TrackingUnavailable(f"cannot allocate the perf event buffer: {error}") from error
         self._words = memoryview(self._mapping).cast("Q")
         self._seen = 0
         self._minor = self._major = _NEVER
@@ -358,7 +360,7 @@ def choose(wanted: Tracking, kernel: Callable[[], KernelTracker], compare: Calla
     if wanted == "compare":
         return compare()
     if wanted not in ("auto", "kernel"):
-        raise ValueError(f"tracking is 'auto', 'kernel' or 'compare', not {wanted!r}")
+        raise ValueError(f"tracking must be 'auto', 'kernel' or 'compare', not {wanted!r}")
     try:
         return kernel()
     except TrackingUnavailable as error:

@@ -64,7 +64,9 @@ class ArenaLink:
     def __init__(self, arena: LinkedArena, space: Space) -> None:
         """Raises ValueError if the pages of the space have another size."""
         if space.page_size != arena.page_size:
-            raise ValueError(f"the space has pages of {space.page_size} bytes, the arena of {arena.page_size}")
+            raise ValueError(
+                f"the space has pages of {space.page_size} bytes, but the arena page size is {arena.page_size}"
+            )
         self.arena = arena
         self.space = space
         self._memory = Memory(space, name=f"arena-{arena.owner:016x}-")
@@ -192,9 +194,9 @@ class ArenaLink:
             lvc = 0 if found.size else found.lvc
             known = Position(uid=found.uid, epoch=found.epoch, lvc=lvc, number=0)
         if found.uid != known.uid:
-            raise Conflict(f"{self.space.name} is another space of that name now (uid {found.uid}): load() it first")
+            raise Conflict(f"{self.space.name} now refers to another space (uid {found.uid}); call load() first")
         if found.epoch != self._memory.epoch:
-            raise StaleEpoch(f"{self.space.name} was rolled back (epoch {found.epoch}): load() it first")
+            raise StaleEpoch(f"{self.space.name} was rolled back (epoch {found.epoch}); call load() first")
         if found.lvc != known.lvc:
             known = await self._own_write(known, found)
         self._sized = found.size == self.arena.size
@@ -209,13 +211,14 @@ class ArenaLink:
         name = await self._memory.wrote(found.lvc)
         if name is None:
             raise Conflict(
-                f"somebody else wrote to {found.name} (LVC {found.lvc}, the arena is at {known.lvc}): load()"
+                f"another client wrote to {found.name} (LVC {found.lvc}, the arena is at {known.lvc}); call load() "
+                "first"
             )
         mark, part, parts = name.split("-")
         if self._found is not None and int(mark) > self._found:
             # The pages of that transaction are not in memory:
             # tests/unit/sdk/arena/test_link.py::test_files_of_an_earlier_time
-            raise Conflict("the files are older than the cluster: load()")
+            raise Conflict("the files are older than the cluster's state; call load() first")
         number = int(mark) if part == parts else known.number
         return Position(uid=found.uid, epoch=found.epoch, lvc=found.lvc, number=number)
 
@@ -227,10 +230,11 @@ class ArenaLink:
             found = await self.space._follow()
             if found.page_size != self.arena.page_size:
                 raise ArenaError(
-                    f"{found.name} has pages of {found.page_size} bytes, the arena of {self.arena.page_size}"
+                    f"{found.name} has pages of {found.page_size} bytes, but the arena page size is "
+                    f"{self.arena.page_size}"
                 )
             if found.size > self.arena.size:
-                raise ArenaError(f"{found.name} has {found.size} bytes, the arena {self.arena.size}")
+                raise ArenaError(f"{found.name} has {found.size} bytes, but the arena has {self.arena.size}")
             self._failure = None
             self._sure = False
             async with held_snapshot(self.space, None) as (source, held):
@@ -256,9 +260,7 @@ class ArenaLink:
                 self._sized = source.size == arena.size
                 self._memory.knows(position.epoch, position.lvc)
                 return Loaded(lvc=source.lvc, epoch=self.space.epoch, pages=len(fetched), snapshot=taken)
-        raise ArenaBusy(
-            f"further pages were written {_LOAD_ATTEMPTS} times while the space was read: pause the writers"
-        )
+        raise ArenaBusy(f"the space kept changing during {_LOAD_ATTEMPTS} attempts to read it; pause the writers")
 
     async def _fetch(self, held: Held, pages: npt.NDArray[np.int64], fetched: dict[int, bytes]) -> None:
         """Reads `pages` of a snapshot, up to 1 MiB at a time. Pages beyond its end are zeros."""

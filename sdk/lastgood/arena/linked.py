@@ -133,7 +133,7 @@ class LinkedArena(LocalArena):
             taken = self._history.snapshots[place]
             if among is not None and taken.number not in among:
                 leases = self._settings.leases_max
-                raise LeaseRefused(f"readers hold {leases} different snapshots, no more at a time (leases_max)")
+                raise LeaseRefused(f"readers hold {leases} different snapshots, which is the limit (leases_max)")
             self._holds.add(taken.number, self._history.table_of(place))
             return taken
 
@@ -321,13 +321,13 @@ class Leases:
             return  # the reader has left
         reader.setblocking(False)
         if len(self._holding) >= CONNECTIONS_MAX:
-            self._refuse(reader, LeaseRefused(f"{CONNECTIONS_MAX} readers are connected, no more at a time"))
+            self._refuse(reader, LeaseRefused(f"{CONNECTIONS_MAX} readers are connected, which is the limit"))
             reader.close()
             return
         credentials = reader.getsockopt(socket.SOL_SOCKET, linux.SO_PEERCRED, _CREDENTIALS.size)
         _pid, uid, _gid = _CREDENTIALS.unpack(credentials)
         if uid not in (0, os.getuid()):
-            self._refuse(reader, LeaseRefused(f"the arena is user {os.getuid()}'s, not user {uid}'s"))
+            self._refuse(reader, LeaseRefused(f"the arena belongs to user {os.getuid()}, not user {uid}"))
             reader.close()
             return
         self._holding[reader] = -1
@@ -348,7 +348,7 @@ class Leases:
         try:
             asked = wire.decode(message)
             if not isinstance(asked, wire.Ask):
-                raise ArenaError("a reader asks, it does not answer")
+                raise ArenaError("expected a request from the reader, got a response")
             self._grant(reader, asked)
         except (ArenaError, OSError) as error:
             self._refuse(reader, error)

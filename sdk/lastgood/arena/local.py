@@ -69,11 +69,11 @@ class Gate:
     def _wait_alone(self) -> None:
         """Waits until no thread is in `steady()`. The caller holds the lock before and after."""
         if get_ident() in self._inside:
-            raise ArenaError("this thread is inside steady(): a snapshot or rollback would wait for itself")
+            raise ArenaError("this thread is inside steady(), so a snapshot or rollback would deadlock")
         self._waiting += 1
         try:
             if not self._changed.wait_for(lambda: not self._inside, self.wait_s):
-                raise ArenaBusy(f"somebody was inside steady() for more than {self.wait_s} s")
+                raise ArenaBusy(f"a steady() block ran for more than {self.wait_s} s")
         finally:
             self._waiting -= 1
             self._changed.notify_all()
@@ -380,7 +380,7 @@ class LocalArena:
             try:
                 self._index.rewrite(self._state)
             except OSError as error:
-                raise ArenaFull(f"the index could not be written anew: {error}") from error
+                raise ArenaFull(f"the index could not be rewritten: {error}") from error
 
     def _written(self) -> list[int] | npt.NDArray[np.int64]:
         """Returns the pages that differ, or may differ, from the newest snapshot. They are reported once, so the caller
@@ -472,7 +472,7 @@ class LocalArena:
 
     def _forked(self) -> None:
         """Closes the arena in a forked child, which has a copy of the memory but does not own the files."""
-        self._closed = "closed in this process, a fork of its owner's"
+        self._closed = "closed in this process, which is a fork of the owner"
         self._gate = Gate(self._gate.wait_s)
         self._release()
 
@@ -493,7 +493,9 @@ class LocalArena:
 def check_label(label: str) -> None:
     """Raises ValueError for an invalid label."""
     if not 0 < len(label) <= 128 or label.startswith("@") or label.isdigit():
-        raise ValueError(f"a label has 1 to 128 characters, no leading @, and is no number; this is {label!r}")
+        raise ValueError(
+            f"a label must have 1 to 128 characters and must not be a number or start with @, got {label!r}"
+        )
 
 
 # ------------------------------------------------------------------
@@ -537,7 +539,7 @@ class Pool:
         owners = np.bincount(used, minlength=self._grown)
         owners[0] = 1
         if owners.max() > 1:
-            raise ArenaDamaged(f"the index names frame {owners.argmax()} for {owners.max()} pages")
+            raise ArenaDamaged(f"the index assigns frame {owners.argmax()} to {owners.max()} pages")
         self._taken = bytearray(owners.astype(np.uint8))
         self._free = np.flatnonzero(owners == 0)[::-1].tolist()
 
@@ -583,7 +585,7 @@ class Pool:
         try:
             os.posix_fallocate(self.fd, start * self.page_size, (stop - start) * self.page_size)
         except OSError as error:
-            raise ArenaFull(f"no room for {(stop - start) * self.page_size} bytes more: {error}") from error
+            raise ArenaFull(f"cannot allocate {(stop - start) * self.page_size} more bytes: {error}") from error
         self._grown = stop
         self._taken.extend(bytes(stop - start))
         self._free[:0] = range(stop - 1, start - 1, -1)  # older frames are used first

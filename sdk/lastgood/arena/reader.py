@@ -64,17 +64,17 @@ class ArenaReader:
                 pass  # refused before it could ask: the answer says why
             message, descriptors = _receive(channel)
             if not message:
-                raise ArenaError(f"the owner of {self.path} went away")
+                raise ArenaError(f"the owner of {self.path} disconnected")
             grant = wire.decode(message)
             if isinstance(grant, wire.LeaseRefusal):
                 raise _CODES.get(grant.code, ArenaError)(grant.detail)
             if not isinstance(grant, wire.Grant) or len(descriptors) != 2:
-                raise ArenaError("the owner sent something else than a grant")
+                raise ArenaError("the owner sent an unexpected message instead of a grant")
             channel.setblocking(False)
             return LeasedSnapshot(channel, grant, descriptors[0], descriptors[1], verify)
         except OSError as error:
             channel.close()
-            raise ArenaError(f"no arena answers at {self.path}: {error}") from error
+            raise ArenaError(f"no arena is listening at {self.path}: {error}") from error
         except BaseException:
             channel.close()
             raise
@@ -95,7 +95,7 @@ class LeasedSnapshot:
         self.pages = grant.pages
         self.size = grant.pages * grant.page_size
         if os.fstat(frames).st_size < grant.frames * grant.page_size:
-            raise ArenaDamaged(f"the file of frames has {os.fstat(frames).st_size} bytes")
+            raise ArenaDamaged(f"the frame file has an unexpected size of {os.fstat(frames).st_size} bytes")
         content = os.pread(table, 12 * grant.pages + 1, 0)
         self._table, sums = wire.read_table(content, grant.pages, grant.frames)
         self._mapping = mmap.mmap(frames, grant.frames * grant.page_size, prot=mmap.PROT_READ)
@@ -103,7 +103,9 @@ class LeasedSnapshot:
         if verify:
             wrong = np.flatnonzero(wire.page_sums(pool, self._table) != sums)
             if len(wrong):
-                raise ArenaDamaged(f"{len(wrong)} pages are not what their sums say, the first is page {int(wrong[0])}")
+                raise ArenaDamaged(
+                    f"{len(wrong)} pages failed checksum verification; the first is page {int(wrong[0])}"
+                )
         self._frames_fd = os.dup(frames)
         self._channel = channel
         # Every view keeps the mapping alive. With the last one the socket closes, and the lease ends.
@@ -118,7 +120,9 @@ class LeasedSnapshot:
                 raise IndexError
             start = self._rows[number] * self.page_size
         except IndexError:
-            raise IndexError(f"page {number} of {len(self._rows)} (a closed snapshot has none)") from None
+            raise IndexError(
+                f"page {number} is out of range for {len(self._rows)} pages (a closed snapshot has none)"
+            ) from None
         return self._view[start : start + self.page_size]
 
     def array(self, offset: int, dtype: npt.DTypeLike, count: int | tuple[int, ...]) -> npt.NDArray[Any]:
@@ -214,7 +218,10 @@ def stitched(keeps: object, fd: int, table: Table, page_size: int) -> npt.NDArra
     goes_on = ((after == here + 1) & (here != 0)) | ((here == 0) & (after == 0))
     starts = np.concatenate(([0], np.flatnonzero(~goes_on) + 1)).tolist()
     if len(starts) > RUNS_MAX:
-        raise ArenaError(f"{len(table)} pages lie in {len(starts)} places, at most {RUNS_MAX}: read them page by page")
+        raise ArenaError(
+            f"{len(table)} pages are spread over {len(starts)} ranges, but the limit is {RUNS_MAX}; read them page by "
+            "page"
+        )
     private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | linux.MAP_NORESERVE
     address = _map(None, nbytes, private, -1, 0)
     row = Row(address, nbytes, keeps)

@@ -36,19 +36,19 @@ class Settings:
         """Raises ValueError, which names the wrong setting and its limit."""
         page = self.page_size
         if page not in (4096, 8192, 16384, 32768, 65536):
-            raise ValueError(f"page_size is a power of two from 4096 to 65536, not {page}")
+            raise ValueError(f"page_size must be a power of two from 4096 to 65536, not {page}")
         if size <= 0 or size % page or size > SIZE_MAX:
-            raise ValueError(f"size is a multiple of {page} up to {SIZE_MAX}, not {size}")
+            raise ValueError(f"size must be a multiple of {page} up to {SIZE_MAX}, not {size}")
         if not 2 <= self.ring <= RING_MAX:
-            raise ValueError(f"ring is 2 to {RING_MAX} snapshots, not {self.ring}")
+            raise ValueError(f"ring must be 2 to {RING_MAX} snapshots, not {self.ring}")
         if self.ring_bytes_max and self.ring_bytes_max < size:
-            raise ValueError(f"ring_bytes_max is at least the size ({size}), not {self.ring_bytes_max}")
+            raise ValueError(f"ring_bytes_max must be at least the size ({size}), not {self.ring_bytes_max}")
         if not 0 <= self.leases_max <= 64:
-            raise ValueError(f"leases_max is 0 to 64, not {self.leases_max}")
+            raise ValueError(f"leases_max must be 0 to 64, not {self.leases_max}")
         if self.durable and self.path is None:
             raise ValueError("durable needs a path")
         if self.path is not None and not os.path.isdir(os.path.dirname(os.path.abspath(self.path))):
-            raise ValueError(f"there is no folder for {self.path}")
+            raise ValueError(f"the parent directory of {self.path} does not exist")
 
     def ring_frames(self, size: int) -> int:
         """Returns the limit for frames that only older snapshots need."""

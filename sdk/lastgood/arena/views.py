@@ -29,9 +29,9 @@ def check_view(size: int, offset: int, dtype: npt.DTypeLike, count: int | tuple[
     kind = np.dtype(dtype)
     shape = (count,) if isinstance(count, int) else count
     if kind.hasobject:
-        raise ValueError(f"{kind} holds Python objects, which have no bytes of their own")
+        raise ValueError(f"{kind} holds Python objects, which cannot be stored in an arena")
     if any(length < 0 for length in shape) or kind.itemsize == 0:
-        raise ValueError(f"no array of {shape} elements of {kind.itemsize} bytes")
+        raise ValueError(f"cannot create an array of shape {shape} with elements of {kind.itemsize} bytes")
     total = prod(shape) * kind.itemsize
     if offset < 0 or offset + total > size:
         raise ValueError(f"{total} bytes at {offset} do not fit into {size}")

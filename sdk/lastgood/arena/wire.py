@@ -66,7 +66,7 @@ def encode(said: Said) -> bytes:
     """Encodes a message. Raises ArenaError if it is too long, which only a label can cause."""
     message = _encode(said)
     if len(message) > MESSAGE_BYTES_MAX:
-        raise ArenaError(f"a message of {len(message)} bytes, at most {MESSAGE_BYTES_MAX}")
+        raise ArenaError(f"the message has {len(message)} bytes; the limit is {MESSAGE_BYTES_MAX}")
     return message
 
 
@@ -75,9 +75,9 @@ def decode(message: bytes) -> Said:
     try:
         said: Said = _decode(message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ArenaError(f"not a message of an arena: {error}") from error
+        raise ArenaError(f"invalid arena message: {error}") from error
     if isinstance(said, Ask) and said.version != VERSION:
-        raise ArenaError(f"a reader of version {said.version}, this owner knows {VERSION}")
+        raise ArenaError(f"the reader uses protocol version {said.version}, but the owner supports version {VERSION}")
     return said
 
 
@@ -123,9 +123,9 @@ def seal(fd: int) -> None:
 def read_table(content: Any, pages: int, frames: int) -> tuple[Table, Sums]:
     """Decodes table and checksums. Raises ArenaDamaged if they don't fit the grant."""
     if len(content) != 12 * pages:
-        raise ArenaDamaged(f"a table of {len(content)} bytes for {pages} pages")
+        raise ArenaDamaged(f"invalid page table: {len(content)} bytes for {pages} pages")
     table = np.frombuffer(content, dtype="<u4", count=pages)
     sums = np.frombuffer(content, dtype="<u8", count=pages, offset=4 * pages)
     if int(table.max(initial=0)) >= frames:
-        raise ArenaDamaged(f"a page in frame {int(table.max())}, there are {frames}")
+        raise ArenaDamaged(f"a page refers to frame {int(table.max())}, but there are only {frames} frames")
     return table.astype(np.uint32), sums.astype(np.uint64)

@@ -202,8 +202,8 @@ class Calls:
         limits = self.limits
         if len(self.queue) >= limits.queue_calls_max or self._queued_bytes + call.size > limits.queue_bytes_max:
             raise RateLimited(
-                f"{len(self.queue)} calls with {self._queued_bytes} bytes wait to be sent, "
-                f"at most {limits.queue_calls_max} and {limits.queue_bytes_max}"
+                f"the send queue is full with {len(self.queue)} calls and {self._queued_bytes} bytes; the limits are "
+                f"{limits.queue_calls_max} calls and {limits.queue_bytes_max} bytes"
             )
         args = call.args
         # A key replaces the sequence number.
@@ -301,7 +301,7 @@ class Calls:
         if args.seq is not None and args.session != seats.session:
             # The session to which this call's number belongs has ended.
             if call.maybe:
-                self._settle(self._dequeue(), UnknownOutcome("the session ended before an answer came"))
+                self._settle(self._dequeue(), UnknownOutcome("the session ended before a response arrived"))
                 return False
             args.seq = None
         if seats.session is None:
@@ -365,7 +365,7 @@ class Calls:
         try:
             result = call.decode(body)
         except UNREADABLE as error:
-            call.slot.set_exception(ProtocolError(f"answer to {call.op}: {error}"))
+            call.slot.set_exception(ProtocolError(f"invalid response to {call.op}: {error}"))
             return
         call.slot.set_result(result)
 
@@ -390,7 +390,7 @@ class Calls:
                 self.rotate = True
                 self._retry_later(call, error, now)
                 return
-            told = "a node that was asked, or the leader, runs a release that does not know it: see `lastgood status`"
+            told = "the contacted node or the leader runs a release that does not support this; see `lastgood status`"
             error = type(error)(f"{error.detail}; {told}", code=error.code, status=status, extra=error.extra)
         row = CODES.get(code or "")
         if call.changing and (row is None or not row.outcome_known):
@@ -451,7 +451,7 @@ class Calls:
         code = getattr(error, "code", None)
         undecided = not isinstance(error, Refused) or code in _BEFORE_THE_LOG or code == "gone"
         if call.maybe and undecided and not isinstance(error, UnknownOutcome):
-            error = UnknownOutcome(f"{call.op} was sent and not answered; then: {error}", code=code)
+            error = UnknownOutcome(f"{call.op} was sent but received no response; last error: {error}", code=code)
         call.slot.set_exception(error)
 
     # ------------------------------------------------------------ links and time
@@ -509,10 +509,10 @@ class Calls:
         error: LastgoodError
         if call.link < 0 or self.no_link:
             why = f" ({self.no_link})" if self.no_link else ""
-            told = "no answer to" if call.link >= 0 else "nobody to send"
+            told = "no response to" if call.link >= 0 else "no node was available for"
             error = Unavailable(f"{told} {call.op} before the deadline{why}")
         else:
-            told = f"no answer to {call.op} within {call.timeout_s:g} s (timeout_s), though a node was asked"
+            told = f"no response to {call.op} within {call.timeout_s:g} s (timeout_s), although the request was sent"
             error = UnknownOutcome(told) if call.maybe else NoAnswer(told)
         self._settle(call, call.refusal or error)
 
@@ -536,7 +536,10 @@ class Calls:
         self._seats.end()
         for call in reversed(self._take_waiting()):
             if call.maybe and not isinstance(call.slot, _SessionSlot):
-                self._settle(call, UnknownOutcome(f"{call.op} was sent, and the cluster was recovered as another one"))
+                self._settle(
+                    call,
+                    UnknownOutcome(f"{call.op} was sent, but the cluster has since been recovered as a new cluster"),
+                )
             else:
                 self._requeue(call)
 

@@ -38,7 +38,7 @@ def parse_endpoints(given: str | int | Iterable[str]) -> list[str]:
         except ValueError as error:
             raise ValueError(f"{text!r} is not an endpoint: {error}") from None
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.path not in ("", "/"):
-            raise ValueError(f"{text!r} is not an endpoint: write http://host:port or host:port")
+            raise ValueError(f"{text!r} is not an endpoint; use http://host:port or host:port")
         host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
         if port is None and "://" not in text:
             port = DEFAULT_PORT
@@ -55,24 +55,28 @@ def why_not(url: str, error: BaseException) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         refused = error.certificate_error
         reason = getattr(refused, "verify_message", "") or str(refused)
-        return f"{url}: its certificate does not hold here: {reason}; name the cluster's ca.pem (cafile, --cacert)"
+        return f"{url}: certificate verification failed: {reason}; specify the cluster's ca.pem (cafile, --cacert)"
     if isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, ssl.SSLError):
-        hint = "; a node without TLS is asked by http://" if error.os_error.reason == "WRONG_VERSION_NUMBER" else ""
+        hint = (
+            "; if the node does not use TLS, connect with http://"
+            if error.os_error.reason == "WRONG_VERSION_NUMBER"
+            else ""
+        )
         return f"{url}: TLS: {error.os_error.reason or error.os_error}{hint}"
     if isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 401:
-        return f"{url}: 401, the token is missing or not known there (token, --token-file)"
+        return f"{url}: 401, the token is missing or unknown (token, --token-file)"
     if isinstance(error, aiohttp.WSServerHandshakeError) and error.status in (400, 426):
-        return f"{url}: {error.status}, a proxy before it does not pass on WebSockets (the headers Upgrade, Connection)"
+        return f"{url}: {error.status}, a proxy does not forward WebSockets (the Upgrade and Connection headers)"
     if (
         isinstance(error, aiohttp.WSServerHandshakeError)
         and error.headers
         and error.headers.get("Server") != "lastgood"
     ):
-        return f"{url}: {error.status}, from a proxy before it"
+        return f"{url}: {error.status}, from a proxy"
     if isinstance(error, aiohttp.ServerDisconnectedError) and url.startswith("http:"):
-        return f"{url}: it hung up without an answer; a node with TLS is asked by https://"
+        return f"{url}: the connection closed without a response; if the node uses TLS, connect with https://"
     if isinstance(error, aiohttp.ClientConnectorDNSError):
-        return f"{url}: no address is known for this name"
+        return f"{url}: the host name could not be resolved"
     if isinstance(error, aiohttp.ClientConnectorError) and error.os_error.errno:
         return f"{url}: {os.strerror(error.os_error.errno)}"  # "Connection refused": no program listens there
     return f"{url}: {str(error) or type(error).__name__}"
@@ -142,7 +146,9 @@ class Trust:
         try:
             self._context = ssl.create_default_context(cafile=self.cafile)
         except ssl.SSLError as error:
-            raise type(error)(f"cafile {self.cafile}: {error.reason or error}; expected certificates, PEM") from None
+            raise type(error)(
+                f"cafile {self.cafile}: {error.reason or error}; expected certificates in PEM format"
+            ) from None
         except OSError as error:
             raise type(error)(error.errno, error.strerror, self.cafile) from None
 
@@ -203,7 +209,7 @@ class Allegiance:
         silent = response.status == 101 and not told and _parts(known)[1] > "0"
         if response.status == 421 or silent or self.told not in (known, told):
             response.close()
-            raise OtherCluster(f"it belongs to cluster {_named(told)}, this client works with {_named(self.told)}")
+            raise OtherCluster(f"it belongs to cluster {_named(told)}, but this client works with {_named(self.told)}")
         self.told = told or known
         if response.status == 101:
             self.fleet = response.headers.get(FLEET, "")
@@ -261,7 +267,7 @@ class Credentials:
         return "Credentials(a token)" if self._token is not None else "Credentials(none)"
 
     def __reduce__(self) -> str:
-        raise TypeError("a token is not to be pickled")
+        raise TypeError("a token cannot be pickled")
 
     async def attach(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
@@ -303,8 +309,8 @@ def origin_of(url: str) -> tuple[str, str | None, int | None]:
 def _cleaned(token: str) -> str:
     """Removes what a file may have around the token: the line end, and the byte order mark that some editors write."""
     if not isinstance(token, str):
-        raise TypeError(f"a token is a text, not {type(token).__name__}")
+        raise TypeError(f"a token must be a string, not {type(token).__name__}")
     token = token.removeprefix("\ufeff").strip()
     if not token or not token.isprintable() or " " in token:
-        raise ValueError("the token is empty or holds spaces or unprintable characters")
+        raise ValueError("the token is empty or contains spaces or unprintable characters")
     return token

@@ -48,7 +48,7 @@ def agent(program: str | None) -> str:
         name = os.path.basename(path)
     if program is not None:
         if not PROGRAM.fullmatch(program):
-            raise ValueError(f"program {program!r} is not 1 to 100 printable characters of ASCII")
+            raise ValueError(f"program {program!r} must be 1 to 100 printable ASCII characters")
         name = program
     host = re.sub(r"[^ -~]", "?", socket.gethostname())
     return f"lastgood ({in_ascii(name or 'python', NAME_CHARS_MAX)}, pid {os.getpid()} on {host})"
@@ -215,7 +215,7 @@ class HttpClient:
             async with asyncio.timeout_at(deadline):
                 await self._places.acquire()
         except TimeoutError:
-            raise Unavailable(f"{_AT_ONCE} others were under way until the deadline") from None
+            raise Unavailable(f"the deadline passed while waiting for {_AT_ONCE} other requests in flight") from None
         try:
             headers = {**(headers or {}), **onward()}
             course = _Course(self._endpoints)
@@ -257,7 +257,7 @@ class HttpClient:
                 maybe = maybe or (changing and attempt.sent)
                 last = Unavailable(why_not(url, error))
                 if type(error) is TimeoutError and not changing:
-                    last = NoAnswer(f"{url} was asked, and nothing came within {patience_s:.2g} s (timeout_s, stall_s)")
+                    last = NoAnswer(f"{url} did not respond within {patience_s:.2g} s (timeout_s, stall_s)")
             self._endpoints.advance(url)
             attempts += 1
             now = loop.time()
@@ -284,7 +284,7 @@ class HttpClient:
 def error_of(url: str, reply: Reply, changing: bool) -> LastgoodError:
     """Returns the exception for an answer whose status is not 200."""
     if reply.status < 400:  # such as a proxy's login page
-        return ProtocolError(f"{url} answered with status {reply.status}, which no node does")
+        return ProtocolError(f"{url} returned status {reply.status}, which lastgood nodes never send")
     try:
         problem = msgspec.json.decode(reply.body)
     except msgspec.MsgspecError:
@@ -294,5 +294,7 @@ def error_of(url: str, reply: Reply, changing: bool) -> LastgoodError:
 
 def _final(last: LastgoodError, maybe: bool) -> LastgoodError:
     if maybe and not isinstance(last, UnknownOutcome):
-        return UnknownOutcome(f"the request was sent and not answered; then: {last}", code=getattr(last, "code", None))
+        return UnknownOutcome(
+            f"the request was sent but received no response; last error: {last}", code=getattr(last, "code", None)
+        )
     return last

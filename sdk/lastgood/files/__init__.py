@@ -62,8 +62,8 @@ async def import_file(
                 return await _become(self, held, before)
         except (LastgoodError, OSError) as error:
             raise ImportFailed(
-                f"import of {os.fspath(path)} into {self.name} stopped: {error}; "
-                f"roll back to LVC {before.lvc}, which is snapshot {before.id}, for the state before it",
+                f"import of {os.fspath(path)} into {self.name} stopped: {error}; roll back to LVC {before.lvc}, which "
+                f"is snapshot {before.id}, to restore the previous state",
                 rollback_lvc=before.lvc,
                 snapshot=before.id,
                 outcome_known=not isinstance(error, UnknownOutcome),
@@ -75,7 +75,7 @@ async def owned_info(space: Space) -> SpaceInfo:
     the new content is not sent in vain."""
     there = await space.info()
     if there.owner != space.owner:
-        raise StaleEpoch(f"space {space.name} has the owner {there.owner}, this handle is {space.owner}")
+        raise StaleEpoch(f"space {space.name} has owner {there.owner}, but this handle has {space.owner}")
     return there
 
 
@@ -106,7 +106,7 @@ async def _arrived(
             whole = not (content.is_written or (database and content.is_unfinished))
         if not whole:
             if not database:
-                raise OSError(f"{content.path} was written while it was read")
+                raise OSError(f"{content.path} was modified while it was being read")
             await space.tx(size=0)
             with await asyncio.to_thread(copy_of, content.path) as copy:
                 await _write_pieces(space, copy, os.fstat(copy.fileno()).st_size, in_flight_bytes_max, progress)
@@ -179,7 +179,7 @@ async def _write_pieces(
         async with reading:  # pieces are read in the order of their offsets
             piece = await asyncio.to_thread(file.read, length)
         if len(piece) != length:
-            raise OSError(f"the file ended at {offset + len(piece)}, it had {total} bytes")
+            raise OSError(f"the file ended at byte {offset + len(piece)}, expected {total} bytes")
         if piece != _ZEROS[:length]:
             await space.write(offset, piece)
         done(length)
@@ -335,7 +335,7 @@ async def _read_pieces(held: Held, fd: int, in_flight_bytes_max: int, progress: 
         length = min(PIECE_BYTES, source.size - offset)
         got: Read = await space.read_version(offset, length, snapshot=source)
         if len(got.data) != length:
-            raise LastgoodError(f"snapshot {source.id} gave {len(got.data)} bytes at {offset}, not {length}")
+            raise LastgoodError(f"snapshot {source.id} returned {len(got.data)} bytes at {offset}, expected {length}")
         if got.data != _ZEROS[:length]:
             async with writing:  # more threads would spin on the file's lock
                 await asyncio.to_thread(write_through, fd, got.data, offset)

@@ -31,7 +31,10 @@ def read(path: str) -> None:
         if head.startswith(MAGIC) and head.endswith(LOGGED) and os.fstat(file.fileno()).st_nlink > 1:
             beside = any(os.path.exists(os.path.realpath(path) + end) for end in ENDS)
             if not beside and is_written(file.fileno()):
-                raise OSError(f"a program has {path} open under another name, where its write-ahead log is: take that")
+                raise OSError(
+                    f"a program has {path} open under another name; use that path so that the write-ahead log is "
+                    "included"
+                )
         copyfileobj(file, sys.stdout.buffer, PIECE_BYTES)
 
 
@@ -65,7 +68,7 @@ def copy(path: str, to: str) -> None:
             source.backup(target)
     except sqlite3.Error as error:
         folder = os.path.dirname(to)
-        raise OSError(f"{path} can't be copied to {folder} (TMPDIR names another folder): {error}") from error
+        raise OSError(f"{path} can't be copied to {folder} (set TMPDIR to use another directory): {error}") from error
 
 
 def clear(path: str, *, for_database: bool) -> None:
@@ -99,7 +102,7 @@ def clear(path: str, *, for_database: bool) -> None:
 
 
 def _has_open(path: str) -> str:
-    return f"a program has {path} open: stop it first, or take another name"
+    return f"a program has {path} open: stop it first, or choose another path"
 
 
 if __name__ == "__main__":

@@ -116,11 +116,11 @@ async def rewrite(space: Space, writes: Sequence[tuple[int, bytes]], size: int, 
     a new epoch, as after a rollback. Raises StaleEpoch, Conflict, UpdateInProgress.
     """
     if space.epoch != epoch:
-        raise StaleEpoch(f"epoch {epoch} was read, {space.epoch} is there")
+        raise StaleEpoch(f"epoch {epoch} was read, but the current epoch is {space.epoch}")
     source, held = await taken(space, None)
     try:
         if source.lvc != lvc:
-            raise Conflict(f"LVC {lvc} was read, {source.lvc} is there")
+            raise Conflict(f"LVC {lvc} was read, but the current LVC is {source.lvc}")
         part: list[tuple[int, bytes]] = []
         room = PART_BYTES
         for offset, data in writes:

@@ -144,7 +144,7 @@ class Member(Store):
         if member is self:
             return own
         if member is not self._whole.first:
-            raise NotFound(f"update {update} is of cluster {member.name}, not of cluster {self.name}")
+            raise NotFound(f"update {update} belongs to cluster {member.name}, not cluster {self.name}")
         return (await self._whole.steps.part(self, own)).id
 
     async def moment_text(self, moment: int | str | datetime | timedelta) -> str:
@@ -215,7 +215,10 @@ class Fleet:
                 and args.from_
                 and self.home(args.from_.space) is not self.home(space)
             ):
-                text = f"{args.from_.space} and {space} are in two clusters of the fleet: `lastgood send` copies there"
+                text = (
+                    f"{args.from_.space} and {space} are in different clusters of the fleet; use `lastgood send` to "
+                    "copy between them"
+                )
                 raise BadRequest(text)
             return await self.ask_one(self.home(space), args, **how)
         if isinstance(args, OF_FIRST):
@@ -223,7 +226,7 @@ class Fleet:
             if isinstance(args, requests.PostKeysRollback) and not args.dry_run:
                 cleared.append(args.prefix)
             if any(overlap(key, FLEET_KEYS) for key in cleared):
-                raise BadRequest("the fleet needs its own keys, fleet/…: name a prefix that they don't begin with")
+                raise BadRequest("the keys under fleet/ are reserved for the fleet; use a prefix that excludes them")
             if isinstance(args, requests.PostKeysRollback) and any(overlap(key, ROUTES) for key in cleared):
                 return await self._repeated(self.steps.roll_back_keys, args)
             return await self.first.stream.ask(args, **how)
@@ -251,7 +254,7 @@ class Fleet:
                 with needing(member := self.only(undo[2])):
                     return await self.ask_one(member, args, **how)
             if all(one.undo != args.to for one in await self._history(requests.ListHistory(limit=PAGE))):
-                raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
+                raise BadRequest(f"each cluster of the fleet may have its own {args.to}; select one with --cluster")
         if (args.at or "").startswith(UPDATE_MOMENT):
             args = replace(args, at=UNSET, update=str(args.at).removeprefix(UPDATE_MOMENT))
         elif args.to and args.to.startswith(UPDATE_MOMENT):
@@ -315,7 +318,9 @@ class Fleet:
             if args.prefix is not UNSET or any(self.home(name) is not member for name in args.spaces):
                 found = await member.own.get(update)
                 if found.state == "open":
-                    raise BadRequest(f"the update is in cluster {member.name} alone, and can't take spaces of others")
+                    raise BadRequest(
+                        f"the update is limited to cluster {member.name} and cannot include spaces from other clusters"
+                    )
         elif member is self.first:
             if isinstance(args, requests.ConfirmUpdate | requests.AbortUpdate):
                 return await self.steps.end(args)
@@ -522,7 +527,9 @@ class Fleet:
     ) -> AsyncGenerator[Event, None]:
         """Yields the events of all clusters as they come. See `Store.events`."""
         if space is None and after is not None:
-            raise BadRequest("each cluster of a fleet numbers its own events: name one (--cluster) to begin after one")
+            raise BadRequest(
+                "each cluster of a fleet numbers its own events; select a cluster (--cluster) to resume after an event"
+            )
         members = list(self.members.values()) if space is None else [self.home(space)]
 
         async def feed(member: Member) -> AsyncIterator[Event]:

@@ -51,14 +51,14 @@ def new_map(clusters: Mapping[str, str]) -> Map:
     """Spreads all names evenly. Raises ValueError for a cluster name that is not a letter, or an invalid address."""
     for name in clusters:
         if len(name) != 1 or name not in string.ascii_lowercase:
-            raise ValueError(f"{name!r} is no name of a cluster: use the letters a to z")
+            raise ValueError(f"{name!r} is not a valid cluster name; use one of the letters a to z")
     if len(clusters) < 2:
-        raise ValueError("a fleet has two clusters or more")
+        raise ValueError("a fleet requires at least two clusters")
     names = sorted(clusters)
     addresses = {name: ",".join(parse_endpoints(clusters[name])) for name in names}
     places = [url for urls in addresses.values() for url in urls.split(",")]
     if twice := next((url for url in places if places.count(url) > 1), None):
-        raise ValueError(f"{twice} is named for two clusters")
+        raise ValueError(f"{twice} is listed for two clusters")
     return Map(1, addresses, "".join(names[share % len(names)] for share in range(SHARES)))
 
 

@@ -134,7 +134,7 @@ class Step(Struct, omit_defaults=True):
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             return str(error)
         except KeyError:
-            return f"this release knows no step {self.kind!r}"
+            return f"this release does not support step {self.kind!r}"
         return None
 
     @property
@@ -252,7 +252,7 @@ class Steps:
         if (flaw := step.flaw) is not None:
             raise BadRequest(flaw)
         if isinstance(args, requests.CreateSnapshots) and args.spaces and len(set(args.spaces)) < len(args.spaces):
-            raise BadRequest("spaces names one space twice")  # only its own cluster would refuse
+            raise BadRequest("spaces lists the same space twice")  # only its own cluster would refuse
         with needing(self._first):
             held = await self._take(step)
         try:
@@ -263,7 +263,7 @@ class Steps:
                 with suppress(LastgoodError):
                     await held.free()
             elif kind != "open" and isinstance(error, LastgoodError) and _is_late(error):  # an opening is given up
-                told = f"{held.step.text} is written down, and the next client that reaches the clusters does it"
+                told = f"{held.step.text} is recorded, and the next client that reaches the clusters will complete it"
                 raise UnknownOutcome(f"{told}: {error}") from error
             raise
 
@@ -497,7 +497,7 @@ class Steps:
         answered = await self._fleet.all(look)
         if down := [name for name in self._fleet.members if name not in answered]:
             why = "; ".join(f"cluster {name} is down: {self._fleet.down.get(name)}" for name in down)
-            raise Unavailable(f"{why}. Nothing has happened; --cluster does it in one cluster")
+            raise Unavailable(f"{why}. Nothing was changed; use --cluster to act on a single cluster")
         if prefix is not None and not any(answered.values()):
             raise NotFound(f"no space begins with {prefix!r}")
 
@@ -587,7 +587,8 @@ class Steps:
             would = await self._first.stream.ask(replace(args, dry_run=True, idempotency_key=None))
             if would.keys > len(would.changes):
                 raise TooLarge(
-                    f"in a fleet at most {len(would.changes):,} keys roll back with routes: name a longer prefix"
+                    f"in a fleet, at most {len(would.changes):,} keys can be rolled back together with routes; use a "
+                    "longer prefix"
                 )
             moved = moved_spaces((await self._first.kv.list(ROUTES)).entries, would.changes)
             if not moved:
@@ -649,7 +650,7 @@ class Steps:
         cuts = [one for one in found.values() if isinstance(one, Cut)]
         if len(cuts) < len(found) or not cuts:
             late = ", ".join(name for name, one in found.items() if not isinstance(one, Cut)) or "none"
-            raise UnknownOutcome(f"no answer of cluster {late}; other clients take the snapshots there")
+            raise UnknownOutcome(f"cluster {late} did not respond; other clients will take the snapshots there")
         if any(cut.spaces for cut in cuts):
             count = sum(cut.spaces or len(cut.snapshots) for cut in cuts)
             indexes = {name: cut.index for name, cut in zip(found, cuts, strict=True)}
@@ -708,7 +709,7 @@ class Steps:
         done it, the update goes back. Raises Conflict then."""
         async with self._lock("extend", args) as held:
             if (record := await self.record(args.id)) is None:
-                raise Conflict(f"update {args.id} has ended, it can't be extended any more")
+                raise Conflict(f"update {args.id} has ended and can no longer be extended")
             await self._need_all(args.spaces, None)
             ids = record.ids
             await self._fleet.all(lambda member: self._need_free(member, ids[member.name], args))
@@ -919,10 +920,10 @@ class Steps:
             work, updates = pending_in(entries), list[str]()
             for entry in entries:
                 if entry.key == LOCK:
-                    work.append(f"a step is under way: {getattr(decoded(entry, Step), 'kind', 'unknown')}")
+                    work.append(f"a step is in progress: {getattr(decoded(entry, Step), 'kind', 'unknown')}")
                 elif entry.key.startswith(UPDATES):
                     if (update := await self._deciding(self._record_in(entry))) is None:
-                        work.append(f"how {entry.key} has ended is not known")
+                        work.append(f"the outcome of {entry.key} is not known")
                     elif update.state == "open":
                         updates.append(f"update {update.id} is open over all clusters")
                     else:
@@ -931,7 +932,7 @@ class Steps:
                 break
             await asyncio.sleep(0.1)
         aside = [
-            f"{one.what}: {one.why}. When that is dealt with: lastgood kv delete {key}"
+            f"{one.what}: {one.why}. Once this is resolved, run: lastgood kv delete {key}"
             for key, one in records_in(entries).items()
         ]
         return work + updates + aside

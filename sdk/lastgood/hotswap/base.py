@@ -110,11 +110,11 @@ class BaseHost(ABC, Generic[G]):
         Raises HotswapError if the code has no `tick`, or there is neither a codec nor a `room`.
         """
         if room is not None and guard is not None:
-            raise TypeError("a host with a room opens the room's guard: give it either room or guard")
+            raise TypeError("pass either room or guard, because a host with a room opens the room's guard")
         if not isinstance(code, Code):
-            raise TypeError(f"{code!r} is no loaded code: give what hotswap.load returns")
+            raise TypeError(f"{code!r} is not loaded code; pass the result of hotswap.load")
         if isinstance(room, str):
-            raise TypeError(f"{room!r} is the name of a room: give what store.space returns")
+            raise TypeError(f"{room!r} is a room name; pass the handle that store.space returns")
         self._limits = limits or Limits()
         arena = room if hasattr(room, "memory") else None
         if arena is not None:
@@ -122,7 +122,7 @@ class BaseHost(ABC, Generic[G]):
 
             codec, room = MemoryCodec(arena.size), arena.space
             if room is None:
-                raise TypeError("this arena has no space: a host keeps its state in one")
+                raise TypeError("this arena is not linked to a space, which a host needs to store its state")
         self._codec: GivenCodec = codec or (None if room is None else PlainCodec)
         check_code(code, self._codec)
         self._first: Callable[[], Any] = (lambda: new_state(code)) if state is NOTHING else (lambda: state)
@@ -194,7 +194,7 @@ class BaseHost(ABC, Generic[G]):
     @property
     def _kept(self) -> StateSync:
         if self._state_sync is None:
-            raise HotswapError("this host has no room: give it one, as in Host(rules, room=room)")
+            raise HotswapError("this host has no room; pass one, as in Host(rules, room=room)")
         return self._state_sync
 
     @property
@@ -231,7 +231,7 @@ class BaseHost(ABC, Generic[G]):
         None."""
         state_sync = self._state_sync
         if state_sync is not None and not state_sync.begun:
-            raise HotswapError("the state is still in the room: `async with` (or `with`) the host loads it")
+            raise HotswapError("the state is not loaded yet; enter the host with `async with` (or `with`) first")
         call = charge.code.get(function)
         begun = perf_counter()
         try:
@@ -311,7 +311,7 @@ class BaseHost(ABC, Generic[G]):
         took = self._pace.too_slow(swap.budget_s, self._limits.probation_ticks)
         if took is None:
             return True
-        words = f"ticks take {took * 1000:.1f} ms, their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
+        words = f"ticks take {took * 1000:.1f} ms, but their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
         self._feed(Failed(words, reason=Reason.SLOW))
         return False
 
@@ -361,7 +361,7 @@ class BaseHost(ABC, Generic[G]):
             if debug:
                 loop.set_debug(True)
         said = await self._from_lane(answer, limit_s - hold_s)
-        words = f"a call took more than {hold_s:g} s, so other tasks ran beside it"
+        words = f"a call took more than {hold_s:g} s, so other tasks ran concurrently with it"
         swap.warnings += [words] if said is not None and words not in swap.warnings else []
         return said
 
@@ -375,7 +375,7 @@ class BaseHost(ABC, Generic[G]):
     def _accept(self, answer: Answered, what: str, limit_s: float, reason: Reason | None = None) -> None:
         """Takes the outcome of a step, and reports it to the state machine of the swap."""
         if answer is None:
-            self._feed(Failed(f"{what} was not done after {limit_s:g} s", reason=Reason.HANG))
+            self._feed(Failed(f"{what} did not finish within {limit_s:g} s", reason=Reason.HANG))
             return
         ok, result = answer
         if not ok:
@@ -413,10 +413,10 @@ class BaseHost(ABC, Generic[G]):
             if self._closed:
                 raise HotswapError("this host is closed")
             if self._swapping is not None:
-                raise SwapInProgress(f"another swap is {self.phase}: one after the other")
+                raise SwapInProgress(f"another swap is {self.phase}; wait for it to finish")
             self._stuck = [lane for lane in self._stuck if lane.alive]
             if len(self._stuck) >= STUCK_MAX:
-                raise HotswapError(f"{len(self._stuck)} threads of earlier versions hang and can't be ended")
+                raise HotswapError(f"{len(self._stuck)} threads of earlier versions hang and cannot be stopped")
             given = source if isinstance(source, Code) else Path(source)
             ticks = self._limits.probation_ticks
             self._swapping = Swap(given, version, self._charge, self._codec, ticks, self._answer())
@@ -631,7 +631,9 @@ class BaseHost(ABC, Generic[G]):
         state_sync.went_back(window.known)
         memento = await state_sync.save_new()
         swap.lvc = window.known.rollback.lvc
-        swap.warnings.append(f"update {window.known.id} was rolled back while the cluster was away; nothing is lost")
+        swap.warnings.append(
+            f"update {window.known.id} was rolled back while the cluster was unreachable; nothing is lost"
+        )
         await self._close_guard(None)
         return memento
 

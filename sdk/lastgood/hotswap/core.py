@@ -244,13 +244,15 @@ class Limits:
 
     def __post_init__(self) -> None:
         if self.probation_ticks < 1:
-            raise ValueError(f"probation_ticks is {self.probation_ticks}, at least 1")
+            raise ValueError(f"probation_ticks is {self.probation_ticks}, but must be at least 1")
         if self.budget_s is not None and self.probation_ticks < MANY:
-            raise ValueError(f"budget_s needs a probation of {MANY} ticks, probation_ticks is {self.probation_ticks}")
+            raise ValueError(
+                f"budget_s needs a probation of {MANY} ticks, but probation_ticks is {self.probation_ticks}"
+            )
         for name in ("tick_s", "load_s", "migrate_s", "check_s", "guard_s", "probation_s", "budget_s"):
             value = getattr(self, name)
             if value is not None and not 0 < value < 1e6:
-                raise ValueError(f"{name} is {value}, more than 0 and less than 1,000,000 seconds")
+                raise ValueError(f"{name} is {value}, but must be more than 0 and less than 1,000,000 seconds")
 
 
 @dataclass(frozen=True)

@@ -50,9 +50,9 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
         try:
             found = msgspec.msgpack.decode(note, type=cls)
         except msgspec.DecodeError as error:
-            raise DamagedMemento(f"the versions of a state can't be read: {error}") from error
+            raise DamagedMemento(f"the version history of the state can't be read: {error}") from error
         if found.format != FORMAT or not 0 <= found.at < len(found.met):
-            raise DamagedMemento(f"versions of a state in format {found.format}; this library reads format {FORMAT}")
+            raise DamagedMemento(f"the version history has format {found.format}; this library reads format {FORMAT}")
         return found
 
     def __bytes__(self) -> bytes:

@@ -176,7 +176,7 @@ def load(path: str | os.PathLike[str], *, name: str | None = None, version: str 
     """
     place = Path(path).absolute()
     if not (place.suffix == ".py" and place.is_file()) and not (place / "__init__.py").is_file():
-        raise FileNotFoundError(f"{place} is neither a .py file nor a folder with __init__.py")
+        raise FileNotFoundError(f"{place} is neither a .py file nor a directory with __init__.py")
     given_name, name = name, name or place.stem
     alias = f"{PREFIX}{name.replace('.', '_')}_{next(_NUMBERS)}"
     if _finder not in sys.meta_path:

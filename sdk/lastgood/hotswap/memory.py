@@ -39,9 +39,9 @@ class MemoryCodec:
         try:
             copy = memoryview(state).tobytes()
         except TypeError:
-            raise Unsavable(f"a state in an arena is bytes, not a {type(state).__name__}") from None
+            raise Unsavable(f"a state in an arena must be bytes, not a {type(state).__name__}") from None
         if len(copy) > self._size:
-            raise Unsavable(f"the state has {len(copy)} bytes, the arena {self._size}")
+            raise Unsavable(f"the state has {len(copy)} bytes, but the arena has {self._size}")
         return copy.ljust(self._size, b"\0")
 
     def unpack(self, memento: Any) -> Any:

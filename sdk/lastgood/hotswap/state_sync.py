@@ -113,7 +113,7 @@ class StateSync:
 
     def __init__(self, host: BaseHost[Any], room: Space, every_s: float) -> None:
         if not 0 < every_s < 1e6:
-            raise ValueError(f"save_every_s is {every_s}, more than 0 and less than 1,000,000 seconds")
+            raise ValueError(f"save_every_s is {every_s}, but must be more than 0 and less than 1,000,000 seconds")
         self.room = room
         self.failures = 0
         self.error: str | None = None
@@ -174,7 +174,9 @@ class StateSync:
             await swap.ended.wait(END_S)
         await self.save()
         if swap is not None and swap is self._host._swapping and swap.machine.ended_in is Phase.CONFIRMING:
-            raise HotswapError(f"{self.room.name} is not saved since the switch to {swap.label}: {self.save_error}")
+            raise HotswapError(
+                f"{self.room.name} has not been saved since the switch to {swap.label}: {self.save_error}"
+            )
 
     async def _run(self) -> None:
         """Saves regularly until `end`. Records errors, and tries again the next time."""
@@ -348,7 +350,7 @@ class StateSync:
         async with host._saving, host._ticking:
             told = self.way_back
             if host._swapping is not None and host._swapping.switching:
-                raise SwapInProgress(f"a swap is {host.phase}: its end decides")
+                raise SwapInProgress(f"a swap is {host.phase}; wait for it to finish")
             if told is None:
                 raise HotswapError("there is no version to roll back to: none was swapped in since this host began")
             before = self._before[-1]
@@ -411,7 +413,7 @@ class StateSync:
         """Calls the cluster. Raises its errors, and HotswapError if there is no answer in time."""
         said = await self._host._away(call).wait(limit_s)
         if said is None:
-            raise HotswapError(f"{self.room.name} did not answer within {limit_s:g} s")
+            raise HotswapError(f"{self.room.name} did not respond within {limit_s:g} s")
         ok, result = said
         if not ok:
             raise result

@@ -119,7 +119,7 @@ class Swap:
         if self.prepared is None:
             return ()
         stale = self.prepared.charge.code._found_by.imports.stale
-        files = [f"{path} has changed, but the program has imported it too: that needs a restart" for path in stale]
+        files = [f"{path} has changed, but the program also imports it, so this needs a restart" for path in stale]
         return *files, *self.prepared.warnings, *self.warnings
 
     def load(self) -> Prepared:

@@ -208,4 +208,4 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as done:
         result: T = done.value
         return result
-    raise RuntimeError("a thread's host can't wait for an event loop")
+    raise RuntimeError("a threaded host cannot wait for an event loop")

@@ -54,7 +54,9 @@ def pack_anything(value: Any, later: Later | None = None) -> Memento:
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.ndarray):
         if value.dtype.hasobject:
-            raise Unsavable(f"an array of {value.dtype} holds references, which have no bytes: give it another dtype")
+            raise Unsavable(
+                f"an array of {value.dtype} holds references, which cannot be serialized; use another dtype"
+            )
         described = value.dtype.descr if value.dtype.names else value.dtype.str
         array = _Array(described, value.shape, value.tobytes())
         payload = encoded(msgspec.msgpack, array, ARRAY)
@@ -68,18 +70,20 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     if kind is Memento:
         return memento
     if has_fields(type(kind)):
-        raise TypeError(f"give the class {type(kind).__name__}, this is an object of it")
+        raise TypeError(f"pass the class {type(kind).__name__}, not an instance of it")
     if hasattr(kind, "unpack"):
         return kind.unpack(memento)
     if memento.kind is Kind.PROTOBUF:
         if not hasattr(kind, "DESCRIPTOR"):
             raise Incompatible(
-                f"a message of protobuf ({memento.schema}): name its class, as in load({memento.schema.title()})"
+                f"the state is a protobuf message ({memento.schema}); pass its class, as in "
+                f"load({memento.schema.title()})"
             )
         return ProtobufCodec(kind, name=memento.schema, version=memento.version).unpack(memento)
     if memento.kind not in READABLE:
         raise Incompatible(
-            f"a memento of {memento.schema!r} ({memento.kind.name.lower()}): name the codec that made it"
+            f"the state is a memento of {memento.schema!r} ({memento.kind.name.lower()}); pass the codec that created "
+            "it"
         )
     try:
         if memento.schema == ARRAY and memento.kind is Kind.STRUCT:
@@ -119,7 +123,7 @@ def with_state(memento: Memento, state: Any) -> Memento:
         if (memento.kind is Kind.JSON or long is not None) and (text := exact.text_of(state)) is not None:
             return pack_text(text)
         if memento.kind is Kind.JSON and long is not None:
-            raise Unsavable(f"the state would get a type that JSON lacks, and then {long!r:.80} would be rounded")
+            raise Unsavable(f"the state would contain a type that JSON lacks, so {long!r:.80} would be rounded")
     has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY
     form = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
     if numbers:

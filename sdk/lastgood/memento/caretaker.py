@@ -100,7 +100,9 @@ class Caretaker:
 def check_originator(originator: object) -> None:
     """Raises TypeError for an object without `save` and `restore`."""
     if not isinstance(originator, Originator):
-        raise TypeError(f"{type(originator).__qualname__} has no save() and restore(memento): it is no originator")
+        raise TypeError(
+            f"{type(originator).__qualname__} is not an originator: it must define save() and restore(memento)"
+        )
 
 
 # ------------------------------------------------------------------
@@ -172,7 +174,9 @@ class Shelf:
         if not label:
             raise ValueError("a kept memento needs a label")
         if not is_label(label):  # the snapshot would be refused only after the write
-            raise BadRequest(f"label is {label!r}: up to 128 printable characters, no leading @, not all digits")
+            raise BadRequest(
+                f"label is {label!r}; use up to 128 printable characters, not all digits and without a leading @"
+            )
         self.memory.has_state = True
         frame = bytes(memento) + label.encode()
         for _ in range(ATTEMPTS_MAX):
@@ -180,9 +184,7 @@ class Shelf:
             taken = None if lvc is None else await _settled(self._snapshot, label, lvc)
             if taken is not None:
                 return _kept(taken)
-        raise Conflict(
-            f"space {self.space.name} is written to by others all the time: a caretaker needs one of its own"
-        )
+        raise Conflict(f"other clients keep writing to space {self.space.name}; a caretaker needs a space of its own")
 
     async def _write(self, doubt: bool, frame: bytes, epoch: int) -> int | None:
         """Writes the frame as the whole content of the space. Returns the new LVC, or None if another client has

@@ -69,7 +69,7 @@ def decimal_of(number: float) -> Decimal:
 def as_raw(value: Any) -> msgspec.Raw:
     """`enc_hook` for JSON. Raises TypeError for all but a Number."""
     if type(value) is not Number:
-        raise TypeError(f"JSON has no {type(value).__qualname__}")
+        raise TypeError(f"JSON cannot represent {type(value).__qualname__}")
     return msgspec.Raw(value.text)
 
 

@@ -50,7 +50,8 @@ class _Layout(NamedTuple):
         names, types = tuple(name for name, _ in pairs), tuple(kind for _, kind in pairs)
         if not 0 < len(names) <= FIELDS_MAX or len(set(names)) < len(names):
             raise ValueError(
-                f"{len(names)} fields with {len(set(names))} names, 1 to {FIELDS_MAX} different ones are needed"
+                f"got {len(names)} fields with {len(set(names))} names, expected 1 to {FIELDS_MAX} uniquely named "
+                "fields"
             )
         return cls(names, types, struct.Struct("<" + "".join(map(_code, types))))
 
@@ -60,7 +61,7 @@ def _code(kind: str) -> str:
         return _CODES[kind]
     text = _BYTES.fullmatch(str(kind))
     if text is None or int(text[1]) > TEXT_BYTES_MAX:
-        raise ValueError(f"{kind!r} is no type of a field: {', '.join(_CODES)} or S1 to S{TEXT_BYTES_MAX}")
+        raise ValueError(f"{kind!r} is not a valid field type; use {', '.join(_CODES)} or S1 to S{TEXT_BYTES_MAX}")
     return f"{text[1]}s"
 
 
@@ -103,13 +104,13 @@ class _RowsCodec(Versioned, Generic[R]):
         """
         super().__init__(name, version, reads_from, readable_from)
         if not isinstance(fields, Mapping):
-            raise ValueError(f"fields are named with their types, as {{'hp': 'u2'}}, this is {fields!r:.80}")
+            raise ValueError(f"fields must map names to types, as in {{'hp': 'u2'}}, got {fields!r:.80}")
         self._layout = _Layout.of(fields.items())
         self._renamed = dict(renamed or {})
         self._defaults = dict(defaults or {})
         for given in (*self._renamed, *self._defaults):
             if given not in self._layout.names:
-                raise ValueError(f"there is no field {given}; there are {', '.join(self._layout.names)}")
+                raise ValueError(f"there is no field {given}; the fields are {', '.join(self._layout.names)}")
         self._table = msgspec.msgpack.encode(list(zip(self._layout.names, self._layout.types, strict=True)))
         self._fingerprint = blake2b(self._table, digest_size=FINGERPRINT_BYTES).digest()
 
@@ -127,7 +128,7 @@ class _RowsCodec(Versioned, Generic[R]):
 
     def _sources(self, layout: _Layout, memento: Memento) -> list[tuple[int | None, Any]]:
         """Returns for each present field its position in the memento's rows, or the value that it gets."""
-        versions = f"the memento has version {memento.version}, this code version {self.version}"
+        versions = f"the memento has version {memento.version}, but this code has version {self.version}"
         found: list[tuple[int | None, Any]] = []
         for name, kind in zip(self._layout.names, self._layout.types, strict=True):
             there = name if name in layout.names else self._renamed.get(name, name)
@@ -170,7 +171,10 @@ class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
                 value = row[at] if at < len(row) else b""
                 if isinstance(value, bytes) and (len(value) > size or value.endswith(b"\0")):
                     path = f"{self.name}[{number}].{layout.names[at]}"
-                    raise Unsavable(f"{path} has {len(value)} bytes, at most {size} and no zero at the end", path=path)
+                    raise Unsavable(
+                        f"{path} has {len(value)} bytes; it must have at most {size} and must not end in a zero byte",
+                        path=path,
+                    )
             try:
                 content = layout.row.pack(*row)
             except (struct.error, OverflowError, TypeError) as error:
@@ -219,12 +223,11 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
     def pack(self, rows: numpy.ndarray[Any, Any]) -> Memento:
         """Packs a one-dimensional array of `dtype`. Raises Unsavable for any other."""
         if not hasattr(rows, "dtype"):
-            raise Unsavable(
-                f"{self.name} is an array of NumPy, this is a {type(rows).__name__}: FixedCodec takes tuples"
-            )
+            raise Unsavable(f"{self.name} must be a NumPy array, got {type(rows).__name__}; use FixedCodec for tuples")
         if rows.dtype != self.dtype or rows.ndim != 1:
             raise Unsavable(
-                f"{self.name} is an array of {rows.dtype} in {rows.ndim} dimensions, not one of {self.dtype}"
+                f"{self.name} is an array of {rows.dtype} in {rows.ndim} dimensions, expected a one-dimensional array "
+                f"of {self.dtype}"
             )
         return self._packed(len(rows), rows.tobytes())
 

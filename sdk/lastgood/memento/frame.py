@@ -79,9 +79,9 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         """Raises ValueError for an invalid name or version, Unsavable above MEMENTO_BYTES_MAX."""
         check_identity(self.schema, self.version, self.reads_from)
         if len(self.fingerprint) != FINGERPRINT_BYTES:
-            raise ValueError(f"a fingerprint of {len(self.fingerprint)} bytes, it has {FINGERPRINT_BYTES}")
+            raise ValueError(f"the fingerprint has {len(self.fingerprint)} bytes, expected {FINGERPRINT_BYTES}")
         if len(self) > MEMENTO_BYTES_MAX:
-            raise Unsavable(f"a memento of {self.schema!r} with {len(self)} bytes, at most {MEMENTO_BYTES_MAX}")
+            raise Unsavable(f"the memento of {self.schema!r} has {len(self)} bytes; the limit is {MEMENTO_BYTES_MAX}")
         if not isinstance(self.payload, memoryview):  # codecs cut pieces from it without copies
             force_setattr(self, "payload", memoryview(bytes(self.payload)))
 
@@ -108,7 +108,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
                 reads_from=reads_from,
             )
         except ValueError as error:
-            raise DamagedMemento(f"a memento that this version of the library can't read: {error}") from error
+            raise DamagedMemento(f"this version of the library can't read the memento: {error}") from error
 
     def __bytes__(self) -> bytes:
         return b"".join((head_of(self), self.payload))
@@ -141,10 +141,10 @@ def check_identity(schema: str, version: int, reads_from: int) -> None:
     """Raises ValueError if the name or a version of a schema is out of bounds."""
     for number in (version, reads_from):
         if not isinstance(number, int):
-            raise ValueError(f"a schema's version is a whole number from 1 on, this is {number!r:.80}")
+            raise ValueError(f"a schema version must be a positive integer, got {number!r:.80}")
     size = len(schema.encode())
     if not 0 < size <= NAME_BYTES_MAX:
-        raise ValueError(f"a schema's name has 1 to {NAME_BYTES_MAX} bytes, {schema[:40]!r} has {size}")
+        raise ValueError(f"a schema name must have 1 to {NAME_BYTES_MAX} bytes, but {schema[:40]!r} has {size}")
     if not 1 <= reads_from <= version <= VERSION_MAX:
         raise ValueError(f"need 1 <= reads_from <= version <= {VERSION_MAX}: reads_from={reads_from} version={version}")
 
@@ -160,24 +160,24 @@ def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> No
     if len(head) + len(payload) != size:
         raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
     if crc_of(payload, crc_of(head[HEAD_BYTES:])) != HEAD.unpack_from(head)[-2]:
-        raise DamagedMemento(f"the checksum of a memento's {size} bytes does not fit")
+        raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")
 
 
 def memento_size(start: bytes | bytearray | memoryview) -> int:
     """Returns the length of the memento that begins with `start`, at least HEAD_BYTES long. Raises DamagedMemento."""
     if len(start) < HEAD_BYTES:
-        raise DamagedMemento(f"{len(start)} bytes are no memento: its header alone has {HEAD_BYTES}")
+        raise DamagedMemento(f"not a memento: got {len(start)} bytes, but the header alone needs {HEAD_BYTES}")
     head = bytes(start[:HEAD_BYTES])
     magic, version, _, name_bytes, _, _, payload_bytes, _, _, head_crc = HEAD.unpack(head)
     if magic != MAGIC:
-        raise DamagedMemento(f"these bytes are no memento: they begin with {bytes(magic)!r}, not {MAGIC!r}")
+        raise DamagedMemento(f"not a memento: the data begins with {bytes(magic)!r}, expected {MAGIC!r}")
     if version != FORMAT:
-        raise DamagedMemento(f"a memento of format {version}; this version of the library reads format {FORMAT}")
+        raise DamagedMemento(f"the memento has format {version}; this version of the library reads format {FORMAT}")
     if crc32(head[:_HEAD_CRC_AT]) != head_crc:
-        raise DamagedMemento("the checksum of a memento's header does not fit")
+        raise DamagedMemento("checksum mismatch in the memento header")
     size: int = HEAD_BYTES + name_bytes + payload_bytes
     if size > MEMENTO_BYTES_MAX:
-        raise DamagedMemento(f"a memento of {size} bytes, at most {MEMENTO_BYTES_MAX}")
+        raise DamagedMemento(f"the memento has {size} bytes; the limit is {MEMENTO_BYTES_MAX}")
     return size
 
 
@@ -198,7 +198,7 @@ class Unsavable(MementoError):
 
     >>> lastgood.JsonCodec(dict, name="scores", version=1).pack({"ann": [1, threading.Lock()]})
     Traceback (most recent call last):
-    lastgood.memento.frame.Unsavable: scores['ann'][1] is a lock (_thread.lock): name its field in exclude=
+    lastgood.memento.frame.Unsavable: scores['ann'][1] is a lock (_thread.lock): list its field in exclude=
     """
 
     def __init__(self, detail: str, *, path: str | None = None) -> None:
@@ -222,5 +222,5 @@ class DamagedMemento(MementoError):
 
     >>> lastgood.Memento.from_bytes(b"something else" * 10)
     Traceback (most recent call last):
-    lastgood.memento.frame.DamagedMemento: these bytes are no memento: they begin with b'some', not b'LGMM'
+    lastgood.memento.frame.DamagedMemento: not a memento: the data begins with b'some', expected b'LGMM'
     """

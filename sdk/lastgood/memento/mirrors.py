@@ -44,7 +44,7 @@ class Mirrors:
         unknown = sorted(self._excluded - self._used)
         if unknown:
             there = ", ".join(f"{one.__name__}.{field.name}" for one in self._made for field in fields_of(one))
-            raise ValueError(f"exclude: there is no field {', '.join(unknown)}; there are {there or 'none'}")
+            raise ValueError(f"exclude: there is no field {', '.join(unknown)}; the fields are {there or 'none'}")
         return made
 
     def originals(self) -> dict[type, type]:

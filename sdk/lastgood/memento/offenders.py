@@ -40,7 +40,7 @@ INT_MIN, INT_MAX = -(2**63), 2**64 - 1
 def what(value: object) -> str:
     """Describes in words a value that can't be encoded."""
     kind = f"{type(value).__module__}.{type(value).__qualname__}"
-    word = next((word for word, kinds in WHAT if isinstance(value, kinds)), "an object that has no bytes")
+    word = next((word for word, kinds in WHAT if isinstance(value, kinds)), "an object that cannot be serialized")
     return f"{word} ({kind})"
 
 
@@ -99,9 +99,9 @@ def reason(root: Any, name: str, error: BaseException, stuck: list[Any]) -> tupl
     if isinstance(error, RecursionError):
         loop = find_loop(root, name)
         if loop is not None:
-            return f"{loop[0]} is {loop[1]} again: a state that contains itself has no bytes", loop[0]
+            return f"{loop[0]} refers back to {loop[1]}: a state that contains itself cannot be serialized", loop[0]
         deepest = _deepest(root, name)
-        return f"{deepest} is nested too deep: at most {DEPTH_MAX} levels can be read for sure", deepest
+        return f"{deepest} is nested too deeply; the limit is {DEPTH_MAX} levels", deepest
     if isinstance(error, OverflowError):
         found = find(root, name, lambda value: isinstance(value, int) and not INT_MIN <= value <= INT_MAX)
         if found is not None:
@@ -109,7 +109,7 @@ def reason(root: Any, name: str, error: BaseException, stuck: list[Any]) -> tupl
     if isinstance(error, UnicodeEncodeError):
         found = find(root, name, lambda value: isinstance(value, str) and not _encodable(value))
         return (
-            f"{found[0] if found else name} is a text with lone surrogates, which UTF-8 does not have",
+            f"{found[0] if found else name} is a string with lone surrogates, which UTF-8 cannot encode",
             found and found[0],
         )
     return f"{name}: {error}", None
@@ -126,7 +126,7 @@ def _refusal(value: Any) -> str:
         back = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError):
         plain = next((name for name in ("tolist", "model_dump", "to_pydatetime") if hasattr(value, name)), None)
-        advice = "name its field in exclude=" if plain is None else f"save its {plain}()"
+        advice = "list its field in exclude=" if plain is None else f"save its {plain}()"
         return f" is {what(value)}: {advice}"
     return f": {_name(value)} comes back as {_name(back)}"
 

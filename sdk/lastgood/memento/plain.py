@@ -134,7 +134,7 @@ def _extended(value: Any, refuse: Change, exact: bool) -> Any:
 def _made(code: int, content: memoryview) -> Any:
     name, inside = unpack_plain(content)
     if code != EXTENSION or name not in MADE:
-        raise ValueError(f"extension {code} {name!r:.40} of a newer version of this library")
+        raise ValueError(f"extension {code} {name!r:.40} requires a newer version of this library")
     return MADE[name](inside)
 
 

@@ -58,7 +58,7 @@ class ProtobufCodec(Versioned, Generic[M]):
             raise ImportError("ProtobufCodec needs protobuf: pip install 'lastgood[protobuf]'") from error
         descriptor: Any = getattr(message, "DESCRIPTOR", None)
         if descriptor is None:
-            raise ValueError(f"{message!r} is no class of protobuf messages")
+            raise ValueError(f"{message!r} is not a protobuf message class")
         super().__init__(name if name is not None else descriptor.name.lower(), version, reads_from, readable_from)
         self.message = message
         self._errors = (library.DecodeError, library.EncodeError)
@@ -70,7 +70,7 @@ class ProtobufCodec(Versioned, Generic[M]):
     def pack(self, state: M) -> Memento:
         """Packs a message. Raises Unsavable for another class, or if a required field is not set."""
         if type(state) is not self.message:
-            raise Unsavable(f"{self.name} is to be a {self.message.__name__}, this is a {type(state).__qualname__}")
+            raise Unsavable(f"{self.name} must be a {self.message.__name__}, got {type(state).__qualname__}")
         given: Any = state
         try:
             content = given.SerializeToString(deterministic=True)
@@ -107,8 +107,8 @@ class ProtobufCodec(Versioned, Generic[M]):
                 name = f"{path}.{self._messages[new].fields_by_number[number].name}"
                 if was[1] != now[1] or (was[0] != now[0] and now[0] not in _WIDER.get(was[0], "").split()):
                     raise Incompatible(
-                        f"{name} was {_words(was)}, which does not fit {_words(now)}: "
-                        f"the memento has version {memento.version}, this code version {self.version}"
+                        f"{name} was {_words(was)}, which does not fit {_words(now)}: the memento has version "
+                        f"{memento.version}, but this code has version {self.version}"
                     )
                 if now[2] >= 0:
                     todo.append((name, was[2], now[2]))

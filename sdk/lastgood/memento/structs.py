@@ -81,13 +81,13 @@ class Versioned:
         name, version, there = self.name, self.version, memento.version
         if memento.schema != name or memento.kind != self._kind:
             raise Incompatible(
-                f"a memento of {memento.schema!r} ({memento.kind.name.lower()}), "
-                f"and this code reads {name!r} ({self._kind.name.lower()})"
+                f"got a memento of {memento.schema!r} ({memento.kind.name.lower()}), but this code reads {name!r} "
+                f"({self._kind.name.lower()})"
             )
         if there < self.reads_from:
             raise Incompatible(
-                f"{name}: the memento has version {there}; "
-                f"version {version} of this code reads from {self.reads_from} on"
+                f"{name}: the memento has version {there}, but version {version} of this code reads only version "
+                f"{self.reads_from} and later"
             )
         if version < memento.reads_from:
             raise Incompatible(
@@ -96,9 +96,9 @@ class Versioned:
             )
         if there == version and memento.fingerprint != self._fingerprint:
             raise Incompatible(
-                f"{name}: the memento and this code both say version {version}, but their fields differ "
-                f"({memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}): "
-                "raise version= with every change of the fields"
+                f"{name}: the memento and this code both have version {version}, but their fields differ "
+                f"({memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}); increase version= whenever the "
+                "fields change"
             )
 
 
@@ -127,7 +127,7 @@ def encoded(form: Any, value: Any, name: str) -> bytes:
     if form is msgspec.json and b"null" in payload:
         path = offenders.find_not_finite(value, name)
         if path is not None:
-            raise Unsavable(f"{path} is not a finite number, and JSON has no text for it", path=path)
+            raise Unsavable(f"{path} is not a finite number, so JSON cannot represent it", path=path)
     return payload
 
 
@@ -159,7 +159,7 @@ class _TypedCodec(Versioned, Generic[S]):
         that time. Raises Unsavable, which names a field whose type can't be encoded, and ValueError for invalid names.
         """
         if has_fields(type(kind)):
-            raise ValueError(f"give the class {type(kind).__name__}, this is an object of it")
+            raise ValueError(f"pass the class {type(kind).__name__}, not an instance of it")
         name = name if name is not None else getattr(kind, "__name__", "").lower()
         super().__init__(name, version, reads_from, readable_from)
         self.kind = kind
@@ -190,7 +190,7 @@ class _TypedCodec(Versioned, Generic[S]):
         """`pack`, but `later` gets the check of a large state, which takes long: the memento is right if it yields
         True."""
         if self._exact and type(state) is not self.kind:
-            raise Unsavable(f"{self.name} is to be a {self.kind.__name__}, this is a {type(state).__qualname__}")
+            raise Unsavable(f"{self.name} must be a {self.kind.__name__}, got {type(state).__qualname__}")
         saved = state
         if self._mirror.freeze is not None:
             try:
@@ -220,7 +220,7 @@ class _TypedCodec(Versioned, Generic[S]):
             try:
                 back = mirror.freeze(mirror.thaw(back))  # as `__post_init__` changes it
             except Exception as error:
-                raise Unsavable(f"{self.name} can't be made again: {type(error).__name__}: {error}") from error
+                raise Unsavable(f"{self.name} cannot be reconstructed: {type(error).__name__}: {error}") from error
         with named(saved, self.name):
             if same(saved, back):
                 return
@@ -243,7 +243,8 @@ class _TypedCodec(Versioned, Generic[S]):
                 saved = self._decode(memento.payload)
         except msgspec.ValidationError as error:
             raise Incompatible(
-                f"{self._words(error)}: the memento has version {memento.version}, this code version {self.version}"
+                f"{self._words(error)}: the memento has version {memento.version}, but this code has version "
+                f"{self.version}"
             ) from error
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DamagedMemento(f"{self.name}: the payload can't be read: {error}") from error
@@ -338,8 +339,8 @@ def _undescribed(kind: Any, path: str, field: str = "") -> tuple[str, Any, str]:
 
 
 def _no_bytes(path: str, kind: str, field: str) -> Unsavable:
-    advice = f"leave it out with exclude=[{field!r}]" if field else "declare another one"
-    return Unsavable(f"{path} is of type {kind}, which has no bytes: {advice}", path=path)
+    advice = f"leave it out with exclude=[{field!r}]" if field else "declare a different type"
+    return Unsavable(f"{path} is of type {kind}, which cannot be serialized: {advice}", path=path)
 
 
 def _check_savable(path: str, node: inspect.Type, field: str) -> None:
@@ -362,7 +363,9 @@ def refuse_bytes(root: inspect.Type, name: str) -> None:
     value would be misread."""
     for path, node, _ in _walk(root, name, "", ()):
         if isinstance(node, inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType):
-            raise Unsavable(f"{path} is of bytes, which JSON can't tell from a text: use StructCodec", path=path)
+            raise Unsavable(
+                f"{path} has type bytes, which JSON cannot distinguish from a string; use StructCodec", path=path
+            )
 
 
 def _walk(node: inspect.Type, path: str, field: str, above: tuple[int, ...]) -> Iterator[tuple[str, inspect.Type, str]]:
@@ -418,12 +421,14 @@ class Renames:
         known = {f"{one.cls.__name__}.{field.name}": field for one in classes for field in one.fields}
         for name, old in renamed.items():
             if name not in known:
-                raise ValueError(f"renamed: there is no field {name}; there are {', '.join(sorted(known)) or 'none'}")
+                raise ValueError(
+                    f"renamed: there is no field {name}; the fields are {', '.join(sorted(known)) or 'none'}"
+                )
             owner = name.partition(".")[0]
             for one in (old,) if isinstance(old, str) else old:
                 if any(one == known[key].encode_name for key in known if key.startswith(f"{owner}.")):
                     raise ValueError(
-                        f"renamed: {one!r} is a field of {owner} today, so it can't be an old name of {name}"
+                        f"renamed: {one!r} is a current field of {owner}, so it can't be an old name of {name}"
                     )
                 self.of.setdefault(owner, {})[one] = known[name].encode_name
 

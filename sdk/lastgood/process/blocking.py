@@ -122,7 +122,7 @@ class Worker:
         that."""
         if threading.current_thread() is self._thread:  # in a callback of ours, or a generator that is collected here
             work.close()
-            raise RuntimeError("a blocking call in the client's own thread would wait for itself")
+            raise RuntimeError("a blocking call in the client's own thread would deadlock")
         with self._lock:
             if self._closed or not self._thread.is_alive():  # work may have ended the thread by SystemExit
                 work.close()

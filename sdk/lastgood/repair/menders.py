@@ -48,7 +48,7 @@ def of_function(function: Callable[[dict[str, Any]], Any]) -> Mender:
         try:
             return Answer(json.dumps(state, allow_nan=False, default=msgspec.to_builtins).encode())
         except (TypeError, ValueError) as error:
-            raise RepairFailed(f"{space}: the function's state is no JSON value: {error}") from None
+            raise RepairFailed(f"{space}: the function's state is not a JSON value: {error}") from None
 
     return mend
 
@@ -112,22 +112,22 @@ class _Script:
             raw = await self._exchange(pieces)
         except TimeoutError:
             hint = "does it flush its output? jq needs --unbuffered"
-            raise RepairFailed(f"{space}: the script gave no answer within {self._limit_s:.0f} s ({hint})") from None
+            raise RepairFailed(f"{space}: the script did not respond within {self._limit_s:.0f} s ({hint})") from None
         except RepairFailed as error:
             raise RepairFailed(f"{space}: {error}") from None
         try:
             line = _members_of(raw)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise RepairFailed(f"{space}: the script answered {_start_of(raw)}, not a line of JSON ({error})") from None
+            raise RepairFailed(f"{space}: the script printed {_start_of(raw)}, not a line of JSON ({error})") from None
         if line.space != space:
             named = 'has no "space"' if line.space is None else f"is for {line.space!r:.140}"
-            raise RepairFailed(f"{space}: the script's answer {named}")
+            raise RepairFailed(f"{space}: the script's response {named}")
         if self._unread.strip():
-            raise RepairFailed(f"{space}: the script has answered with a second line, {_start_of(self._unread)}")
+            raise RepairFailed(f"{space}: the script printed a second line, {_start_of(self._unread)}")
         if line.leave is not None and line.leave is not False:
-            raise Leave(line.leave if isinstance(line.leave, str) and line.leave else "the script leaves it")
+            raise Leave(line.leave if isinstance(line.leave, str) and line.leave else "the script skipped it")
         if bytes(line.now) == b"null":
-            raise RepairFailed(f'{space}: the script\'s answer has neither "now" nor "leave"')
+            raise RepairFailed(f'{space}: the script\'s response has neither "now" nor "leave"')
         return Answer(bytes(line.now), (bytes(line.before), bytes(line.after)))
 
     @property
@@ -141,7 +141,8 @@ class _Script:
                 self._unread += await self.out.read(PIECE_BYTES)
         if self._unread.strip():  # it could pass for the answer to a newer state of the same space
             raise RepairFailed(
-                f"the script has written {_start_of(self._unread)} unasked: it answers one line for each"
+                f"the script printed unexpected output {_start_of(self._unread)}; it must print exactly one line per "
+                "input line"
             )
         self._sent_bytes, began = 0, asyncio.get_running_loop().time()
 
@@ -176,12 +177,12 @@ class _Script:
                 line = Line()
                 continue
             if len(line) > LINE_BYTES_MAX:
-                raise RepairFailed(f"the script has answered more than {LINE_BYTES_MAX:,} bytes besides the steps")
+                raise RepairFailed(f"the script printed more than {LINE_BYTES_MAX:,} bytes, excluding the steps")
             self._unread = await self.out.read(PIECE_BYTES) or b"\n" * bool(len(line))
             if not self._unread:
                 status = await self._status()
                 ended = "closed its output" if status is None else f"ended with status {status}"
-                raise RepairFailed(f"the script has {ended}, and has not answered")
+                raise RepairFailed(f"the script has {ended} without responding")
 
 
 def _start_of(output: bytes | bytearray) -> str:

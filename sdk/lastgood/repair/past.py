@@ -83,7 +83,7 @@ class FixedMoment:
             if error.before_lvc is None:
                 raise
             if not or_before:
-                raise Leave(f"{error.detail} (--or-before takes the one before)") from None
+                raise Leave(f"{error.detail} (--or-before uses the earlier one)") from None
             return await Version.read(space, f"lvc:{error.before_lvc}")
         return Version(found.lvc, found.size, snapshot=found.snapshot, made=found.at)
 

@@ -64,7 +64,7 @@ def check_name(name: str) -> None:
     """Raises ValueError for an invalid name of a repair."""
     if not is_space_name(name) or len(name) > NAME_CHARS_MAX:
         raise ValueError(
-            f"{name!r:.120} is no name of a repair: letters, digits, '.', '_', '-', at most {NAME_CHARS_MAX}"
+            f"{name!r:.120} is not a valid repair name; use up to {NAME_CHARS_MAX} letters, digits, '.', '_' or '-'"
         )
 
 
@@ -114,13 +114,15 @@ class Record:
             return
         self._space, self._lvc = await self._store._plain_handle(info), info.lvc
         if info.size and await self._space.read(0, len(HEAD)) != HEAD:
-            raise RepairFailed(f"space {self._name} is no record of a repair that this release can read")
+            raise RepairFailed(f"space {self._name} is not a repair record that this release can read")
         self._size = len(HEAD) if info.size else 0
         async for raw in _lines(self._space, self._size, info.size):
             try:
                 self._note(line_of(raw), len(raw) + 1)
             except msgspec.MsgspecError as error:
-                raise RepairFailed(f"space {self._name} has no line of a repair at {self._size}: {error}") from None
+                raise RepairFailed(
+                    f"space {self._name} has an invalid repair record at offset {self._size}: {error}"
+                ) from None
 
     def _note(self, line: Line, nbytes: int) -> None:
         self.saving.pop(line.space, None)

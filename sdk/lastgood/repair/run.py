@@ -121,7 +121,7 @@ async def repair(
     """See `Store.repair`. `codec`: for the temporary file."""
     prefix, names, since, until, steps, or_before, rolled_back_too = asked
     if (prefix is None) == (names is None):
-        raise ValueError("name either spaces or a prefix")
+        raise ValueError("specify either spaces or a prefix")
     first, last = await FixedMoment.of(store, since), None if until is None else await FixedMoment.of(store, until)
     if last is not None and first.time and last.time and last.time < first.time:
         raise BadRequest(f"until ({until}) is before since ({since})")
@@ -136,7 +136,7 @@ async def repair(
             end = await last.version(space, or_before=or_before)
         for moment, version in ((first, start), (last, end)):
             if moment and moment.time and version and datetime.fromisoformat(info.created) > moment.time:
-                raise Leave("it was deleted and made anew since")
+                raise Leave("it has since been deleted and recreated")
         if start is not None and end is not None and end.lvc < start.lvc and not (first.time and last and last.time):
             raise Leave(f"its version at until (lvc:{end.lvc}) is before that at since (lvc:{start.lvc})")
         if end is None or (not end.size if start is None else end.lvc <= start.lvc):
@@ -174,9 +174,9 @@ async def undo(
     async def check(space: RepairHandle, info: SpaceInfo) -> _SpaceChange | None:
         line = await run.repair_of(space.name)
         if line.uid != info.uid:
-            raise Leave("it was deleted and made anew since the repair")
+            raise Leave("it was deleted and recreated since the repair")
         if not line.states:
-            raise Leave("a run was cut off here, and the states around its save are no longer kept")
+            raise Leave("a run was interrupted at this space, and the states around its save are no longer kept")
         states, lvc = run.spool.put(line.states), line.lvc
 
         async def check_epoch(space: RepairHandle) -> None:
@@ -202,7 +202,7 @@ def _named(names: Iterable[Any] | None) -> list[str]:
     found = sorted({str(getattr(one, "name", one)) for one in several(names)})
     for name in found:
         if not is_space_name(name):
-            raise BadRequest(f"{name!r:.140} is no name of a space")
+            raise BadRequest(f"{name!r:.140} is not a valid space name")
     return found
 
 
@@ -211,7 +211,7 @@ async def _below(store: RepairClient, prefix: str) -> list[str]:
     found = [one.name async for one in store.spaces(prefix) if not one.name.startswith(lines.PREFIX)]
     fleet = await store.fleet()
     for cluster, why in {} if fleet is None else fleet.down.items():
-        raise Unavailable(f"cluster {cluster} gave no answer, so its spaces can't be checked: {why}")
+        raise Unavailable(f"cluster {cluster} did not respond, so its spaces can't be checked: {why}")
     return found
 
 
@@ -220,7 +220,7 @@ async def _mended(mender: Mender, past: PastStates, now: Saved) -> Any:
     try:
         return state_of(answer, [now, *filter(None, past.states())], partial(past.line, now))
     except msgspec.DecodeError as error:
-        raise RepairFailed(f"{past.space}: the answer is no JSON that can be saved: {error}") from None
+        raise RepairFailed(f"{past.space}: the response cannot be saved as JSON: {error}") from None
 
 
 class _Run:
@@ -356,7 +356,7 @@ class _Run:
             if found.epoch == space.epoch:
                 break
         if space.uid != plan.uid:
-            raise Leave("it was deleted and made anew meanwhile")
+            raise Leave("it was deleted and recreated during the repair")
         if space.epoch != plan.epoch:
             await plan.check_epoch(space)
             plan.epoch = space.epoch
@@ -402,7 +402,9 @@ class _Run:
             try:
                 await self._each("saved", sorted(self._plans), self._save)
             except Exception as error:
-                error.add_note(f"{self._saved:,} of {len(self._plans):,} spaces were saved; repeat it to go on")
+                error.add_note(
+                    f"{self._saved:,} of {len(self._plans):,} spaces were saved; run the repair again to resume"
+                )
                 raise
         examples = [self._examples[name] for name in sorted(self._examples)]
         left = dict(sorted(self.left.items()))
@@ -456,13 +458,13 @@ class _Run:
                 if self._is_undo:
                     return lines.Undone(name)
                 return lines.Repaired(name, space.uid, written.lvc, lines.pack_states(now.state.memento, new))
-        raise Leave(f"others saved it first, {ATTEMPTS_MAX} times in a row")
+        raise Leave(f"other clients saved it first, {ATTEMPTS_MAX} times in a row")
 
     async def _outcome(self, space: RepairHandle, saving: Saving, upto: int) -> lines.Line | None:
         """Returns the line for an announced save if that is among the versions up to `upto`, else None. Raises Leave
         if that is no longer known."""
         if space.uid != saving.uid:
-            raise Leave("a run was cut off here, and the space was made anew since")
+            raise Leave("a run was interrupted at this space, which has since been recreated")
         lvc = await version_named(space, saving.tx_id, saving.lvc, upto)
         if lvc is None or saving.tx_id != self._repair_id:
             return None if lvc is None else lines.Undone(space.name)

@@ -39,7 +39,7 @@ def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) 
     if kind is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
         if any(len(one) == len(path) and all(a in ("*", b) for a, b in zip(one, path, strict=True)) for one in sums):
             return _sum(old, new, now, path)
-        raise _changed(path, " (if it is a sum, name it with --add)")
+        raise _changed(path, " (if it is a counter, specify it with --add)")
     raise _changed(path)
 
 

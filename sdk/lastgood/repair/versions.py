@@ -70,7 +70,10 @@ async def version_named(space: RepairHandle, tx_id: str, after: int, upto: int) 
                 return value.lvc
             unknown -= value.tx_id is not None
     if unknown > 0:
-        raise Leave("a run was cut off here, and whether it saved is no longer known: look, and use another name")
+        raise Leave(
+            "a run was interrupted at this space, and whether it saved is no longer known; check the state and use "
+            "another name"
+        )
     return None
 
 

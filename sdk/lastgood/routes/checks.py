@@ -68,7 +68,7 @@ def metric_check(prometheus: str, expression: str) -> Check:
             rows = [data] if data["resultType"] == "scalar" else data["result"]
             values = [float((row["result"] if row is data else row["value"])[1]) for row in rows]
         except (msgspec.DecodeError, LookupError, TypeError, ValueError) as error:
-            raise CheckFailed(f"{prometheus} answered no result of a query") from error
+            raise CheckFailed(f"{prometheus} did not return a query result") from error
         if not all(values) or (met and not values):  # a version without users may have no figures
             raise CheckFailed(f"{expression} {'is 0' if values else 'has no result'}")
 
@@ -80,7 +80,7 @@ async def _get(url: str, query: dict[str, str]) -> bytes:
     try:
         async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, params=query) as answer:
             if answer.status >= 400:
-                raise CheckFailed(f"{url} answered {answer.status}")
+                raise CheckFailed(f"{url} returned status {answer.status}")
             return await answer.content.read(_BYTES_MAX)
     except (aiohttp.ClientError, OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise CheckFailed(f"{url}: {str(error) or type(error).__name__}") from error

@@ -170,7 +170,7 @@ def _drafted(service: str, found: Found) -> Draft:
     try:
         return Draft(service, found)
     except BadRules as error:
-        raise Conflict(f"route {service!r} has rules that this release does not know: {error}") from error
+        raise Conflict(f"route {service!r} has rules that this release does not support: {error}") from error
 
 
 class SyncRoutes(Blocking):

@@ -68,7 +68,7 @@ def _shares(rules: Rules) -> Iterator[tuple[str, str]]:
 
 def _checked(variable: str, what: str) -> str:
     if VARIABLE.match(variable) is None:
-        raise ValueError(f"{variable!r} for {what} is no variable of NGINX such as $cookie_user")
+        raise ValueError(f"{variable!r} for {what} is not an NGINX variable such as $cookie_user")
     return variable
 
 

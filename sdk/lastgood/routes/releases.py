@@ -128,7 +128,7 @@ async def release(
     for share in shares:
         check_share(share)
     if not shares or shares[-1] != 100 or any(a >= b for a, b in zip((0, *shares), shares, strict=False)):
-        raise ValueError(f"weights rise from above 0 to 100, these are {', '.join(f'{one:g}' for one in shares)}")
+        raise ValueError(f"weights must rise from above 0 to 100, got {', '.join(f'{one:g}' for one in shares)}")
     deadline_s = every_s + CHECK_S + GRACE_S
 
     store, fleet = self, await self.fleet()
@@ -332,11 +332,12 @@ class _Moving:
         for cohort in rules.cohorts:
             if cohort.match.attr != USER:
                 why = (
-                    f"cohort {cohort.name!r} goes by {cohort.match.attr!r}, and nobody knows whose spaces move with it"
+                    f"cohort {cohort.name!r} matches on {cohort.match.attr!r}, so the spaces of its users cannot be "
+                    "determined"
                 )
-                raise BadRequest(f"{why}: let it list users, as {{'attr': '{USER}', 'in': ['ann']}}")
+                raise BadRequest(f"{why}; list the users instead, as in {{'attr': '{USER}', 'in': ['ann']}}")
         if not self._wide:
-            raise Conflict("cohorts move spaces as soon as all nodes run this release")
+            raise Conflict("cohorts cannot move spaces until all nodes run this release")
 
     async def step(self, now: ReleaseState, url: str | None, first: Mapping[str, Sequence[str] | str] | None) -> None:
         """Gives the version its next share."""
@@ -410,14 +411,14 @@ class _Moving:
         version."""
         draft = await self._store.routes.draft(self._service)
         if self._rules is not None and decisive(draft.state.rules) != decisive(self._rules):
-            raise Conflict(f"somebody else changed route {self._service!r} during the release")
+            raise Conflict(f"another client changed route {self._service!r} during the release")
         return draft
 
     async def _moved(self, router: Router) -> list[str]:
         """Lists spaces that the rules give to the version and that it does not have yet, including new ones."""
         known, names = set(self._spaces()), [space.name async for space in self._store.spaces(self._prefix)]
         if len(names) > SPACES_MAX:
-            raise BadRequest(f"{len(names)} spaces begin with {self._prefix!r}, at most {SPACES_MAX} can be named")
+            raise BadRequest(f"{len(names)} spaces begin with {self._prefix!r}; the limit is {SPACES_MAX}")
         return [name for name in names if name not in known and router.choose(name).target == self._version]
 
     async def stay(self, seconds: float) -> None:

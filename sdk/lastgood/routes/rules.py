@@ -103,7 +103,7 @@ def _mistakes(rules: Rules) -> Iterator[str]:
     kinds: dict[str, tuple[Cohort | Weight, ...]] = {"cohorts": rules.cohorts, "weights": rules.weights}
     for kind, found in kinds.items():
         if len(found) > RULES_MAX:
-            yield f"{kind}: {len(found)} of them, at most {RULES_MAX}"
+            yield f"{kind}: {len(found)} entries; the limit is {RULES_MAX}"
         for at, rule in enumerate(found):
             if not is_space_name(rule.name):
                 yield f"{kind}[{at}].name: {rule.name[:80]!r}: {_NAME_FORM}"
@@ -118,12 +118,12 @@ def _mistakes(rules: Rules) -> Iterator[str]:
 
 def _wrong_targets(targets: dict[str, str]) -> Iterator[str]:
     if len(targets) > RULES_MAX:
-        yield f"targets: {len(targets)} of them, at most {RULES_MAX}"
+        yield f"targets: {len(targets)} entries; the limit is {RULES_MAX}"
     for name, url in targets.items():
         if not is_space_name(name):
             yield f"targets: {name[:80]!r}: {_NAME_FORM}"
         if len(url) > URL_CHARS_MAX or _URL.match(url) is None:
-            yield f"targets.{name}: {url[:80]!r} is no URL such as http://10.0.0.7:8080"
+            yield f"targets.{name}: {url[:80]!r} is not a URL such as http://10.0.0.7:8080"
 
 
 def _wrong_target(rules: Rules, place: str, target: str) -> Iterator[str]:
@@ -137,7 +137,7 @@ def _wrong_match(place: str, match: Match) -> Iterator[str]:
     if not is_space_name(match.attr):
         yield f"{place}.attr: {match.attr[:80]!r}: {_NAME_FORM}"
     if not 1 <= len(match.among) <= VALUES_MAX:
-        yield f"{place}.in: {len(match.among)} values, 1 to {VALUES_MAX}"
+        yield f"{place}.in: {len(match.among)} values, expected 1 to {VALUES_MAX}"
     for at, value in enumerate(match.among):
         if not 1 <= len(value) <= VALUE_CHARS_MAX or not value.isprintable():
             yield f"{place}.in[{at}]: {value[:80]!r}, expected 1 to {VALUE_CHARS_MAX} printable characters"
@@ -148,12 +148,12 @@ def _wrong_shares(weights: tuple[Weight, ...]) -> Iterator[str]:
     for at, weight in enumerate(weights):
         place = f"weights[{at}].percent"
         if not 0 <= weight.percent <= 100:  # also true for NaN
-            yield f"{place}: {weight.percent:g}, 0 to 100"
+            yield f"{place}: {weight.percent:g}, expected 0 to 100"
         if abs(weight.percent * 100 - weight.parts) > 1e-6:
-            yield f"{place}: {weight.percent!r}, in steps of 0.01"
+            yield f"{place}: {weight.percent!r}, expected a multiple of 0.01"
         taken += weight.parts
         if taken > PARTS:
-            yield f"{place}: {weight.percent:g}, so the weights are {taken / 100:g} % together, at most 100"
+            yield f"{place}: {weight.percent:g} brings the total weight to {taken / 100:g} %; the limit is 100"
 
 
 # ------------------------------------------------------------------
@@ -228,7 +228,7 @@ def text_of(name: Name | None) -> str | None:
         return name
     if isinstance(name, int | UUID):
         return str(name)
-    raise TypeError(f"an id of a user is a text or a number, this is {name!r:.80}")
+    raise TypeError(f"a user ID must be a string or a number, got {name!r:.80}")
 
 
 def space_of(user: str, spaces: str) -> str:

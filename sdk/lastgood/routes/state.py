@@ -66,7 +66,7 @@ def parse_release(raw: bytes) -> ReleaseState:
     try:
         return _decode_release(raw)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadRules(f"this is no release: {error}") from error
+        raise BadRules(f"invalid release record: {error}") from error
 
 
 class Draft:
@@ -103,8 +103,8 @@ class Draft:
         """The rules in force. Raises Conflict if the route does not exist."""
         if self.state.rules is None:
             raise Conflict(
-                f"there is no route {self.service!r}: `lastgood route start {self.service} VERSION` makes it, with the "
-                "version that everybody meets now"
+                f"there is no route {self.service!r}; create it with `lastgood route start {self.service} VERSION`, "
+                "using the version that currently serves all users"
             )
         return self.state.rules
 
@@ -219,7 +219,7 @@ class Draft:
         if rules.weights and not (released and self._waits(rules)):
             raise Conflict(f"{self._canary(rules).target} is under way: promote it or roll it back first")
         if rules.default == version:
-            raise Conflict(f"{version} is what everybody meets already")
+            raise Conflict(f"{version} already serves all users")
         targets = rules.targets
         if url is not None:
             targets = {**(targets or {}), version: url}
@@ -263,7 +263,7 @@ class Draft:
         """Returns the version that was in force before. Raises Conflict if its rules are not known."""
         previous = self.rules.previous
         if previous is None or self.rules_of(previous) is None:
-            raise Conflict(f"nothing is known of a version before {self.state.version}")
+            raise Conflict(f"no version before {self.state.version} is known")
         return previous
 
     @staticmethod
@@ -281,13 +281,13 @@ class Draft:
 def check_version(version: str) -> None:
     """Raises TypeError for a number: 2.10 would become the version 2.1."""
     if not isinstance(version, str):
-        raise TypeError(f"a version is a text such as 'v2', this is {version!r:.80}")
+        raise TypeError(f"a version must be a string such as 'v2', got {version!r:.80}")
 
 
 def check_share(percent: float) -> None:
     """Raises TypeError if the share is no number. `check_rules` checks its value."""
     if not isinstance(percent, int | float):
-        raise TypeError(f"a share of the users is a number from 0 to 100, this is {percent!r:.80}")
+        raise TypeError(f"the percentage of users must be a number from 0 to 100, got {percent!r:.80}")
 
 
 def without(rules: Rules, versions: set[str]) -> Rules:

@@ -762,7 +762,7 @@ class Connection(sqlite3.Connection):
 
     def __call__(self, *sql: Any) -> Any:
         self._guard.check()
-        raise NotSupportedError("a statement of sqlite3 belongs to its own copy of SQLite: use execute")
+        raise NotSupportedError("sqlite3 statement objects are not supported; use execute")
 
     # ------------------------------------------------------------ transactions
 
@@ -979,7 +979,7 @@ class Connection(sqlite3.Connection):
 
     def deserialize(self, data: Any, /, *, name: str = "main") -> None:
         self._guard.check()
-        raise NotSupportedError("this would leave the space for a database in memory: use lastgood import")
+        raise NotSupportedError("a space cannot be replaced with an in-memory database; use lastgood import")
 
     def backup(
         self,
@@ -1033,7 +1033,7 @@ def _place(uri: str) -> tuple[str, dict[str, Any]]:
     asked: dict[str, Any] = dict(parse_qsl(parts.query))
     mode = asked.pop("mode", "rwc")
     if mode not in ("rw", "rwc") or asked.keys() - {"at"}:
-        raise NotSupportedError(f"{uri}: a space has mode=rw, mode=rwc, and at= for one of its snapshots")
+        raise NotSupportedError(f"{uri}: the supported options are mode=rw, mode=rwc, and at= for a snapshot")
     return unquote(parts.path), {"create": mode == "rwc", **asked}
 
 
@@ -1055,4 +1055,4 @@ def connect(
 
 
 def enable_shared_cache(do_enable: int) -> None:
-    raise NotSupportedError("connections to a space share no cache: each follows the cluster by itself")
+    raise NotSupportedError("shared cache mode is not supported for connections to a space")

@@ -55,7 +55,7 @@ class PagesFile:
     def _fetch_all(self, offset: int, length: int) -> bytes:
         data = self._fetch(offset, length)
         if len(data) != length:
-            raise apsw.IOError(f"{len(data)} bytes came of {length} at offset {offset}")
+            raise apsw.IOError(f"received {len(data)} of {length} bytes at offset {offset}")
         return data
 
     def _block(self, number: int) -> bytes:
@@ -100,7 +100,7 @@ class PagesFile:
         return self._size
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        raise apsw.ReadOnlyError("this moment of the database is over")
+        raise apsw.ReadOnlyError("this version of the database is no longer available")
 
     def xTruncate(self, size: int) -> None: ...  # noqa: N802
     def xSync(self, flags: int) -> None: ...  # noqa: N802

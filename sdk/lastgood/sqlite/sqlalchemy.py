@@ -72,11 +72,13 @@ class Dialect(SQLiteDialect_pysqlite):
             try:
                 options[name] = OPTIONS[name](value)
             except KeyError:
-                raise exc.ArgumentError(f"no option {name!r}; there are: {', '.join(sorted(OPTIONS))}") from None
+                raise exc.ArgumentError(
+                    f"unknown option {name!r}; valid options are {', '.join(sorted(OPTIONS))}"
+                ) from None
             except ValueError as error:
                 raise exc.ArgumentError(f"{name}={value}: {error}") from None
         if not hosts or not url.database:
-            raise exc.ArgumentError("write lastgood://HOST:PORT/SPACE")
+            raise exc.ArgumentError("expected a URL of the form lastgood://HOST:PORT/SPACE")
         scheme = "https" if options.pop("tls", "cafile" in options) else "http"
         return ([f"{scheme}://{each}" for each in hosts], url.database), options
 

@@ -63,6 +63,6 @@ def undecoded(cursor: apsw.Cursor, sql: str, bindings: Any, columns: Sized, take
     try:
         cursor.execute(asked, bindings)
     except apsw.SQLError as error:  # not a SELECT
-        raise apsw.MismatchError("a text is not UTF-8: select it as a blob") from error
+        raise apsw.MismatchError("a text value is not UTF-8; select it as a blob") from error
     for row in islice(cursor, taken, None):
         yield tuple(Text(value) if text else value for text, value in zip(row[::2], row[1::2], strict=True))

@@ -266,7 +266,7 @@ class LiveFile(PagesFile):
             self._refuse(error)
 
     def _went_back(self, read: int, there: int) -> NoReturn:
-        self._refuse(StaleEpoch(f"the program knows epoch {read}, {there} is there"))
+        self._refuse(StaleEpoch(f"the program read epoch {read}, but the current epoch is {there}"))
 
     def _refuse(self, error: LastgoodError) -> NoReturn:
         """Raises the error for SQLite. After an error that reports a rollback, the program may write to the present
@@ -355,7 +355,7 @@ class LiveFile(PagesFile):
         except LastgoodError as error:
             raise not_read(error) from error
         if found.uid != self._uid:
-            raise apsw.IOError(f"space {self.space.name} was deleted, and another one made under its name")
+            raise apsw.IOError(f"space {self.space.name} was deleted and recreated")
         if offset:
             return found.data
         self._header = found.data[: VERSION.stop]
@@ -374,7 +374,9 @@ class LiveFile(PagesFile):
         self._written_stop = max(self._written_stop, offset + len(data))
         self._written_bytes += len(data) - len(before)
         if self._written_bytes > LARGE_BYTES_MAX:
-            large = TooLarge(f"this transaction changes more than {LARGE_BYTES_MAX} bytes: make it several")
+            large = TooLarge(
+                f"this transaction changes more than {LARGE_BYTES_MAX} bytes; split it into smaller transactions"
+            )
             raise not_committed(large) from large
 
     def xFileControl(self, op: int, pointer: int) -> bool:  # noqa: N802
@@ -571,12 +573,12 @@ class WriteLease:
 
 # For each kind of error: the exception, its code, and the words in front of the text. The first match counts.
 
-WENT_BACK: Final = "the database was rolled back, and this transaction is of the state before: "
+WENT_BACK: Final = "the database was rolled back after this transaction began: "
 _Answers = tuple[tuple[Any, type[apsw.Error], int, str], ...]
 # All of these make SQLite roll back the transaction. Only after an I/O error it may have been committed, as on a disk.
 COMMIT: Final[_Answers] = (
     # Not the plain "busy" code, which would mean that the same COMMIT may succeed later.
-    (Conflict, apsw.BusyError, apsw.SQLITE_BUSY_SNAPSHOT, "somebody else has written since: "),
+    (Conflict, apsw.BusyError, apsw.SQLITE_BUSY_SNAPSHOT, "another client has written since this transaction began: "),
     (RateLimited, apsw.BusyError, apsw.SQLITE_BUSY_SNAPSHOT, ""),
     (StaleEpoch, apsw.ReadOnlyError, apsw.SQLITE_READONLY_DBMOVED, WENT_BACK),
     (Forbidden | Unauthorized, apsw.ReadOnlyError, apsw.SQLITE_READONLY, ""),
@@ -709,7 +711,7 @@ class SpaceVFS(apsw.VFS):
             for file in changed:
                 file.forget()
             names = " and ".join(sorted(file.space.name for file in changed))
-            refused = BadRequest(f"a transaction changes one space, and this one would change {names}")
+            refused = BadRequest(f"a transaction can change only one space, but this one would change {names}")
             raise not_committed(refused) from refused
         for file in changed:
             file.commit()

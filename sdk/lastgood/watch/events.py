@@ -83,7 +83,7 @@ async def follow(
         failures += 1
         silent_s = loop.time() - failing_since
         if failures >= len(endpoints) and silent_s >= timing.unreachable_s:
-            raise Unavailable(f"no node gave events for {silent_s:.1f} s (last: {reason})")
+            raise Unavailable(f"no node delivered events for {silent_s:.1f} s (last: {reason})")
         await asyncio.sleep(min(0.5, 0.05 * 2 ** min(failures, 4)))
 
 

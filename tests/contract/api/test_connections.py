@@ -157,7 +157,7 @@ async def test_a_head_that_trickles_in_is_cut_off(monkeypatch):
         trickling = asyncio.ensure_future(trickle())
         async with asyncio.timeout(60):
             status, body = await answer(slow)
-        assert (status, b"was not complete" in body) == (400, True)
+        assert (status, b"were not complete" in body) == (400, True)
         trickling.cancel()
         other.write(LIVEZ)  # one that said nothing meanwhile is only idle
         assert (await answer(silent))[0] == 200
@@ -194,7 +194,7 @@ async def test_a_body_below_the_least_rate_is_given_up(pieces):
             status, body = await answer(reader)
         trickling.cancel()
         # 1 byte in 10 ms is too slow; 500 are enough, and the blanks are then no JSON.
-        assert (status, b"bytes a second" in body) == (400, pieces == 1)
+        assert (status, b"bytes per second" in body) == (400, pieces == 1)
         writer.close()
 
 

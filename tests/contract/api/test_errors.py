@@ -262,7 +262,7 @@ async def test_allow_names_what_is_there(door):
         ("PUT /v1/spaces/a HTTP/1.1\nHost: localhost\nContent-Length: x", "bad_request"),
         ("PUT /v1/spaces/a HTTP/1.1\nHost: localhost\nContent-Length: -1", "bad_request"),
     ],
-    ids=["no HTTP", "version", "no host", "two hosts", "header name", "long line", "length", "negative length"],
+    ids=["invalid HTTP", "version", "no host", "two hosts", "header name", "long line", "length", "negative length"],
 )
 async def test_what_the_parser_refuses_is_a_problem_too(door, head, code):
     status, headers, body = await door.raw(head)

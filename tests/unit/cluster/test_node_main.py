@@ -67,7 +67,9 @@ def test_a_file_of_another_user_is_named_before_anything_is_written():
         node_main.require_access(str(data))
         for path, enough in ((data, 0o777), (heap, 0o777), (heap / "pages-4096", 0o666)):
             what = "directory" if path.is_dir() else "file"
-            wrong = f"{path}: this {what} belongs to root; the node runs as nobody, who may not read and write it"
+            wrong = (
+                f"{path}: this {what} belongs to root, but the node runs as nobody, who lacks read and write permission"
+            )
             assert as_another_user(str(data)) == wrong
             path.chmod(0o700)  # nothing in it can be seen any more
             assert as_another_user(str(data)) == wrong
@@ -75,7 +77,7 @@ def test_a_file_of_another_user_is_named_before_anything_is_written():
         assert as_another_user(str(data)) == ""
         os.chmod(parent, 0o700)
         assert as_another_user(str(data)).startswith(
-            f"{parent}: this directory belongs to root; the node runs as nobody"
+            f"{parent}: this directory belongs to root, but the node runs as nobody"
         )
 
 

@@ -50,7 +50,7 @@ def test_the_latest_that_has_passed(text: str, now: str, right: str) -> None:
 
 @pytest.mark.parametrize("text", ["02:30", "2026-03-29 02:30", "2026-03-29T02:30:00.5"])
 def test_a_time_that_never_came(text: str) -> None:
-    with pytest.raises(lastgood.BadRequest, match="clocks here never showed 2026-03-29 02:30"):
+    with pytest.raises(lastgood.BadRequest, match="2026-03-29 02:30 does not exist"):
         meant(text, "2026-03-29 09:00")
 
 

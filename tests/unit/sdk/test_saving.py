@@ -95,7 +95,7 @@ async def test_what_has_no_bytes_is_named(room: lastgood.Space) -> None:
     with pytest.raises(lastgood.Unsavable, match=r"value\['a'\]\[1\] is a module"):
         await room.save({"a": [1, dataclasses]})
     await room.write(0, b"something else")
-    with pytest.raises(lastgood.Incompatible, match="no saved state"):
+    with pytest.raises(lastgood.Incompatible, match="not a saved state"):
         await (await room.store.space(room.name)).load()
 
 

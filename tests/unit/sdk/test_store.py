@@ -29,7 +29,7 @@ async def test_rollback_by_label_id_and_lvc(room: lastgood.Space) -> None:
     dry = await room.rollback_dry_run(lvc=1)
     assert (dry.pages_changed, dry.ranges) == (1, [(0, 1)])
     assert (await room.rollback(lvc=1)).to_lvc == 1
-    with pytest.raises(ValueError, match="one of a moment, an LVC and an update"):
+    with pytest.raises(ValueError, match="one rollback target: a moment, an LVC or an update"):
         await room.rollback("v1", lvc=1)
     with pytest.raises(lastgood.OutsideWindow) as refused:
         await room.rollback(lvc=77)
@@ -311,7 +311,7 @@ async def test_a_snapshot_of_another_space_is_not_taken_for_an_own_one(store: la
         lambda: room.read(0, 1, snapshot=foreign),
     ]
     for call in calls:
-        with pytest.raises(ValueError, match=r"is of other \(uid \d+\), and this handle is on room \(uid \d+\)"):
+        with pytest.raises(ValueError, match=r"belongs to other \(uid \d+\), but this handle is for room \(uid \d+\)"):
             await call()
     assert (await room.get_snapshot("precious")).pins == []
 
@@ -322,13 +322,13 @@ async def test_a_snapshot_of_a_deleted_namesake_is_not_taken_for_an_own_one(
     earlier = await room.snapshot()
     await room.delete()
     now = await (await store.space("room", create=True)).snapshot()
-    with pytest.raises(ValueError, match="is of room"):
+    with pytest.raises(ValueError, match="belongs to room"):
         await room.get_snapshot(now)
     await room.resync()
     assert await room.get_snapshot(now) == now
-    with pytest.raises(ValueError, match="is of room"):
+    with pytest.raises(ValueError, match="belongs to room"):
         await room.get_snapshot(earlier)
     for take in (lambda: store.space("copy", create=True, fork=earlier), lambda: room.adopt(earlier)):
-        with pytest.raises(lastgood.NotFound, match=r"snapshot 1 went with its space room \(uid \d+\)"):
+        with pytest.raises(lastgood.NotFound, match=r"snapshot 1 was deleted with its space room \(uid \d+\)"):
             await take()
     assert [one.name async for one in store.spaces()] == ["room"]

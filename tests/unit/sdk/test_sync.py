@@ -141,7 +141,7 @@ def test_what_its_own_thread_collects_or_calls_back_does_not_wait_for_itself(url
     store._worker.loop.call_soon_threadsafe(gc.collect)
 
     def ask(_done: int, _total: int) -> None:
-        with pytest.raises(RuntimeError, match="wait for itself"):
+        with pytest.raises(RuntimeError, match="would deadlock"):
             store.cluster()
 
     done: list[lastgood.Imported] = []

@@ -353,7 +353,7 @@ async def test_nobody_can_say_for_a_minute(monkeypatch: pytest.MonkeyPatch) -> N
         await window.finish(None)
     bad = Bad()
     await window.finish(bad)
-    assert "could not be aborted, its deadline will" in bad.__notes__[0]
+    assert "could not be aborted and will be rolled back at its deadline" in bad.__notes__[0]
 
 
 async def test_a_refusal_for_good_is_not_asked_again() -> None:

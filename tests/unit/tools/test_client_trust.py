@@ -59,13 +59,13 @@ async def test_an_authority_that_is_exchanged_reaches_a_running_client(
     cafile = tmp_path / "ca.pem"
     write_atomically(cafile, (other / "ca.pem").read_text())
     async with lastgood.connect(f"https://127.0.0.1:{node}", cafile=str(cafile), timing=SOON) as store:
-        with pytest.raises(lastgood.Unavailable, match=r"certificate does not hold here: .*--cacert"):
+        with pytest.raises(lastgood.Unavailable, match=r"certificate verification failed: .*--cacert"):
             await store.cluster()
         write_atomically(cafile, (pki / "ca.pem").read_text())
-        with pytest.raises(lastgood.Unauthorized, match="token is missing or not known there"):
+        with pytest.raises(lastgood.Unauthorized, match="token is missing or unknown"):
             await store.space("a")
         write_atomically(cafile, (other / "ca.pem").read_text())  # dropped again: believed no more
-        with pytest.raises(lastgood.Unavailable, match="does not hold here"):
+        with pytest.raises(lastgood.Unavailable, match="certificate verification failed"):
             await store.space("a")
 
 
@@ -116,7 +116,7 @@ async def test_close_releases_sockets_whose_peer_does_not_complete_the_tls_shutd
 
 async def test_the_wrong_scheme_is_named(node: int) -> None:
     async with lastgood.connect(f"http://127.0.0.1:{node}", timing=SOON) as store:
-        with pytest.raises(lastgood.Unavailable, match="asked by https://"):
+        with pytest.raises(lastgood.Unavailable, match="connect with https://"):
             await store.space("a")
 
     async def plain(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -126,10 +126,10 @@ async def test_the_wrong_scheme_is_named(node: int) -> None:
     server = await asyncio.start_server(plain, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with lastgood.connect(f"https://127.0.0.1:{port}", timing=SOON) as store:
-        with pytest.raises(lastgood.Unavailable, match="asked by http://"):
+        with pytest.raises(lastgood.Unavailable, match="connect with http://"):
             await store.space("a")
     async with lastgood.connect(f"http://127.0.0.1:{port}", timing=SOON) as store:  # as a node to a proxy of that kind
-        with pytest.raises(lastgood.Unavailable, match="does not pass on WebSockets"):
+        with pytest.raises(lastgood.Unavailable, match="does not forward WebSockets"):
             await store.space("a")
     server.close()
     await server.wait_closed()

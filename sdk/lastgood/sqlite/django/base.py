@@ -90,7 +90,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         options = super().get_connection_params()
         host, port = self.settings_dict["HOST"], self.settings_dict["PORT"]
         if not host:
-            raise ImproperlyConfigured('HOST names no node: "http://127.0.0.1:7801", or several with commas')
+            raise ImproperlyConfigured(
+                'HOST must be a node URL such as "http://127.0.0.1:7801", or a comma-separated list of URLs'
+            )
         name = str(options.pop("database"))
         return {**options, "store": f"{host}:{port}" if port else host, "space": name}
 

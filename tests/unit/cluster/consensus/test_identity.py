@@ -70,9 +70,9 @@ def test_a_first_start_that_is_cut_twice_is_still_the_same_node(second: int, see
 def test_a_folder_of_another_node_or_cluster_is_refused() -> None:
     disk = SimDisk(seed=1)
     identity(disk)
-    with pytest.raises(WrongFolder, match="node a of cluster test, this is node b"):
+    with pytest.raises(WrongFolder, match="node a of cluster test, but this is node b"):
         identity(disk, node_id="b")
-    with pytest.raises(WrongFolder, match=r"cluster other\. If `lastgood recover` has made cluster test"):
+    with pytest.raises(WrongFolder, match=r"cluster other\. If `lastgood recover` created cluster test"):
         identity(disk, cluster_id="other")
 
 

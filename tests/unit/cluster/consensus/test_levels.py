@@ -90,7 +90,7 @@ def test_what_a_higher_level_waits_for() -> None:
 
 def test_the_way_back_is_not_given_up() -> None:
     """A node whose `level_max` is too low for its cluster must not be told to remove it."""
-    with pytest.raises(NewerLevel, match="this build can do 1: set level_max = 2"):
+    with pytest.raises(NewerLevel, match="this build supports only 1: set level_max = 2"):
         require_level(SECOND, FIRST)
 
 
@@ -100,7 +100,7 @@ def test_a_build_that_hears_of_a_newer_cluster_ends() -> None:
     newer = Build(LEVEL + 1, "9.0.0")
     assert levels.meet("b", newer, SECOND) is None and not ended
     assert levels.meet("b", newer, newer)
-    said = f"the cluster's feature level is {LEVEL + 1}, this build can do 2: install lastgood >= 9.0.0"
+    said = f"the cluster's feature level is {LEVEL + 1}, but this build supports only 2: install lastgood >= 9.0.0"
     assert str(ended[0]) == said
 
 

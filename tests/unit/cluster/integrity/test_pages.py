@@ -79,7 +79,7 @@ def test_what_nobody_has_is_named_and_asked_for_again():
     bench.repair()
     (lost,) = bench.repairer.lost
     assert lost.where == "page 1 of space 'a' (the live state, snapshot 1)"
-    assert lost.why == "no copy was found yet: n2 does not have it; n3 can't be asked (nonsense)"
+    assert lost.why == "no copy was found yet: n2 does not have it; n3 is unreachable (nonsense)"
     with pytest.raises(RottenPage):
         rig.bytes_of("a")
     bench.peers["n3"] = finder(story())

@@ -198,7 +198,7 @@ async def test_two_keys_with_one_text_are_named(reader: Sandbox) -> None:
         (Show(held(STATE), "/players/ann/x"), "not_found", "no /players/ann"),
         (Show(held(STATE), "gold"), "bad_request", "JSON pointer"),
         (Show(b""), "not_found", "nothing has been saved"),
-        (Show(b"some bytes"), "unsupported_media_type", "no saved state"),
+        (Show(b"some bytes"), "unsupported_media_type", "not a saved state"),
         (Show(held(STATE)[:-1]), "unsupported_media_type", "ends after"),
         (CheckJson(b'{"a": '), "bad_request", "ends too early"),
     ],
@@ -261,7 +261,7 @@ async def test_values_of_a_field_one_state_after_the_other(reader: Sandbox) -> N
     assert await trace("/none") == Traced([], 7, None)
     contents[0], backs = b"bytes", backs[5:6]
     assert await trace("/gold", strict=False) == Traced([], 1, None)
-    with pytest.raises(StateRefusal, match="no saved state"):
+    with pytest.raises(StateRefusal, match="not a saved state"):
         await trace("/gold")
 
 

@@ -178,7 +178,7 @@ def other_ca(pki: Path) -> None:
 
 BROKEN = {
     "missing": (lambda pki: (pki / "n1.pem").unlink(), "No such file"),
-    "key of another": (lambda pki: (pki / "n1.key").write_bytes((pki / "n2.key").read_bytes()), "not that of"),
+    "key of another": (lambda pki: (pki / "n1.key").write_bytes((pki / "n2.key").read_bytes()), "does not match"),
     "key no PEM": (break_key, "n1.key"),
     "key encrypted": (encrypt_key, "encrypted"),
     "cut off": (lambda pki: (pki / "n1.pem").write_bytes((pki / "n1.pem").read_bytes()[:200]), "n1.pem"),
@@ -205,13 +205,13 @@ def test_files_that_cannot_be_used_are_refused_by_name_and_the_old_ones_stay(pki
 
 
 def test_the_certificate_of_another_node_is_refused_at_start(pki: Path) -> None:
-    with pytest.raises(TlsError, match="it names n2, this is n1"):
+    with pytest.raises(TlsError, match="it was issued for n2, but this node is n1"):
         NodeTls(files(pki, "n2"), "n1")
 
 
 def test_a_host_that_is_called_like_a_node_does_not_speak_for_it(tmp_path: Path) -> None:
     certs.make(tmp_path, {"n3": ("n1",)}, now=NOW)
-    with pytest.raises(TlsError, match="it names n3, this is n1"):
+    with pytest.raises(TlsError, match="it was issued for n3, but this node is n1"):
         NodeTls(files(tmp_path, "n3"), "n1")
     assert node_names({"subjectAltName": (("DNS", "n1"), ("URI", "https://x/"))}) == {"n1"}
     assert node_names({"subject": ((("commonName", "n1"),),)}) == frozenset()

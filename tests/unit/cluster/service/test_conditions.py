@@ -130,7 +130,7 @@ def test_a_time_is_understood_as_tools_and_logs_write_it(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["0001-01-01T00:00:00+10:00", "9999-12-31T23:59:59-10:00", "2026-02-30T00:00:00Z"])
 def test_a_time_that_never_is_is_refused(text: str) -> None:
-    with pytest.raises(ProblemError, match="is none of a time"):
+    with pytest.raises(ProblemError, match="is not a valid moment; use a time"):
         moment_of(text)
 
 

@@ -60,6 +60,6 @@ def test_a_value_that_is_no_map_makes_no_fleet(value: bytes) -> None:
 async def test_a_node_that_starts_passes_no_change_on_before_it_has_the_map() -> None:
     view = node(KvBook(), leader_has=VALUE)
     assert not view.is_alone() and not view.is_home("room-0")
-    with pytest.raises(ProblemError, match=r"installing: .*map of its fleet"):
+    with pytest.raises(ProblemError, match=r"installing: .*the fleet map"):
         await view.learn(reads=False)
     await node(KvBook(), leader_has=b"a user's").learn(reads=False)

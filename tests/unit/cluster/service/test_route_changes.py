@@ -105,10 +105,10 @@ def test_the_keys_of_a_fleet_are_deleted_only_by_name() -> None:
         reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("delete-tree", ""), KeyStep("set", FLEET_MAP, b"south")]
     )
     keys.put(FLEET_MAP, msgspec.json.encode(new_map({"a": "7801", "b": "7802"})), 0, 2)
-    with pytest.raises(ProblemError, match="this value is no map"):
+    with pytest.raises(ProblemError, match="this value is not a valid map"):
         check_fleet_stays(reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("set", FLEET_MAP, b"south")])
     for prefix in ("", "f", "fleet"):
-        with pytest.raises(ProblemError, match="the fleet needs its own keys"):
+        with pytest.raises(ProblemError, match="reserved for the fleet"):
             check_fleet_stays(reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("delete-tree", prefix)])
     check_fleet_stays(
         reading(KeyReader, SimpleNamespace(kv=keys)),

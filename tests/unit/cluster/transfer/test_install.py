@@ -65,7 +65,7 @@ async def test_the_state_of_a_newer_cluster_is_not_taken_in(world, tmp_path, cal
     first.apply(RaiseLevel(Build(LEVEL + 1, "9.0")), now_ms=1)
     sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls)
     receiver.node.apply(CreateSpaceOp("own"), now_ms=1)
-    with pytest.raises(NewerLevel, match=f"level is {LEVEL + 1}, this build can do {LEVEL}"):
+    with pytest.raises(NewerLevel, match=f"level is {LEVEL + 1}, but this build supports only {LEVEL}"):
         await receiver.install(sender, 2)
     assert list(receiver.node.machine.registry.by_name) == ["own"] and receiver.node.storage.base is None
 

@@ -151,7 +151,7 @@ def test_a_client_that_falls_silent_has_failed():
     assert world.registry.rows()[0].state == "running"
     world.now_s = TOLD_S + 0.1
     (row,) = world.registry.rows()
-    assert (row.state, row.reason) == ("failed", "its client has said nothing for 15 s")
+    assert (row.state, row.reason) == ("failed", "its client has not reported progress for 15 s")
     assert [kind for kind, _ in world.events] == ["transfer.started", "transfer.finished"]
 
 

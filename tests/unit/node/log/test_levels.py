@@ -108,7 +108,9 @@ def test_a_build_that_cannot_do_it_leaves_the_files_alone(tmp_path):
     raised(tmp_path, newer).close()
     reopen(tmp_path, newer)
     before = files(tmp_path)
-    with pytest.raises(NewerLevel, match=rf"level is {LEVEL + 1}, this build can do 2: install lastgood >= 9\.0\.0"):
+    with pytest.raises(
+        NewerLevel, match=rf"level is {LEVEL + 1}, but this build supports only 2: install lastgood >= 9\.0\.0"
+    ):
         reopen(tmp_path, SECOND)
     assert files(tmp_path) == before
     reopen(tmp_path, newer)

@@ -166,7 +166,7 @@ def test_a_newer_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with monkeypatch.context() as newer:
         newer.setattr(index, "VERSION", 2)
         write_every_record(fds)
-    with pytest.raises(ArenaDamaged, match="version 2, this library knows 1"):
+    with pytest.raises(ArenaDamaged, match="version 2, but this library supports version 1"):
         read(fds)
 
 

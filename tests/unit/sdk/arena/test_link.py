@@ -344,7 +344,7 @@ async def test_a_load_waits_for_writers_to_pause(room: Room, monkeypatch: pytest
 async def test_what_can_not_be_one_is_refused(room: Room, store: lastgood.Store) -> None:
     with pytest.raises(ValueError, match="8192"):
         made(await store.space("wide", create=True, page_size=8192))
-    with pytest.raises(ArenaError, match="no space"):
+    with pytest.raises(ArenaError, match="not linked to a space"):
         await Arena(None, PAGE, tracking="compare").commit()
     large = await room.open()
     await large.tx([], size=(PAGES + 1) * PAGE)

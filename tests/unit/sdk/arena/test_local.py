@@ -283,7 +283,7 @@ def test_an_interrupt_beside_steady_locks_nobody_out(arena: LocalArena, monkeypa
 
 def test_one_inside_steady_takes_no_snapshot() -> None:
     arena = LocalArena(PAGE, Settings(tracking="compare", wait_s=0.01))
-    with arena.steady(), pytest.raises(ArenaError, match="wait for itself"):
+    with arena.steady(), pytest.raises(ArenaError, match="would deadlock"):
         arena.snapshot()
     inside, leave = threading.Event(), threading.Event()
 
@@ -528,7 +528,7 @@ def test_files_in_which_pages_share_a_frame_are_refused(tmp_path: Path, monkeypa
         monkeypatch.setattr(arena._pool, "take", lambda count: np.full(count, 3, dtype=np.uint32))
         arena.memory[0], arena.memory[PAGE] = 1, 2
         arena.snapshot()
-    with pytest.raises(ArenaDamaged, match="frame 3 for 2 pages"):
+    with pytest.raises(ArenaDamaged, match="frame 3 to 2 pages"):
         LocalArena(PAGES * PAGE, settings)
 
 

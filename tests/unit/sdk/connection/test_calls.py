@@ -173,7 +173,7 @@ def test_a_node_that_takes_longer_than_a_call_has_is_not_called_unreachable(call
     calls.take(1, 0.0)
     calls.tick(0.2)
     assert type(slot.outcome) is (lastgood.UnknownOutcome if changing else lastgood.NoAnswer)
-    assert str(slot.outcome) == "no answer to ask within 0.1 s (timeout_s), though a node was asked"
+    assert str(slot.outcome) == "no response to ask within 0.1 s (timeout_s), although the request was sent"
 
 
 def test_a_node_that_installs_is_left_at_once(calls: Calls) -> None:

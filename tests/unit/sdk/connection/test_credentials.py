@@ -66,7 +66,7 @@ async def test_a_function_is_asked_each_time_and_nothing_shows_the_token(places)
 
 @pytest.mark.parametrize("token", ["", " ", "two words", "line\nbreak", "\x00", "a\u2028b"])
 def test_what_cannot_stand_in_a_header_is_refused_and_not_repeated(token):
-    with pytest.raises(ValueError, match="the token is empty or holds") as refused:
+    with pytest.raises(ValueError, match="the token is empty or contains") as refused:
         lastgood.connect("http://127.0.0.1:1", token=token)
     assert token.strip() == "" or token not in str(refused.value)
 
@@ -105,6 +105,6 @@ def test_nothing_prints_or_pickles_it():
     store = lastgood.connect("http://127.0.0.1:1", token=TOKEN)
     credentials = store._credentials
     assert TOKEN not in repr(store) + repr(vars(store)) + repr(credentials) + str(credentials)
-    with pytest.raises(TypeError, match="not to be pickled"):
+    with pytest.raises(TypeError, match="cannot be pickled"):
         pickle.dumps(credentials)
     assert origin_of("https://A.example/x?y") == ("https", "a.example", 443)

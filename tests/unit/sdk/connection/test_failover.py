@@ -178,7 +178,7 @@ async def test_no_node_is_unavailable() -> None:
     with socket.socket() as nobody:  # has the port and does not listen: no other test's node gets it meanwhile
         nobody.bind(("127.0.0.1", 0))
         async with lastgood.connect(f"http://127.0.0.1:{nobody.getsockname()[1]}", timing=QUICK) as store:
-            with pytest.raises(lastgood.Unavailable, match="no node answered"):
+            with pytest.raises(lastgood.Unavailable, match="no node responded"):
                 await store.space("a", create=True)
             with pytest.raises(lastgood.Unavailable):
                 await store.cluster()
@@ -258,7 +258,7 @@ async def test_a_client_that_is_turned_away_hears_it_at_once(
     store: lastgood.Store, cluster: FakeCluster, status: int, kind: type[lastgood.Refused]
 ) -> None:
     cluster.turn_away = status
-    with pytest.raises(kind, match="turn this client away"):
+    with pytest.raises(kind, match="rejected this client"):
         await store.space("a", create=True)
     cluster.turn_away = 0
     await store.space("a", create=True)

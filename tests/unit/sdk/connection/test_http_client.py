@@ -135,7 +135,7 @@ async def test_what_takes_every_node_long_is_waited_for(cluster: FakeCluster, mo
         assert await room.read(0, LONG) == b""
         # Only now, over the connection that is open: to connect takes a busy machine longer than that.
         monkeypatch.setattr(store.door, "_timing", replace(QUICK, timeout_s=0.1))
-        with pytest.raises(lastgood.NoAnswer, match=r"was asked, and nothing came within 0\.\d+ s \(timeout_s"):
+        with pytest.raises(lastgood.NoAnswer, match=r"did not respond within 0\.\d+ s \(timeout_s"):
             await room.read(0, LONG)
     await node.stop()
 
@@ -222,9 +222,9 @@ async def test_what_a_proxy_says_is_told_apart_from_a_node() -> None:
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     try:
         async with lastgood.connect(url, timing=QUICK) as store:
-            with pytest.raises(lastgood.Unavailable, match="502, from a proxy before it"):
+            with pytest.raises(lastgood.Unavailable, match="502, from a proxy"):
                 await store.cluster()
-            with pytest.raises(lastgood.BadRequest, match="a proxy answered in place of a node: status 413"):
+            with pytest.raises(lastgood.BadRequest, match="a proxy responded instead of a node: status 413"):
                 await store._door.request("POST", "/v1/spaces/a/tx", body=b"x", changing=True)
     finally:
         await runner.cleanup()

@@ -49,7 +49,7 @@ async def test_to_the_successor_and_never_back(start: Start) -> None:
         assert new.cluster.spaces["room"].content == b"more"
         await old.start(port)
         await new.stop()
-        with pytest.raises(lastgood.Unavailable, match=r"games \(aa\), this client works with games-2 \(bb\)"):
+        with pytest.raises(lastgood.Unavailable, match=r"games \(aa\), but this client works with games-2 \(bb\)"):
             await room.read()
     assert old.cluster.spaces["room"].content == b"good"
 
@@ -98,7 +98,7 @@ async def test_what_was_sent_to_the_old_cluster_is_not_sent_again(start: Start) 
         sent = asyncio.ensure_future(room.write(0, b"sent"))
         await asyncio.sleep(0.05)
         await old.stop()
-        with pytest.raises(lastgood.UnknownOutcome, match="recovered as another one"):
+        with pytest.raises(lastgood.UnknownOutcome, match="recovered as a new cluster"):
             await sent
         await room.resync()
         await room.write(0, b"next")

@@ -77,7 +77,7 @@ async def test_a_commit_during_the_import(room: lastgood.Space, shop: Path, tmp_
 async def test_a_file_that_changes_is_refused_whole(room: lastgood.Space, tmp_path: Path) -> None:
     await room.write(0, b"before")
     (tmp_path / "f").write_bytes(b"1")
-    with pytest.raises(lastgood.ImportFailed, match="was written while it was read"):
+    with pytest.raises(lastgood.ImportFailed, match="was modified while it was being read"):
         await room.import_file(tmp_path / "f", progress=lambda *_: (tmp_path / "f").write_bytes(b"22") and None)
     assert await room.read() == b"before"
 

@@ -116,7 +116,7 @@ async def test_opened_too_late_it_is_confirmed(tmp_path: Path) -> None:
     async with made(tmp_path, guard=guarded(log, enter_gate=opening), limits=limits(guard_s=SHORT_S)) as host:
         outcome, _ = await swap(host, plugins.good(tmp_path))
         assert outcome.reason is Reason.HANG and log == []
-        assert "opening the guard was not done after 0.05 s" in str(outcome.error)
+        assert "opening the guard did not finish within 0.05 s" in str(outcome.error)
         opening.set()
     assert log == ["opened v2", "confirmed"]
 

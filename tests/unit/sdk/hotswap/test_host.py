@@ -118,7 +118,7 @@ async def test_a_tick_that_hangs(tmp_path: Path, gate: threading.Event, source: 
         outcome, said = await swap(host, plugins.write(tmp_path, "bad.py", source))
         beating.cancel()
         assert (outcome.live, outcome.reason, outcome.phase) == (False, Reason.HANG, Phase.PROBATION)
-        assert outcome.error == "tick was not done after 0.05 s"
+        assert outcome.error == "tick did not finish within 0.05 s"
         assert turns(said) == list(range(1, len(said) + 1)) and host.state == {"turn": len(said), "by": "v1"}
         assert beats > len(said)
 
@@ -398,7 +398,7 @@ async def test_a_refused_version_that_was_given_stays_loaded(host: Host, tmp_pat
 
 
 async def test_versions_of_code_without_a_codec(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match="no loaded code"):
+    with pytest.raises(TypeError, match="not loaded code"):
         Host("rules.py", {})  # type: ignore[arg-type]
     code = hotswap.load(plugins.good(tmp_path))
     with pytest.raises(hotswap.HotswapError, match="defines no CODEC, and the host was given none"):

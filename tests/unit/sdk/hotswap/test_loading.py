@@ -116,7 +116,7 @@ def test_a_half_loaded_package_leaves_nothing(tmp_path: Path) -> None:
 def test_what_is_no_module(tmp_path: Path, name: str) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "rules.txt").write_text("")
-    with pytest.raises(FileNotFoundError, match=r"neither a .py file nor a folder"):
+    with pytest.raises(FileNotFoundError, match=r"neither a .py file nor a directory"):
         load(tmp_path / name)
 
 

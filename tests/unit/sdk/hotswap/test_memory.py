@@ -242,10 +242,10 @@ async def test_a_second_try_to_follow_a_rollback_returns_to_the_version_before(
 
 
 async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -> None:
-    with lastgood.Arena(None, SIZE) as arena, pytest.raises(TypeError, match="no space"):
+    with lastgood.Arena(None, SIZE) as arena, pytest.raises(TypeError, match="not linked to a space"):
         made(tmp_path, arena)
     with arena_of(room, tmp_path) as arena:
-        for returned, why in (("{}", "bytes, not a dict"), ("bytes(40_000)", "40000 bytes, the arena 32768")):
+        for returned, why in (("{}", "bytes, not a dict"), ("bytes(40_000)", "40000 bytes, but the arena has 32768")):
             with pytest.raises(lastgood.Unsavable, match=why):
                 async with made(tmp_path, arena, RULES + f"\ndef new_state():\n    return {returned}", "v3"):
                     pass

@@ -305,4 +305,6 @@ async def test_a_tick_beside_other_tasks_is_told(tmp_path: Path, monkeypatch: py
             await asyncio.sleep(0)
         gate.set()
         outcome = await ticking
-        assert outcome.live and outcome.warnings == ("a call took more than 0.001 s, so other tasks ran beside it",)
+        assert outcome.live and outcome.warnings == (
+            "a call took more than 0.001 s, so other tasks ran concurrently with it",
+        )

@@ -310,9 +310,9 @@ async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -
         made(tmp_path, room, guard=lambda version: room.guard(version, 5))
     with pytest.raises(ValueError, match="save_every_s is 0"):
         made(tmp_path, room, save_every_s=0)
-    with pytest.raises(ValueError, match="budget_s needs a probation of 10 ticks, probation_ticks is 5"):
+    with pytest.raises(ValueError, match="budget_s needs a probation of 10 ticks, but probation_ticks is 5"):
         limits(budget_s=1)
-    with pytest.raises(hotswap.HotswapError, match="the state is still in the room"):
+    with pytest.raises(hotswap.HotswapError, match="the state is not loaded yet"):
         await made(tmp_path, room).tick()
     with pytest.raises(hotswap.HotswapError, match="defines no new_state"):
         async with made(tmp_path, room, plugins.GOOD):

@@ -258,7 +258,7 @@ async def test_mementos_larger_than_a_piece(room: lastgood.Space) -> None:
 
 def test_what_is_no_originator() -> None:
     for make in (lastgood.Caretaker, lastgood.sync.Caretaker):
-        with pytest.raises(TypeError, match="dict has no save"):
+        with pytest.raises(TypeError, match="dict is not an originator: it must define save"):
             make(None, {})  # type: ignore[arg-type]
 
 

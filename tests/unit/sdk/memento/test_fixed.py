@@ -69,8 +69,8 @@ def test_any_rows_come_back(rows: list[Any]) -> None:
         (1, 1.5, r"players\[1\].hp is 1.5"),
         (2, "x", r"players\[1\].x is 'x'"),
         (2, 1e300, r"players\[1\].x is 1e\+300"),
-        (4, b"123456789", r"players\[1\].name has 9 bytes, at most 8"),
-        (4, b"1\0", r"no zero at the end"),
+        (4, b"123456789", r"players\[1\].name has 9 bytes; it must have at most 8"),
+        (4, b"1\0", r"must not end in a zero byte"),
         (4, "Ann", r"players\[1\].name is 'Ann'"),
     ],
 )
@@ -110,7 +110,7 @@ def test_narrower_is_refused(make: Any, old: str, new: str) -> None:
     with pytest.raises(lastgood.Incompatible) as refused:
         make({"a": new}, 2).unpack(saved)
     assert str(refused.value) == (
-        f"players.a was {old}, which does not fit {new}: the memento has version 1, this code version 2"
+        f"players.a was {old}, which does not fit {new}: the memento has version 1, but this code has version 2"
     )
 
 
@@ -119,9 +119,9 @@ def test_other_refusals(make: Any) -> None:
     saved = codec().pack(ROWS)
     with pytest.raises(lastgood.Incompatible, match=r"players.mana is not in the memento and has no default"):
         make({"mana": "f4"}, 2).unpack(saved)
-    with pytest.raises(lastgood.Incompatible, match="both say version 1"):
+    with pytest.raises(lastgood.Incompatible, match="both have version 1"):
         make({"id": "u4"}).unpack(saved)
-    with pytest.raises(lastgood.Incompatible, match="reads from 2 on"):
+    with pytest.raises(lastgood.Incompatible, match="reads only version 2 and later"):
         make(FIELDS, 2, reads_from=2).unpack(saved)
     with pytest.raises(lastgood.Incompatible, match="this code has version 1"):
         make(FIELDS, 1).unpack(codec(FIELDS, 2, readable_from=2).pack(ROWS))
@@ -140,7 +140,7 @@ def test_a_payload_that_is_none(cut: int) -> None:
 def test_bad_arguments() -> None:
     for fields, words in [
         ({}, "0 fields"),
-        ({"a": "i3"}, "'i3' is no type"),
+        ({"a": "i3"}, "'i3' is not a valid field type"),
         ({"a": "S5000"}, "S5000"),
         ({"a": "S0"}, "S0"),
     ]:

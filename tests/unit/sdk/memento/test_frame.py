@@ -93,13 +93,13 @@ def test_a_newer_codec_is_named():
 
 
 def test_bounds():
-    with pytest.raises(lastgood.Unsavable, match=f"at most {MEMENTO_BYTES_MAX}"):
+    with pytest.raises(lastgood.Unsavable, match=f"the limit is {MEMENTO_BYTES_MAX}"):
         made(bytes(MEMENTO_BYTES_MAX - HEAD_BYTES - 3))
     assert len(made(bytes(MEMENTO_BYTES_MAX - HEAD_BYTES - 4))) == MEMENTO_BYTES_MAX
     with pytest.raises(ValueError, match="reads_from=2 version=1"):
         made(version=1)
     with pytest.raises(ValueError, match="1 to 128 bytes"):
         Memento(kind=Kind.OWN, schema="", version=1, fingerprint=bytes(16), payload=b"")
-    with pytest.raises(ValueError, match="15 bytes, it has 16"):
+    with pytest.raises(ValueError, match="15 bytes, expected 16"):
         Memento(kind=Kind.OWN, schema="x", version=1, fingerprint=bytes(15), payload=b"")
     assert memento_size(bytes(made())) == len(made())

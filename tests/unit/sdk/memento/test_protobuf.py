@@ -117,11 +117,11 @@ def test_another_type_further_in() -> None:
 def test_refusals() -> None:
     codec = lastgood.ProtobufCodec(PLAYER, version=1)
     other = message("Player", (1, "name", "string", False))
-    with pytest.raises(lastgood.Unsavable, match="player is to be a Player"):
+    with pytest.raises(lastgood.Unsavable, match="player must be a Player"):
         codec.pack(other())
-    with pytest.raises(lastgood.Incompatible, match="both say version 1"):
+    with pytest.raises(lastgood.Incompatible, match="both have version 1"):
         lastgood.ProtobufCodec(other, version=1).unpack(codec.pack(PLAYER()))
-    with pytest.raises(ValueError, match="no class of protobuf messages"):
+    with pytest.raises(ValueError, match="not a protobuf message class"):
         lastgood.ProtobufCodec(dict, version=1)
     whole = codec.pack(PLAYER())
     for payload in (b"\xff", bytes(whole.payload) + b"\xff"):

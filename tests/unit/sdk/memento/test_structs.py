@@ -114,7 +114,7 @@ def things() -> dict[str, Any]:
         "a generator": generator(),
         "a function": generator,
         "a module": io,
-        "an object that has no bytes": object(),
+        "an object that cannot be serialized": object(),
     }
 
 
@@ -168,7 +168,7 @@ def test_values_that_would_not_come_back(codec: Any, value: Any, path: str, word
 def test_a_subclass_would_lose_its_class(codec: Any) -> None:
     with pytest.raises(lastgood.Unsavable, match=r"game.players\[0\]: a Wizard comes back as a Player"):
         codec(Game, version=1).pack(Game([Wizard("Merlin")]))
-    with pytest.raises(lastgood.Unsavable, match="player is to be a Player, this is a Wizard"):
+    with pytest.raises(lastgood.Unsavable, match="player must be a Player, got Wizard"):
         codec(Player, version=1).pack(Wizard("Merlin"))
 
 
@@ -243,7 +243,7 @@ def test_a_wrong_type_is_found_when_it_is_saved(codec: Any) -> None:
 def test_a_state_that_contains_itself(codec: Any) -> None:
     loop: list[Any] = [1]
     loop.append({"again": loop})
-    with pytest.raises(lastgood.Unsavable, match=r"game.extra\[1\]\['again'\] is game.extra again"):
+    with pytest.raises(lastgood.Unsavable, match=r"game.extra\[1\]\['again'\] refers back to game.extra"):
         codec(Game, version=1).pack(Game([], extra=loop))
 
 
@@ -258,7 +258,9 @@ def test_json_has_no_text_for_some_numbers(number: float) -> None:
 
 def test_json_has_no_bytes() -> None:
     """A str of an older version would be read as bytes: "anna" as b"jy\\xda"."""
-    with pytest.raises(lastgood.Unsavable, match=r"seeds\[\] is of bytes, which JSON can't tell from a text"):
+    with pytest.raises(
+        lastgood.Unsavable, match=r"seeds\[\] has type bytes, which JSON cannot distinguish from a string"
+    ):
         lastgood.JsonCodec(dict[str, bytes | None], name="seeds", version=1)
     made = lastgood.StructCodec(dict[str, bytes], name="seeds", version=2)
     assert made.unpack(made.pack({"a": b"\0\xff"})) == {"a": b"\0\xff"}
@@ -304,10 +306,10 @@ class Events(msgspec.Struct):
         (list[Point], r"s\[\]: Point is saved by position"),
         (dict[str, Row], r"s\[\]: Row \(array_like\) is saved by position"),
         (Sparse, "Sparse has omit_defaults"),
-        (dict[str, asyncio.Event], r"s\[\] is of type Event, which has no bytes"),
+        (dict[str, asyncio.Event], r"s\[\] is of type Event, which cannot be serialized"),
         (
             dict[str, Held],
-            r"s\[\]\.(lock|task) is of type \w+, which has no bytes: .*exclude=\['Held\.\1'\]",
+            r"s\[\]\.(lock|task) is of type \w+, which cannot be serialized: .*exclude=\['Held\.\1'\]",
         ),
         (list[Events], r"s\[\]\.one is of type Event, .*exclude=\['Events\.one'\]"),
     ],
@@ -325,7 +327,7 @@ def test_bad_arguments() -> None:
         lastgood.StructCodec(Game, version=1, exclude=["Game.nothing"])
     with pytest.raises(ValueError, match=r"there is no field Game.nothing"):
         lastgood.StructCodec(Game, version=1, renamed={"Game.nothing": "old"})
-    with pytest.raises(ValueError, match="'seed' is a field of Game today"):
+    with pytest.raises(ValueError, match="'seed' is a current field of Game"):
         lastgood.StructCodec(Game, version=1, renamed={"Game.extra": "seed"})
 
 

@@ -35,7 +35,9 @@ def test_a_field_was_added(make: Any) -> None:
 
 def test_a_field_was_added_without_a_default(make: Any) -> None:
     new = player(name=str, health=int, mana=int)
-    with pytest.raises(lastgood.Incompatible, match=r"missing required field `mana`.* version 1, this code version 2"):
+    with pytest.raises(
+        lastgood.Incompatible, match=r"missing required field `mana`.* version 1, but this code has version 2"
+    ):
         carried(make, OLD, new, OLD("Ann", 7))
 
 
@@ -92,7 +94,7 @@ def test_a_type_became_another(make: Any) -> None:
     with pytest.raises(lastgood.Incompatible) as refused:
         carried(make, OLD, new, OLD("Ann", 7))
     assert str(refused.value) == (
-        "Expected `str`, got `int` - at `player.health`: the memento has version 1, this code version 2"
+        "Expected `str`, got `int` - at `player.health`: the memento has version 1, but this code has version 2"
     )
 
 
@@ -114,14 +116,16 @@ def test_newer_code_says_who_may_read(make: Any) -> None:
 
 
 def test_newer_code_says_what_it_still_reads(make: Any) -> None:
-    with pytest.raises(lastgood.Incompatible, match="has version 1; version 2 of this code reads from 2 on"):
+    with pytest.raises(
+        lastgood.Incompatible, match="has version 1, but version 2 of this code reads only version 2 and later"
+    ):
         carried(make, OLD, OLD, OLD("Ann", 7), reads_from=2)
 
 
 def test_one_version_has_one_shape(make: Any) -> None:
     new = player(name=str, health=int, mana=(int, 50))
     saved = make(OLD, version=2).pack(OLD("Ann", 7))
-    with pytest.raises(lastgood.Incompatible, match="both say version 2, but their fields differ"):
+    with pytest.raises(lastgood.Incompatible, match="both have version 2, but their fields differ"):
         make(new, version=2).unpack(saved)
 
 

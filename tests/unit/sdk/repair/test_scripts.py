@@ -18,7 +18,7 @@ LINE = [b'{"space":"a",', b'"now":1}']
     ("command", "why"),
     [
         ("exit 3", "a: the script has ended with status 3"),
-        ("read line; echo debug", "answered 'debug', not a line of JSON"),
+        ("read line; echo debug", "printed 'debug', not a line of JSON"),
         ("""read line; echo '{"space":"b","now":1}'""", "is for 'b'"),
         ("""read line; echo '{"now":1}'""", 'has no "space"'),
         ("""read line; echo '{"space":"a","now":null}'""", 'neither "now" nor "leave"'),
@@ -33,7 +33,7 @@ async def test_wrong_answers(command, why):
 
 async def test_a_silent_script_is_ended_with_all_that_it_started(tmp_path):
     pid_file = tmp_path / "pid"
-    with pytest.raises(RepairFailed, match=r"no answer.*flush"):
+    with pytest.raises(RepairFailed, match=r"did not respond.*flush"):
         async with of_script(f"sleep 600 & echo $! > {pid_file}; wait", answer_s=0.1) as script:
             await eventually(lambda: pid_file.exists() and pid_file.read_text().strip())
             await script("a", LINE)

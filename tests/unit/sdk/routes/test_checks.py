@@ -40,14 +40,14 @@ async def url() -> AsyncIterator[str]:
 
 async def test_a_url_must_answer_well(url: str) -> None:
     await url_check(f"{url}204")()
-    with pytest.raises(CheckFailed, match="answered 500"):
+    with pytest.raises(CheckFailed, match="returned status 500"):
         await url_check(f"{url}500")()
     with pytest.raises(CheckFailed, match="no-url"):
         await url_check("no-url")()
 
 
 @pytest.mark.parametrize(
-    ("expression", "says"), [("zero", "is 0"), ("empty", "has no result"), ("odd", "no result of")]
+    ("expression", "says"), [("zero", "is 0"), ("empty", "has no result"), ("odd", "did not return a query result")]
 )
 async def test_a_metric_must_be_there_and_not_zero(url: str, expression: str, says: str) -> None:
     await metric_check(url, "good")()
@@ -69,7 +69,7 @@ async def test_a_function_may_say_false() -> None:
 
 
 async def test_a_version_that_is_bad_before_anybody_met_it_does_not_begin(url: str) -> None:
-    with pytest.raises(CheckFailed, match="answered 500"):
+    with pytest.raises(CheckFailed, match="returned status 500"):
         await Health(url_check(f"{url}500"), 0).begins()
     with pytest.raises(CheckFailed, match="is 0"):
         await Health(metric_check(url, "zero"), 0).begins()

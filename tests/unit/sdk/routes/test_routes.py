@@ -98,7 +98,7 @@ def test_ids_of_users_may_be_numbers() -> None:
         router.choose(str(user)) for user in (*range(20), id_)
     ]
     assert router.choose(1, {"team": 7}).target == "v3"
-    with pytest.raises(TypeError, match="a text or a number, this is b'ann'"):
+    with pytest.raises(TypeError, match="a string or a number, got b'ann'"):
         router.choose(b"ann")  # type: ignore[arg-type]
 
 
@@ -130,12 +130,12 @@ def test_the_documented_rules_are_read() -> None:
         (document(weights=[weight(-1)]), "weights[0].percent: -1"),
         (document(weights=[weight(1e300)]), "weights[0].percent: 1e+300"),
         (document(weights=[weight(0.001)]), "weights[0].percent: 0.001"),
-        (document(weights=[weight(60), weight(50, "b")]), "weights[1].percent: 50, so the weights are 110 % together"),
+        (document(weights=[weight(60), weight(50, "b")]), "weights[1].percent: 50 brings the total weight to 110 %"),
         (document(weights=[weight(1, name="")]), "weights[0].name: ''"),
         (document(weights=[weight(1, name="default")]), "weights[0].name: 'default' is the name of another rule"),
         (document(weights=[weight(1), weight(1)]), "weights[1].name: 'canary'"),
         (document(weights=[weight(1, target="é")]), "weights[0].target: 'é'"),
-        (document(weights=[weight(0, f"w{n}") for n in range(101)]), "weights: 101 of them, at most 100"),
+        (document(weights=[weight(0, f"w{n}") for n in range(101)]), "weights: 101 entries; the limit is 100"),
         (document(targets={"v1": "http://a"}, weights=[weight(1)]), "weights[0].target: 'v2' is an unknown target"),
         (document(targets={"v1": "ftp://a"}), "targets.v1: 'ftp://a'"),
         (document(targets={"v1": "http://a/$host"}), "targets.v1: 'http://a/$host'"),

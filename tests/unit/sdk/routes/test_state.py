@@ -22,7 +22,7 @@ def test_a_version_comes_and_goes() -> None:
     assert keys.promote() == Rules("v2", previous="v1")
     with pytest.raises(Conflict, match="no version is under way"):
         keys.promote()
-    with pytest.raises(Conflict, match="v2 is what everybody meets"):
+    with pytest.raises(Conflict, match="v2 already serves all users"):
         keys.start("v2")
     draft = keys.draft()
     assert keys.do(draft.steps(draft.before())) == Rules("v1")

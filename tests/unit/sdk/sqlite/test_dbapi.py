@@ -42,7 +42,7 @@ def test_pep_249(store: lastgood.sync.Store) -> None:
     db.rollback()
     other.execute("delete from a")
     db.space.write(0, db.space.read(0, 24))
-    with pytest.raises(dbapi.OperationalError, match="somebody else") as raised:
+    with pytest.raises(dbapi.OperationalError, match="another client") as raised:
         other.commit()
     assert raised.value.__cause__ is not None and isinstance(raised.value.__cause__.__cause__, lastgood.Conflict)
     other.isolation_level = None
@@ -669,7 +669,7 @@ def test_an_error_while_a_conflict_is_handled_is_not_taken_for_that_conflict(sto
 def test_a_blob_whose_commit_is_refused_raises_an_error_of_sqlite3(store: lastgood.sync.Store) -> None:
     db = dbapi.connect(store, "a.db", isolation_level=None)
     db.executescript("create table a(x); insert into a values (zeroblob(4))")
-    with pytest.raises(dbapi.OperationalError, match="somebody else"), db.blobopen("a", "x", 1) as blob:
+    with pytest.raises(dbapi.OperationalError, match="another client"), db.blobopen("a", "x", 1) as blob:
         blob.write(b"gold")
         db.space.write(0, db.space.read(0, 24))
     with pytest.raises(dbapi.ProgrammingError, match="closed blob"):

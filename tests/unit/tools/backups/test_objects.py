@@ -224,7 +224,7 @@ async def test_a_list_that_goes_on_without_saying_how_is_not_taken_for_whole() -
         return web.Response(text=text, content_type="application/xml")
 
     async with answering(handle, retry_s=0) as s3:
-        with pytest.raises(StorageFailed, match="goes on"):
+        with pytest.raises(StorageFailed, match="no continuation token"):
             await names(s3, "")
 
 

@@ -169,7 +169,7 @@ async def test_what_is_taken_from_under_somebody_who_works_is_no_backup() -> Non
     ahead = NOW + STALE + timedelta(days=1)
     gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, Keep(), ahead))
     await deleting.reached.wait()
-    with pytest.raises(NoBackup, match="run again"):
+    with pytest.raises(NoBackup, match="run the command again"):
         await repository.commit(one, {first, second})
     deleting.may_go_on.set()
     await gone
@@ -300,7 +300,7 @@ async def test_a_damaged_one_keeps_nobody_from_the_others_and_nothing_is_deleted
 
     # If it may be the newest one, an older one is brought back only by name.
     kept[f"{backup(5, 4).prefix}backup.json"] = b"rotten"
-    with pytest.raises(DamagedStream, match=f"name another, as a@{identity(4)}"):
+    with pytest.raises(DamagedStream, match=f"select another explicitly, such as a@{identity(4)}"):
         await repository.backup("a", None)
     assert (await repository.backup("a", identity(4))).snapshot == 4
 
@@ -317,5 +317,5 @@ async def test_a_chain_with_a_hole_is_named() -> None:
 
 @pytest.mark.parametrize("text", ["", "yesterday", "0001-01-01T00:00:00+23:59", "2026-13-01T00:00:00Z"])
 def test_no_times_are_named(text: str) -> None:
-    with pytest.raises(DamagedStream, match="no time"):
+    with pytest.raises(DamagedStream, match="not a valid time"):
         moment_of(text)

@@ -56,9 +56,9 @@ async def test_each_cluster_gets_its_own_and_a_new_one_the_only_ones_or_must_ask
     await note(repository, "two", "", 5, {"a": "a5"})
     assert await consistent(repository, "", None, ONE) == {"a": "a2", "b": "b1"}
     assert await consistent(repository, "", None, TWO) == await consistent(repository, "", "two", ONE) == {"a": "a5"}
-    with pytest.raises(SeveralSpaces, match="one, two; name one with --cluster"):
+    with pytest.raises(SeveralSpaces, match="one, two; select one with --cluster"):
         await consistent(repository, "", None, NEW)
-    with pytest.raises(NoBackup, match="not of three"):
+    with pytest.raises(NoBackup, match="it has none of three"):
         await consistent(repository, "", "three", NEW)
 
 
@@ -66,9 +66,9 @@ async def test_to_a_time_the_state_of_another_cluster_is_never_taken_in_its_plac
     repository = Repository(Memory({}, random.Random(1)))
     await note(repository, "one", "", 1, {"a": "a1"}, key="k1")  # the lost one
     await note(repository, "two", "", 5, {"a": "a5"}, key="k2")  # its successor, whose older runs have gone
-    with pytest.raises(SeveralSpaces, match=r"one \(k1\), two \(k2\); name one with --cluster"):
+    with pytest.raises(SeveralSpaces, match=r"one \(k1\), two \(k2\); select one with --cluster"):
         await consistent(repository, "", None, NEW, at(3))
-    with pytest.raises(NoBackup, match=r"no run over such spaces of two \(k2\) that had ended by"):
+    with pytest.raises(NoBackup, match=r"no run covering the requested spaces of two \(k2\) that had ended by"):
         await consistent(repository, "", None, TWO, at(3))
     assert await consistent(repository, "", "one", TWO, at(3)) == {"a": "a1"}
     assert await consistent(repository, "", None, TWO, at(6)) == {"a": "a5"}

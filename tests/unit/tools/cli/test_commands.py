@@ -41,6 +41,13 @@ def test_help_has_a_whole_line_for_every_command(run: Run) -> None:
         assert line.endswith(".") and not line.endswith("..."), line
 
 
+@pytest.mark.parametrize("command", [("rollback",), ("state", "diff"), ("snapshot", "pin")])
+def test_label_without_at_sign_gets_a_suggestion(run: Run, command: tuple[str, ...]) -> None:
+    refused = run(*command, "room", "good")
+    assert refused.code == 2 and "Did you mean '@good'?" in refused.err
+    assert "Did you mean" not in run(*command, "room", "lvc:x").err
+
+
 def test_a_mistyped_command_is_answered_with_the_one_meant(run: Run) -> None:
     assert "Did you mean 'snapshot'?" in run("snapshots", "list").err
     assert "Did you mean" not in run("xyzzy").err
@@ -65,7 +72,7 @@ def test_spaces(run: Run) -> None:
     assert refused.code == 1 and "conflict" in refused.err
     assert run("space", "delete", "room", "--json").json == {"deleted": "room"}
     assert run("space", "show", "room").code == 1
-    assert "nothing of it is kept" in run("space", "delete", "other").text  # these nodes are of an older release
+    assert "it cannot be restored" in run("space", "delete", "other").text  # these nodes are of an older release
 
 
 def test_write_and_read(run: Run, tmp_path: Path) -> None:
@@ -199,7 +206,7 @@ def test_snapshots(run: Run) -> None:
     assert run("snapshot", "unpin", "room", "1", "--holder", "me", "--json").json["pins"] == []
     assert "snapshot 1 was not pinned" in run("snapshot", "unpin", "room", "1", "--holder", "me").text
     assert run("snapshot", "delete", "room", "1", "--json").json == {"space": "room", "deleted": "1"}
-    assert "`lastgood rollback room lvc:1` still leads there" in run("snapshot", "delete", "room", "2").text
+    assert "`lastgood rollback room lvc:1` can still restore that state" in run("snapshot", "delete", "room", "2").text
     run("space", "create", "room-2")
     cut = run("snapshot", "create", "room", "room-2", "--label", "cut", "--json").json
     assert [one["space"] for one in cut["snapshots"]] == ["room", "room-2"]
@@ -213,7 +220,7 @@ def test_rollback_and_wal(run: Run) -> None:
     run("write", "room", "--offset", 0, "-", input=b"bad!")
     dry = run("rollback", "room", "@v1", "--dry-run", "--json").json
     assert (dry["dry_run"], dry["pages_changed"], dry["ranges"]) == (True, 1, [[0, 1]])
-    assert "1 pages would change" in run("rollback", "room", "@v1", "--dry-run").text
+    assert "1 page would change" in run("rollback", "room", "@v1", "--dry-run").text
     done = run("rollback", "room", "@v1", "--json").json
     assert (done["from_lvc"], done["to_lvc"], done["lvc"], done["snapshot"]) == (2, 1, 3, 1)
     assert run("read", "room", "--length", 4).out == b"good"
@@ -231,9 +238,9 @@ def test_rollback_and_wal(run: Run) -> None:
 
 def test_status_watch_and_transfers(run: Run, cluster: FakeCluster, url: str) -> None:
     assert run("status", "--json").json["leader"] == "n1"
-    assert url in run("status").text and "majority" not in run("status").text
+    assert url in run("status").text and "quorum" not in run("status").text
     cluster.down = {0}
-    assert "0 of 1 nodes can be reached, no majority" in run("status").text
+    assert "0 of 1 nodes can be reached, no quorum" in run("status").text
     cluster.events = [
         {"seq": 1, "index": 5, "type": "snapshot.created", "space": "a", "at": "2026-01-01T00:00:00.5Z", "snapshot": 7},
         {"seq": 2, "index": 6, "type": "rollback.confirmed", "space": "a", "at": "2026-01-01T00:00:00.5Z", "to_lvc": 3},
@@ -322,7 +329,7 @@ def test_a_label_that_two_open_updates_have_is_no_name(run: Run, cluster: FakeCl
     for name in ("room", "other"):
         run("space", "create", name)
         run("update", "open", name, "--label", "v2", "--deadline", "10m")
-    assert "name one by its id" in run("update", "confirm", "v2").err
+    assert "specify one by ID" in run("update", "confirm", "v2").err
     assert run("update", "confirm", "other").code == 0
     assert run("update", "confirm", "v2", "--json").json["space"] == "room"
 
@@ -337,7 +344,7 @@ def test_times_are_written_as_people_write_them(written: str, seconds: float) ->
 
 @pytest.mark.parametrize("written", ["", "soon", "5x", "-1", "nan", "inf", "1e300"])
 def test_what_is_no_time_is_refused(written: str) -> None:
-    with pytest.raises(click.BadParameter, match=r"no time|not between"):
+    with pytest.raises(click.BadParameter, match=r"not a valid duration|not between"):
         Duration().convert(written, None, None)
 
 
@@ -362,7 +369,7 @@ def test_status_says_what_needs_attention(run: Run, cluster: FakeCluster) -> Non
     assert "n1: the clock is 1 h ahead of the others" in text
     cluster.node_facts["n1"] = {"disk": full | {"full": False, "full_in_s": 7200.0}, "safe_to_restart": True}
     text = run("status").text
-    assert "n1: the disk is full in 2 h at the present rate" in text and "clock" not in text
+    assert "n1: the disk will be full in 2 h at the current rate" in text and "clock" not in text
 
 
 def test_the_largest_and_the_busiest_spaces_come_first(run: Run, tmp_path: Path) -> None:
@@ -380,8 +387,8 @@ def test_the_largest_and_the_busiest_spaces_come_first(run: Run, tmp_path: Path)
 
 
 def test_certificates_that_a_mac_refuses(run: Run, tmp_path: Path) -> None:
-    assert "Macs and iPhones refuse" in run("certs", str(tmp_path / "long"), "--days", "825").err
-    assert "Macs and iPhones refuse" not in run("certs", str(tmp_path / "right"), "--days", "824").err
+    assert "macOS and iOS reject" in run("certs", str(tmp_path / "long"), "--days", "825").err
+    assert "macOS and iOS reject" not in run("certs", str(tmp_path / "right"), "--days", "824").err
 
 
 @pytest.mark.parametrize(("text", "read"), [("10m", "10m ago"), ("5m ago", "5m ago"), ("14:05", "14:05")])

@@ -45,7 +45,7 @@ def test_only_what_needs_the_application_is_left_out(compare: Compare) -> None:
         "update notes set front = 'OLD' where id = 1; update tags set x = 2",
     )
     assert found == [
-        RowChange("decks", "unknown", reason="its primary key has the application's own collation unicase"),
+        RowChange("decks", "unknown", reason="its primary key uses the application-defined collation unicase"),
         RowChange("notes", "changed", {"id": 1}, {"front": "old"}, {"front": "OLD"}),
         RowChange("tags", "changed", {"rowid": 1}, {"x": 1}, {"x": 2}),
     ]

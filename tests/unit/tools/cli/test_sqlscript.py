@@ -256,7 +256,7 @@ def test_only_a_declared_type_changes_an_imported_value(run: Run, db: apsw.Conne
         assert run(f".import {tmp_path}/a.csv {table}\nselect x from {table}") == shown
     with pytest.raises(Stopped) as stopped:
         run(f".import {tmp_path}/a.csv loose")
-    assert "line 2: column x is ANY, and would make a number of '007'" in str(stopped.value.__cause__)
+    assert "line 2: column x is ANY and would convert '007' to a number" in str(stopped.value.__cause__)
     assert db.execute("select count(*) from loose").get == 0
 
 
@@ -271,8 +271,8 @@ def test_files_are_in_the_encoding_that_was_set(run: Run, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("saved", "says"),
     [
-        ("id,name\r\n1,Zürich\r\n".encode("cp1252"), "0xfc is no UTF-8"),
-        (b"id,price\r\n1,3\r\n2,3,50\r\n", "line 3 has 3 columns, and items has 2"),
+        ("id,name\r\n1,Zürich\r\n".encode("cp1252"), "0xfc is not valid UTF-8"),
+        (b"id,price\r\n1,3\r\n2,3,50\r\n", "line 3 has 3 columns, but items has 2"),
         (b'id,size\n1,"12 inch\n2,small\n', "unexpected end of data; check its quotes"),
     ],
 )

@@ -507,29 +507,29 @@ async def test_a_slow_search_holds_up_no_rollback_and_ends_as_an_error(rooms) ->
     assert (await leader.ask(where="gold < 0")).changed == 1
     slow.set()
     for refused in await asyncio.gather(*searches, return_exceptions=True):
-        assert "space 'a1': the search was given up" in refused.answer.body["detail"]
+        assert "space 'a1': the search was abandoned" in refused.answer.body["detail"]
 
 
 @pytest.mark.parametrize(
     ("args", "told"),
     [
         ({"where": "gold <"}, "character 7"),
-        ({"only": "gold"}, "name a moment"),
-        ({"names": ["a1"]}, "name a moment"),
+        ({"only": "gold"}, "specify a moment"),
+        ({"names": ["a1"]}, "specify a moment"),
         ({"names": ["a9"], "to": "@good"}, "there is no space 'a9'"),
         ({"names": ["a1"], "prefix": "b", "to": "@good"}, "no space begins with 'b' among these names"),
         ({"where": "gold < 0", "to": "@typo"}, "there is no '@typo'"),
         ({"names": ["a1"], "prefix": None, "to": "@typo"}, "there is no '@typo'"),
         ({"only": "gold", "update": "typo"}, "there is no 'update:typo'"),
         ({"only": "gld", "where": "gold < 0"}, "'gld' is in none of the versions"),
-        ({"at": "lvc:3"}, "many spaces roll back to a time"),
+        ({"at": "lvc:3"}, "multiple spaces can be rolled back to a time"),
         ({"at": "1970-01-01T00:00:00Z", "prefix": None}, "needs a prefix"),
         ({}, "exactly one of"),
         ({"only": "gold", "update": "v2", "to": "@good"}, "at most one of to, update and at"),
         ({"only": "gold", "at": "@bad", "to": "@good"}, "at most one of to, update and at"),
-        ({"only": "gold", "at": "lvc:3"}, "many spaces roll back to a time"),
-        ({"names": ["a1", "a1"], "at": "lvc:3"}, "many spaces roll back to a time"),
-        ({"where": "gold < 0", "keep_new": True}, "nothing but these spaces changes"),
+        ({"only": "gold", "at": "lvc:3"}, "multiple spaces can be rolled back to a time"),
+        ({"names": ["a1", "a1"], "at": "lvc:3"}, "multiple spaces can be rolled back to a time"),
+        ({"where": "gold < 0", "keep_new": True}, "cannot be combined with steps, fence or keep_new"),
     ],
 )
 async def test_what_can_not_be_meant_is_refused(rooms, args: dict, told: str) -> None:

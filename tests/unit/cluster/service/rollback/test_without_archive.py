@@ -70,7 +70,7 @@ async def test_the_answer_warns_of_deleted_rooms_that_are_gone_for_good(leader, 
     leader.restart()
     assert not (await leader.ask(at=after, dry_run=True)).notice
     done = await leader.ask(at=before, dry_run=dry_run)
-    assert done.restored == 0 and "do not come back" in done.notice
+    assert done.restored == 0 and "are not restored" in done.notice
 
 
 async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
@@ -81,7 +81,7 @@ async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
     leader.one(ops.PurgeOp())
     leader.now_ms += 1_000
     done = await leader.ask(to=undo)
-    assert "do not come back" in done.notice
+    assert "are not restored" in done.notice
     assert not (await leader.ask(to=done.undo)).notice
 
 
