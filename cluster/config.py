@@ -82,6 +82,8 @@ class NodeConfig:
     ballast_bytes: Natural = 32 * MIB  # emergency reserve on the disk, for entries that must be applied when it is full
     heap_step_bytes: Size = 16 * MIB  # increment by which heap files grow
     archive_bytes: Natural | None = None  # disk space for older states; None = a twentieth of the disk, 0 = none
+    # History older than this is erased from the archive; None = daily states are kept for a year.
+    archive_age_ms_max: Annotated[int, Meta(ge=1_000)] | None = None
     transfer_bytes_per_s_max: Natural = 0  # 0 = no limit
     transfer_frame_bytes: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 512 * 1024  # page bytes per request
     transfer_share_bytes: Natural = 4 * MIB  # ignored since 0.4, because only one peer sends at a time

@@ -21,13 +21,15 @@ from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Levels, Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.seams import Message
 from lastgood_server.cluster.consensus.succession import Succession
+from lastgood_server.cluster.history.filling import Filler
+from lastgood_server.cluster.history.peers import HISTORY_TIMEOUT_S, PeerHistory
 from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.integrity.auditing import Auditing
 from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
 from lastgood_server.cluster.service.pace import Outbox
 from lastgood_server.cluster.service.parts import NodeParts
-from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
+from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, SILENCE_S, Forwarder, StreamSocket
 from lastgood_server.cluster.service.peers.reachability import Reachability
 from lastgood_server.cluster.service.peers.relay import Relay
 from lastgood_server.cluster.service.peers.roster import Roster
@@ -199,6 +201,7 @@ class NodeRuntime:
         self._outbox = Outbox()
         self.host = self._make_host(loop)
         self.service = NodeService(self.host)
+        self.filler = self._make_filler()
         self._update_counted = 0
         self.machine.on_event(self._applied_event)
         self.replica.on_role_change, self.replica.on_sync = self._role_changed, self._synced
@@ -232,7 +235,23 @@ class NodeRuntime:
             now=self.system.now,
             wall_ms=self.system.wall_ms,
             work_s=self.system.work_s,
+            age_ms_max=self.config.archive_age_ms_max,
         )
+
+    def _make_filler(self) -> Filler:
+        filler = Filler(
+            archivist=self.archivist,
+            bucket=self.transfers.link.bucket,
+            machine=self.machine,
+            peers=self.host.peer_history,
+            is_caught_up=lambda: self.host.phase.caught_up,
+            replica=self.replica,
+            wall_ms=self.system.wall_ms,
+        )
+        self.reachability.own_history = filler.status
+        if self.archivist is not None:
+            self.repairs.verify_archive = self.archivist.passes.verify
+        return filler
 
     async def begin(self) -> None:
         """Starts listening, voting and serving. Raises OSError."""
@@ -263,6 +282,7 @@ class NodeRuntime:
         self.metrics.sample_with(self.security.sample)
         if self.archivist is not None:
             self.metrics.sample_with(self.archivist.sample)
+            self.metrics.sample_with(self.filler.sample)
         jobs = (
             self._periodic_work(),
             self.auditing.run(self.host.pipeline),
@@ -274,7 +294,11 @@ class NodeRuntime:
             self.host.skips.run(),
             self.security.watch(self.metrics),
             *(() if self.system.knock is None else (self.reachability.run(self.system.knock),)),
-            *(() if self.archivist is None else (self.archivist.run(),)),
+            *(
+                ()
+                if self.archivist is None
+                else (self.archivist.run(), self.filler.run(), self.reachability.report_history())
+            ),
         )
         for job in jobs:
             self._run_job(job)
@@ -353,9 +377,6 @@ class NodeRuntime:
         )
         forwarder = self._make_forwarder()
 
-        # A forwarder of its own, because the other one's connections are to the leader.
-        self._peer_forwarder = self._make_forwarder()
-
         def opened() -> Iterable[UpdateInfo]:
             return self.machine.registry.updates.open.values()
 
@@ -413,15 +434,16 @@ class NodeRuntime:
                 skips=skips,
             ),
             phase=Phase(),
-            peer_history=PeerHistory(self.replica, self._peer_forwarder),
+            peer_history=PeerHistory(self.replica, partial(self._make_forwarder, HISTORY_TIMEOUT_S, LARGE_SILENCE_S)),
         )
 
-    def _make_forwarder(self) -> Forwarder:
+    def _make_forwarder(self, timeout_s: float = 0, silence_s: float = SILENCE_S) -> Forwarder:
         config = self.config
         return Forwarder(
             node_id=config.id,
             url_of=self.addresses.url_of,
-            timeout_s=config.request_timeout_ms / 1000,
+            timeout_s=timeout_s or config.request_timeout_ms / 1000,
+            silence_s=silence_s,
             dial=self.system.dial_stream,
             secret_of=self.replica.run_of,
             tls=self.security.tls.http_client if self.security.tls is not None else None,
@@ -629,7 +651,7 @@ class NodeRuntime:
         self.repairs.stop()
         await self.api.stop()
         await self.host.forwarder.close()
-        await self._peer_forwarder.close()
+        await self.host.peer_history.close()
         await self._relay.close()
         await self.service.close()
         if self.metrics.tracer is not None:

@@ -21,6 +21,7 @@ import lz4.block
 import msgspec
 from isal.isal_zlib import crc32
 
+from lastgood.answers import HistoryStatus
 from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, COMMAND_BYTES_MAX, Message, News
 from lastgood_server.node.log.commands import Skip
 from lastgood_server.node.log.levels import FIRST, Build
@@ -409,6 +410,8 @@ def _check_fields(message: Message) -> None:
         message["news"] = msgspec.convert(message["news"], News)
     if kind == "links":
         msgspec.convert((message["links"], message["faults"]), tuple[list[str], list[tuple[str, str]]])
+        if "history" in message:
+            message["history"] = msgspec.convert(message["history"], HistoryStatus | None)
     if kind == "halt":
         msgspec.convert(message["skips"], list[Skip])
     if kind == "install":

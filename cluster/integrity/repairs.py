@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -65,6 +65,8 @@ class NodeRepairs:
         self._on_fatal = on_fatal
         # Called when another node's state has to be copied.
         self.on_state_damaged: Callable[[str], object] = lambda reason: None
+        self.verify_archive: Callable[[], Awaitable[list[str]]] | None = None
+        self._archive_damages: list[str] = []
         self.repairer = Repairer(
             machine=storage.machine,
             heaps=storage.heaps,
@@ -194,12 +196,14 @@ class NodeRepairs:
         if self._verifying is None or self._verifying.done():
             self._verified += 1
             self._verified_index, self._report = self._storage.machine.applied_index, ScrubReport()
-            self._failure = None
+            self._failure, self._archive_damages = None, []
             self._verifying = asyncio.get_running_loop().create_task(self._verify())
 
     async def _verify(self) -> None:
         try:
             await self.scrubber.scrub(0, self._report)
+            if self.verify_archive is not None:
+                self._archive_damages = await self.verify_archive()
             for _ in range(int(REPAIR_WAIT_S / LOOK_S)):
                 if not self.repairer.repairing:
                     break
@@ -212,7 +216,12 @@ class NodeRepairs:
         """Result of the last requested pass. `whole` is None until it is complete."""
         report, running = self._report, self._verifying is not None and not self._verifying.done()
         lost = [f"{one.where}: {one.why or 'not repaired yet'}" for one in self.repairer.lost]
-        damages = [*map(str, report.damages), *lost, *([self._failure] if self._failure else [])]
+        damages = [
+            *map(str, report.damages),
+            *lost,
+            *self._archive_damages,
+            *([self._failure] if self._failure else []),
+        ]
         done = self._verified > 0 and not running
         return StorageReport(
             node=self._node,

@@ -11,7 +11,8 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.consensus.succession import Succession
-from lastgood_server.cluster.service.peers.forward import Forwarder, PeerHistory
+from lastgood_server.cluster.history.peers import PeerHistory
+from lastgood_server.cluster.service.peers.forward import Forwarder
 from lastgood_server.cluster.service.peers.reachability import Reachability
 from lastgood_server.cluster.service.peers.roster import Roster
 from lastgood_server.cluster.service.peers.skips import Skips

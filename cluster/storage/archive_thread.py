@@ -14,8 +14,14 @@ BUSY_S: Final = 0.002
 REST: Final = 20
 REST_SHORT: Final = 3  # if it would fall behind otherwise
 REST_S_MAX: Final = 1.0
+STEPS_S: Final = 0.01
 
 T = TypeVar("T")
+
+
+def log_ms(machine: StateMachine) -> int:
+    """Returns the time of the newest entry, 0 if it is unknown. An idle cluster writes no entry after a transfer."""
+    return machine.wall_ms or machine.registry.clock.newest_ms
 
 
 class ArchiveThread:
@@ -40,6 +46,16 @@ class ArchiveThread:
         found, took_s = await self.do(timed)
         await asyncio.sleep(min(rest * took_s, REST_S_MAX))
         return found
+
+    async def do_steps(self, steps: Iterator[None], rest: int = REST_SHORT) -> None:
+        """Runs the steps of a long pass in the thread, for a few milliseconds at a time."""
+
+        def some() -> bool:
+            until_s = self._work_s() + STEPS_S
+            return any(self._work_s() > until_s for _ in steps)
+
+        while await self.do_gently(some, rest):
+            pass
 
     async def quiet(self) -> None:
         """Waits until no entry is half applied."""

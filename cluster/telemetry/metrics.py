@@ -165,6 +165,9 @@ GAUGES: Final[dict[str, str]] = {
     "heap_bytes": "Bytes of the page heap on disk",
     "heap_used_bytes": "Page heap bytes used by live state, snapshots and checkpoints",
     "disk_free_bytes": "Free space on the data disk",
+    "history_incomplete": "1 if this node may lack history that another member has, otherwise 0",
+    "history_gaps": "Ranges of history that this node has yet to fetch from other members",
+    "history_lost_gaps": "Ranges of history that this node lacks and that no member could supply",
     "archive_bytes": "Size of the history archive on disk",
     "archive_changes_seconds": "Retention of every change for all existing spaces on this node, at most a day",
     "archive_seconds": "Retention at one-second resolution for all existing spaces on this node, at most a day",
@@ -203,6 +206,8 @@ GAUGES: Final[dict[str, str]] = {
 COUNTERS: Final[dict[str, str]] = {
     "replays": "Retries that received the stored response to the original request",
     "checkpoints": "Checkpoints made durable",
+    "history_sent_bytes": "Bytes of history sent to other members to fill their gaps",
+    "history_received_bytes": "Bytes of history received from other members to fill gaps",
     "archive_losses": "Times this node lost history before its retention ended (log event archive.history_lost)",
     "journal_syncs": "Group fdatasyncs of the journal",
     "http_connections_refused": "HTTP connections refused because too many were open",

@@ -13,14 +13,19 @@ VALUES_AT_ONCE: Final = 32  # each number of them makes a statement that SQLite 
 VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
 
 
+class UnknownFormat(ValueError):
+    """The file has a version that this release does not know."""
+
+
 class Database:
-    """One file. All calls on one thread. Each may raise sqlite3.Error, ZstdError, ValueError or struct.error: the file
-    is useless then."""
+    """One file. All calls on one thread. Each may raise sqlite3.Error, ZstdError, ValueError or struct.error, which
+    node/archive/file.py handles."""
 
     def __init__(self, connection: sqlite3.Connection, tables: str, version: int) -> None:
-        """Makes the tables if the file is new. Raises sqlite3.Error, also for a file of another version."""
+        """Makes the tables if the file is new. Raises sqlite3.Error or UnknownFormat."""
         self._sql = connection  # a change begins a transaction
         ask = self.ask = connection.execute
+        ask("PRAGMA busy_timeout=0")  # a locked file is tried again later, so that reads do not queue behind it
         ask("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
         ask(f"PRAGMA page_size={PAGE_BYTES}")
         ask("PRAGMA auto_vacuum=INCREMENTAL")
@@ -30,7 +35,8 @@ class Database:
         ask(f"PRAGMA journal_size_limit={WAL_BYTES}")
         (found,) = ask("PRAGMA user_version").fetchone()
         if found not in (0, version):
-            raise sqlite3.DatabaseError(f"the file is of format {found}, known is {version}")
+            raise UnknownFormat(f"the file is of format {found}, known is {version}")
+        self.is_new = not found
         if not found:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
 
@@ -61,6 +67,11 @@ class Database:
             self._sql.commit()
         finally:
             self._sql.close()
+
+    def erase_log(self) -> None:
+        """Commits and empties the write-ahead log, which still holds the pages of deleted rows."""
+        self._sql.commit()
+        self.ask("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def sizes(self) -> tuple[int, int]:
         """Returns the bytes in use, and those of the file. `give_back` can free the difference."""

@@ -59,7 +59,7 @@ def around(store: Store, uid: int, at_ms: int) -> tuple[Place | None, Place | No
     return found, min(later, default=None)
 
 
-def _chains(store: Store, uid: int, down_to: int = -1) -> Iterator[range]:
+def chains(store: Store, uid: int, down_to: int = -1) -> Iterator[range]:
     """Yields the LVCs that each chain within reach spans, newest first, as far as one LVC below `down_to`. Other states
     can be reached only from snapshots."""
     head: Place | Head | None = store.newest(uid)
@@ -83,8 +83,8 @@ def _before(store: Store, uid: int, lvc: int) -> int | None:
 
 def beside(store: Store, uid: int, lvc: int) -> tuple[Place | None, Place | None]:
     """Returns the newest state within reach before that LVC, and the first one after it."""
-    chains = list(_chains(store, uid, lvc))
-    above = [one.start - 1 for one in chains if one.start > lvc]
+    spans = list(chains(store, uid, lvc))
+    above = [one.start - 1 for one in spans if one.start > lvc]
     places: list[Place] = []
     for level in DELTA_LEVELS:
         deltas = _row(store, uid, "level = ? AND lvc < ? ORDER BY newer_lvc DESC", level, lvc)
@@ -96,7 +96,7 @@ def beside(store: Store, uid: int, lvc: int) -> tuple[Place | None, Place | None
     places += [_older(head) for head in heads if head is not None]
     if (newest := store.newest(uid)) is not None:
         places.append(newest._replace(until_ms=newest.made_ms))
-    places = [place for place in places if any(place.lvc in one for one in chains)]
+    places = [place for place in places if any(place.lvc in one for one in spans)]
     before = max((place for place in places if place.lvc < lvc), default=None)
     return before, min((place for place in places if place.lvc > lvc), default=None)
 
@@ -104,7 +104,7 @@ def beside(store: Store, uid: int, lvc: int) -> tuple[Place | None, Place | None
 def reach(store: Store, uid: int) -> list[int | None]:
     """Returns since when there is a state for each second, minute, hour and day. A gap ends the levels that are finer
     than it is long."""
-    oldest = min((one.start for one in _chains(store, uid)), default=0)
+    oldest = min((one.start for one in chains(store, uid)), default=0)
     gaps = dict(store.ask("SELECT level, end_ms FROM gap WHERE uid = ?", (uid,)))
     ended = store.head(uid, "anchor NOT NULL ORDER BY lvc")
     found: list[int | None] = []
@@ -159,13 +159,41 @@ def _short(store: Store, uid: int, newer_lvc: int, group: dict[int, Delta]) -> D
     return group.get(newer_lvc)
 
 
-def steps_from(store: Store, uid: int, lvc: int) -> Iterator[Delta]:
-    """Yields the shortest consecutive deltas that lead back from the state of `lvc`, as far as none is in pieces."""
+def leveled_steps_from(store: Store, uid: int, lvc: int) -> Iterator[tuple[int, Delta]]:
+    """Yields the shortest consecutive deltas that lead back from the state of `lvc` with their levels, as far as none
+    is in pieces."""
     group: dict[int, Delta] = {}
-    shortest = f"level IN {tuple(LEVELS[1:])} AND newer_lvc = ? ORDER BY level"
-    while delta := group.get(lvc) or _short(store, uid, lvc, group) or _first(_row(store, uid, shortest, lvc)):
-        yield delta
+    while True:
+        level, delta = 0, group.get(lvc) or _short(store, uid, lvc, group)
+        while delta is None and level < DAYS:
+            level += 1
+            delta = _first(_row(store, uid, "level = ? AND newer_lvc = ?", level, lvc))
+        if delta is None:
+            return
+        yield level, delta
         lvc = delta.lvc
+
+
+def delta_from(store: Store, uid: int, lvc: int) -> Delta | None:
+    """Returns the shortest delta that leads back from that version, even if it is in pieces."""
+    _, delta = next(leveled_steps_from(store, uid, lvc), (0, None))
+    return delta or _first(_row(store, uid, "level = ? AND newer_lvc = ?", LARGE, lvc))
+
+
+def has_finer_way(store: Store, uid: int, lvc: int) -> bool:
+    """Tells whether the states before a version are reachable from it, without the merged deltas that pass over it."""
+    asked = f"SELECT min(lvc) FROM step WHERE uid = ? AND level IN {DELTA_LEVELS} AND newer_lvc > ?"
+    (oldest,) = store.ask(asked, (uid, lvc)).fetchone()
+    at: int | None = lvc
+    while at is not None and at > oldest:
+        at = _before(store, uid, at)
+    return at is not None
+
+
+def sampled_upto(store: Store, uid: int, lvc: int) -> int:
+    """Returns the newest version up to that one from which a delta leads back, 0 if there is none."""
+    asked = f"SELECT max(newer_lvc) FROM step WHERE uid = ? AND level IN {DELTA_LEVELS} AND lvc < ?"
+    return min(lvc, int(store.ask(asked, (uid, lvc)).fetchone()[0] or 0))
 
 
 def author(store: Store, uid: int, lvc: int) -> int:

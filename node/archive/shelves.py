@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
@@ -15,6 +15,9 @@ LEVELS: Final = range(4)  # changes and seconds, minutes, hours, days
 DAYS: Final = LEVELS[-1]
 SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # between two states of each level
 KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)
+FINENESS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
+# Why retention is shorter than KEPT_MS.
+Reason = Literal["archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable"]
 BATCH_BYTES: Final = 128 << 10  # thinned at a time
 
 

@@ -64,6 +64,7 @@ CREATE TABLE IF NOT EXISTS piece(uid INTEGER NOT NULL, newer_lvc INTEGER NOT NUL
     number INTEGER NOT NULL, body BLOB NOT NULL, PRIMARY KEY(uid, newer_lvc, lvc, number));
 CREATE TABLE IF NOT EXISTS gap(uid INTEGER NOT NULL, level INTEGER NOT NULL, end_ms INTEGER NOT NULL,
     PRIMARY KEY(uid, level)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS uncovered(uid INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS recorded(id INTEGER PRIMARY KEY, until_ms INTEGER NOT NULL);
 """
 SHELF: Final = (
@@ -127,8 +128,9 @@ class Row(NamedTuple):
     checksums: Sequence[int]
 
     @classmethod
-    def of(cls, delta: Delta) -> Row:
-        return cls(delta.newer_lvc, delta.lvc, delta.until_ms, encode(delta), [delta.checksum])
+    def of(cls, *deltas: Delta) -> Row:
+        raw, checksums = b"".join(map(encode, deltas)), [delta.checksum for delta in deltas]
+        return cls(deltas[0].newer_lvc, deltas[-1].lvc, deltas[0].until_ms, raw, checksums)
 
 
 class Store(Database):
@@ -239,9 +241,31 @@ class Store(Database):
             (lvc, newest.epoch, newest.size, checksum, at_ms, at_ms, uid, row.lvc),
         )
 
+    def packed(self, row: Row) -> tuple[bytes, bytes]:
+        """Returns the columns `body` and `checksums`. Inverse of `deltas`."""
+        return self._pack(row.raw), array("Q", row.checksums).tobytes()
+
+    def insert(self, uid: int, level: int, row: Row) -> None:
+        """Adds deltas before the newest ones. `cover` merges them."""
+        self._count(uid, self._insert(uid, level, row))
+        self.ask("INSERT OR IGNORE INTO uncovered VALUES(?)", (uid,))
+        self._passed = {key: min(passed, (row.until_ms, 0)) for key, passed in self._passed.items()}
+
+    def clear(self, uid: int, low: int, high: int) -> None:
+        """Deletes the deltas of all levels that overlap the range between two versions."""
+        overlaps = "newer_lvc > ? AND lvc < ?"
+        asked = f"SELECT body, checksums FROM step WHERE uid = ? AND level = 0 AND {overlaps}"
+        rows = [self.deltas(*row) for row in self.ask(asked, (uid, low, high)).fetchall()]
+        self._delete(uid, f"level IN {(*LEVELS, LARGE)} AND {overlaps}", low, high)
+        self.ask("INSERT OR IGNORE INTO uncovered VALUES(?)", (uid,))
+        for deltas in rows:
+            for is_outside, group in groupby(deltas, lambda delta: delta.newer_lvc <= low or delta.lvc >= high):
+                if is_outside:
+                    self.insert(uid, 0, Row.of(*group))
+
     def _insert(self, uid: int, level: int, row: Row) -> int:
         """Inserts a row and returns its size, which the caller counts."""
-        body, checksums = self._pack(row.raw), array("Q", row.checksums).tobytes()
+        body, checksums = self.packed(row)
         self.ask(
             "INSERT INTO step(uid, level, newer_lvc, lvc, until_ms, body, checksums) VALUES(?, ?, ?, ?, ?, ?, ?)",
             (uid, level, row.newer_lvc, row.lvc, row.until_ms, body, checksums),
@@ -311,6 +335,34 @@ class Store(Database):
             for run in _runs(group, anchors):
                 nbytes += sum(self._insert(uid, level, Row.of(delta)) for delta in merged(run, page_size))
         return nbytes
+
+    def cover(self, uid: int, since_ms: int | None = None) -> None:
+        """Merges the deltas that `insert` or `clear` have left without a delta of the next level. With `since_ms`, the
+        minute, hour and day of that time are left out, because more of their deltas are about to be inserted."""
+        row = self.ask("SELECT page_size FROM uncovered JOIN space USING(uid) WHERE uid = ?", (uid,)).fetchone()
+        if row is None:
+            return
+        anchors = {lvc for (lvc,) in self.ask("SELECT anchor FROM head WHERE uid = ?", (uid,))}
+        for level in LEVELS[1:]:
+            for unit, keys in self._uncovered(uid, level).items():
+                if since_ms is None or unit != _unit(since_ms, level):
+                    rows = self.among("SELECT body, checksums FROM step WHERE id", keys)
+                    for run in _runs(sorted(delta for stored in rows for delta in self.deltas(*stored)), anchors):
+                        self._count(uid, sum(self._insert(uid, level, Row.of(part)) for part in merged(run, row[0])))
+        if since_ms is None:
+            self.ask("DELETE FROM uncovered WHERE uid = ?", (uid,))
+
+    def _uncovered(self, uid: int, level: int) -> dict[int, list[int]]:
+        """Returns the ids of the rows below a level that no row of that level overlaps, by minute, hour or day."""
+        above = "SELECT lvc FROM step WHERE uid = ?1 AND level = ?2 AND newer_lvc > fine.lvc ORDER BY newer_lvc LIMIT 1"
+        asked = (
+            "SELECT id, until_ms FROM step AS fine WHERE uid = ?1 AND level = ?2 - 1 "
+            f"AND ifnull(({above}), newer_lvc) >= newer_lvc"
+        )
+        keys: dict[int, list[int]] = {}
+        for key, until_ms in self.ask(asked, (uid, level)):
+            keys.setdefault(_unit(until_ms, level), []).append(key)
+        return keys
 
     def _covered(self, uid: int, level: int) -> int:
         """Returns the newest LVC from which a delta of that level leads back."""
@@ -402,9 +454,28 @@ class Store(Database):
     def purge(self, uids: Sequence[int]) -> None:
         """Deletes all of spaces that can't come back."""
         keys = [(uid,) for uid in uids]
-        for table in ("step", "piece", "head", "author", "gap", "space"):
+        for table in ("step", "piece", "head", "author", "gap", "uncovered", "space"):
             self._sql.executemany(f"DELETE FROM {table} WHERE uid = ?", keys)
         self._sql.executemany(f"DELETE FROM share WHERE level IN {tuple(LEVELS)} AND uid = ?", keys)
+
+    def erase(self, uid: int, before_ms: int) -> None:
+        """Deletes all deltas to states that ended before that time, whatever their level, and whole copies of these."""
+        asked = f"SELECT max(lvc) FROM step WHERE uid = ? AND level IN {(*LEVELS, LARGE)} AND until_ms < ?"
+        (lvc,) = self.ask(asked, (uid, before_ms)).fetchone()
+        lvcs = [-1 if lvc is None else lvc]
+        asked = "SELECT body FROM step WHERE uid = ? AND level = 0 AND newer_lvc > ? ORDER BY newer_lvc LIMIT 2"
+        for row in self.ask(asked, (uid, lvcs[0])).fetchall():  # such a row has the time of its newest delta
+            lvcs += [delta.lvc for delta in self.deltas(*row) if delta.until_ms < before_ms]
+        self._drop_anchors(uid, "lvc < (SELECT lvc FROM space WHERE uid = head.uid) AND until_ms < ?", before_ms)
+        if (lvc := max(lvcs)) >= 0:
+            self._drop_anchors(uid, "anchor <= ?", lvc)
+            self._delete(uid, "newer_lvc <= ?", lvc)
+            self.clear(uid, lvc, lvc + 1)
+            self.cover(uid)
+
+    def move_anchor(self, uid: int, head: Head) -> None:
+        """Deletes the former anchor of a chain, after `add_anchor` has added a new one."""
+        self._delete(uid, "level = ? AND newer_lvc = ?", ANCHOR, head.anchor or 0)
 
     def _forget_old(self, uid: int, now_ms: int) -> None:
         """Deletes what has expired. A chain that has ended needs all days since its anchor, until its head expires."""
@@ -428,6 +499,8 @@ class Store(Database):
             "AND until_ms < ? ORDER BY newer_lvc LIMIT ?",
             (uid, covered, until_ms, GIVEN_ROWS_MAX),
         ).fetchall()
+        if rows:
+            self.cover(uid)
         nbytes = until_lvc = 0
         for newer_lvc, length, found in rows:
             if nbytes < GIVEN_BYTES:

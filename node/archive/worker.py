@@ -1,32 +1,44 @@
 """The archive as its thread has it: two files, which share one limit of disk space and answer together.
 
-The file of changes (node/archive/runs.py) has each change of all spaces, and small states. The file of samples
-(node/archive/store.py) has large states, one of each second. Nothing here may stop a node: a file that fails starts
-empty again.
+The file of changes (node/archive/runs.py) has each change of all spaces, and the states up to `exact_bytes_max`. The
+file of samples (node/archive/store.py) has larger states, one of each second.
 """
 
 from __future__ import annotations
 
 import sqlite3
-import struct
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
-import zstandard
 from msgspec.structs import replace
 
 from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
+from lastgood_server.node.archive.file import Connect, File
 from lastgood_server.node.archive.forgetting import STEP_SHARE, Forgetting
+from lastgood_server.node.archive.gaps import APART_MS_MAX, Gap, Kind
 from lastgood_server.node.archive.rebuild import Rebuild
-from lastgood_server.node.archive.runs import FINENESS, Gap, Runs
-from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
-from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
+from lastgood_server.node.archive.run import HAS_STATE
+from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.sampling import Room, Samples
+from lastgood_server.node.archive.shelves import (
+    DAYS,
+    FINENESS,
+    FOREVER_MS,
+    IMAGES,
+    LEVELS,
+    MINUTE_MS,
+    Batch,
+    Cut,
+    Fate,
+    Reason,
+    Shares,
+    Shelves,
+)
 from lastgood_server.node.archive.step import Authored, Back, OlderState, add_authors
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.pages.digest import Buffer
@@ -34,15 +46,12 @@ from lastgood_server.wal.disk import Disk
 
 CHANGES_FILE: Final = "changes.sqlite"
 SAMPLES_FILE: Final = "archive.sqlite"
-LEAST_BYTES: Final = 4 << 20  # with less disk space the node keeps no archive
+LEAST_BYTES: Final = 4 << 20  # with a lower limit the node keeps no archive
 SLACK: Final = 8  # one part in this many of a file may stay free for new rows
 COMMIT_BYTES: Final = 2 << 20  # thinned for one commit, which writes whole pages and syncs them
 NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
-APART_MS_MAX: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
 
 T = TypeVar("T")
-D = TypeVar("D", bound=Database)
-Connect = Callable[[str], sqlite3.Connection]
 
 
 class Loss(NamedTuple):
@@ -55,58 +64,13 @@ class Loss(NamedTuple):
     until_ms: int = 0
 
 
-class File(Generic[D]):
-    """One file of the archive, which may be closed."""
+class Coverage(NamedTuple):
+    """What a node lacks of a range of versions, newest first. `is_final`: it does not expect to fetch any of that.
+    `oldest_lvc`: where its history of the space begins, FOREVER_MS if it has none."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        path: str,
-        make: Callable[[str], D],
-        lose: Callable[[Loss], None],
-        damage: tuple[type[Exception], ...],
-    ) -> None:
-        """`damage`: errors after which the file is useless."""
-        self.opened: D | None = None
-        self.nbytes = 0
-        self.beginnings = 0  # how often it has started empty again
-        self._disk, self._path, self._make, self._lose, self._damage = disk, path, make, lose, damage
-
-    def open(self) -> None:
-        if self.opened is None:
-            try:
-                self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
-                self.opened = self._make(self._path)
-            except self._damage:
-                self._lose(Loss("damaged"))
-                self.drop()
-
-    def do(self, work: Callable[[D], T], otherwise: Any) -> T:
-        """Runs a task with the file. Returns `otherwise` if it is closed, or the task meets damage."""
-        found: T = otherwise
-        try:
-            return found if self.opened is None else work(self.opened)
-        except (DamagedBlock, BrokenDelta):
-            self._lose(Loss("damaged"))
-        except self._damage:
-            self._lose(Loss("damaged"))
-            self.drop()
-        return found
-
-    def close(self) -> None:
-        opened, self.opened = self.opened, None
-        if opened is not None:
-            with suppress(sqlite3.Error):
-                opened.close()
-
-    def drop(self) -> None:
-        """Deletes the file, which frees its disk space at once."""
-        self.beginnings += 1
-        self.close()
-        for end in ("", "-wal", "-journal"):
-            if self._disk.exists(self._path + end):
-                self._disk.unlink(self._path + end)
-        self.nbytes = 0
+    holes: list[tuple[int, int]]
+    is_final: bool
+    oldest_lvc: int = FOREVER_MS
 
 
 class Archive:
@@ -115,18 +79,14 @@ class Archive:
     def __init__(self, disk: Disk, folder: str, connect: Connect = sqlite3.connect) -> None:
         self.losses = 0  # how often history was lost before its time
         self.last_loss: Loss | None = None
-        damage = (sqlite3.Error, OSError)
-        self.changes = File(disk, f"{folder}/{CHANGES_FILE}", lambda path: Runs(connect(path)), self.lose, damage)
-        undecodable = (*damage, zstandard.ZstdError, struct.error, ValueError)
-        self.samples = File(
-            disk, f"{folder}/{SAMPLES_FILE}", lambda path: Samples(connect(path)), self.lose, undecodable
-        )
-        self._files = self.changes, self.samples
+        self.last_damage = ""
+        self.changes = File(disk, folder, CHANGES_FILE, connect, Runs, self._damaged)
+        self.samples = File(disk, folder, SAMPLES_FILE, connect, Samples, self._damaged)
+        self.files = self.changes, self.samples
         self._shelves = _Guarded(self.changes), _Guarded(self.samples)
         self._forgetting = Forgetting()
-        self._room = Room(0, 0)
+        self.room = Room(0, 0)
         self._changes_bytes = 0  # in use, when it was last looked at
-        self._samples_beginnings = 0  # as far as `Runs.reach` tells of them
         self._owed_bytes = 0  # to be thinned for the last period
         self._thinning: Shelves | None = None  # the file of the last batch
         self._uncommitted_bytes = 0  # thinned since the last commit
@@ -135,6 +95,16 @@ class Archive:
         """Counts a loss."""
         self.last_loss = loss
         self.losses += 1
+
+    def _damaged(self, error: Exception) -> None:
+        self.last_damage = str(error)
+        self.lose(Loss("damaged"))
+        if isinstance(error, DamagedBlock) and error.key:
+            self.changes.do(partial(Runs.discard, key=error.key), None)
+
+    @property
+    def failures(self) -> int:
+        return self.changes.failures + self.samples.failures
 
     @property
     def is_open(self) -> bool:
@@ -148,18 +118,19 @@ class Archive:
     @property
     def is_behind(self) -> bool:
         """Whether thinning must go on before the next period is written, or the files would grow and grow."""
-        return self._owed_bytes > 0 and self.nbytes > self._room.nbytes
+        return self._owed_bytes > 0 and self.nbytes > self.room.nbytes
 
-    def fit(self, room: Room) -> None:
-        """Opens the files, or deletes them if there is no room."""
-        self._room = room
+    def fit(self, room: Room, now_ms: int = 0, *, erases: bool = False) -> None:
+        """Opens the files if necessary, and takes note of their size limit. `erases`: overwrite deleted rows."""
+        self.room = room
         if room.nbytes < LEAST_BYTES:
-            if self.is_open or self.nbytes:
-                self.lose(Loss("no_room"))
-                self.drop()
             return
-        for file in self._files:
+        for file in self.files:
+            file.now_ms, file.erases = now_ms, erases
             file.open()
+        if self.samples.opened is not None and self.samples.opened.is_new:
+            self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
+        self.changes.do(lambda runs: runs.gaps.sum_up(), None)
         used, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
         self._owed_bytes += len(LEVELS) * max(0, used - self._changes_bytes) if self._changes_bytes else 0
         self._changes_bytes = used
@@ -167,19 +138,15 @@ class Archive:
         if self.samples.opened is not None:
             self.samples.opened.room, self.samples.opened.others_bytes = room, used
 
-    def drop(self) -> None:
-        for file in self._files:
-            file.drop()
-
     def close(self) -> None:
         """Writes what waits, and closes the files."""
         self.samples.do(Samples.flush_all, None)
-        for file in self._files:
+        for file in self.files:
             file.close()
 
     # ------------------------------------------------------------ gaps
 
-    def sample(self, pairs: list[Pair]) -> None:
+    def sample(self, pairs: list[Pair], exact_bytes_max: int) -> None:
         """See `Samples.record`."""
 
         def with_end(samples: Samples, first: Pair) -> Pair:
@@ -189,56 +156,92 @@ class Archive:
                 return first
             return first._replace(until_ms=self.changes.do(partial(run_lookup.lasted_ms, uid=uid, lvc=newest.lvc), 0))
 
-        def work(samples: Samples) -> list[tuple[int, int, int]]:
+        def work(samples: Samples) -> list[Gap]:
+            samples.exact_bytes_max = exact_bytes_max
             samples.record([pair if pair.older is not None else with_end(samples, pair) for pair in pairs])
             gaps, samples.gaps = samples.gaps, []
             return gaps
 
-        for uid, since_ms, until_ms in self.samples.do(work, []):
-            self._missed(FINENESS[1:], uid, since_ms, until_ms, is_loss=True)
+        for gap in self.samples.do(work, []):
+            if gap.until_ms - gap.since_ms > APART_MS_MAX[-1]:
+                self.changes.do(partial(_list, gaps=[gap], kinds=[Kind.SAMPLES]), None)
+                self._commit()
+            else:  # a few seconds are not worth the anchor that filling them may cost
+                self.give_up(gap, Kind.SAMPLES)
 
     def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
-        """Notes that changes of these spaces were missed before that time."""
-        if not gaps or (runs := self.changes.opened) is None:
-            return
-        since_ms, levels = runs.recorded.until_ms, FINENESS
-        older_ms = self.samples.do(lambda samples: samples.recorded_ms, 0)
+        """Lists changes that were missed after the last period and before that time."""
+        if gaps and (runs := self.changes.opened) is not None:
+            self.list_gaps([gap._replace(since_ms=runs.recorded.until_ms, until_ms=until_ms) for gap in gaps])
 
-        def has_sampled(samples: Samples) -> bool:
-            return all((newest := samples.newest(gap.uid)) is not None and newest.lvc >= gap.lvc for gap in gaps)
+    def list_gaps(self, gaps: list[Gap]) -> None:
+        """Lists gaps in both files, so that they are fetched."""
 
-        # An older release has recorded until now, or until the cluster came to rest.
-        if older_ms and not since_ms and (until_ms - older_ms <= MINUTE_MS or self.samples.do(has_sampled, False)):
-            since_ms, levels = older_ms, FINENESS[:1]
-            complete = self.samples.do(lambda samples: [*map(samples.complete_since_ms, (0, 1))], [])
-            for level, at_ms in zip(FINENESS[1:], complete, strict=False):
-                self._shorten(0, [level], at_ms)
-        known = next((gap for gap in gaps if gap.is_known), None)
-        self._missed(levels, (known or gaps[0]).uid, since_ms, until_ms, is_loss=known is not None)
+        def without_sampled_time(samples: Samples) -> list[Gap]:
+            """Releases before 0.6.0 recorded only samples, which are complete until their end or the last change."""
+            older_ms, runs = samples.recorded_ms, self.changes.opened
+            if not older_ms or runs is None or all(gap.low for gap in gaps):
+                return gaps
+            for fineness in FINENESS[1:]:
+                self._shorten(0, [fineness], samples.complete_since_ms(fineness - 1), "upgrade")
+            sampled = [(gap, None if gap.low else samples.newest(gap.uid)) for gap in gaps]
+            return [
+                gap._replace(since_ms=gap.until_ms)
+                if (not gap.low and gap.until_ms - older_ms <= MINUTE_MS) or (newest and newest.lvc >= gap.high)
+                else gap
+                for gap, newest in sampled
+            ]
 
-    def _missed(self, levels: range, uid: int, since_ms: int, until_ms: int, *, is_loss: bool) -> None:
-        self._shorten(0, [level for level in levels if until_ms - since_ms > APART_MS_MAX[level]], until_ms)
-        if is_loss and until_ms - since_ms > APART_MS_MAX[-1]:
-            self.lose(Loss("gap", uid, since_ms, until_ms))
+        gaps = self.samples.do(without_sampled_time, gaps)
+        self.changes.do(partial(_list, gaps=gaps, kinds=[Kind.CHANGES, Kind.SAMPLES]), None)
 
-    def _shorten(self, uid: int, levels: list[int], since_ms: int) -> None:
+    def give_up(self, gap: Gap, kind: Kind) -> None:
+        """Notes that a gap will not be filled."""
+        span_ms = gap.until_ms - gap.since_ms
+        if kind is Kind.SAMPLES:  # lost changes stay listed instead
+            self._shorten(0, [level for level in FINENESS[1:] if span_ms > APART_MS_MAX[level]], gap.until_ms, "gap")
+        if gap.low >= 0 and span_ms > APART_MS_MAX[-1]:
+            self.lose(Loss("gap", gap.uid, gap.since_ms, gap.until_ms))
+
+    def _shorten(self, uid: int, levels: list[int], since_ms: int, reason: Reason) -> None:
         for level in levels:
-            self.changes.do(partial(Runs.shorten, uid=uid, level=level, since_ms=since_ms), None)
+            self.changes.do(partial(Runs.shorten, uid=uid, level=level, since_ms=since_ms, reason=reason), None)
+
+    def coverage(self, uid: int, low: int, high: int) -> Coverage:
+        """Tells which changes after the version `low`, up to `high`, this node knows nothing about."""
+        span, unknown = Gap(uid, low, high), Coverage([(low, high)], is_final=False)
+
+        def look(runs: Runs) -> Coverage:
+            if self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span):
+                needs_samples = f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}"
+                first = runs.run(uid, "lvc <= ? ORDER BY lvc DESC", low)
+                if runs.run(uid, needs_samples, first.lvc if first and first.last > low else low, high):
+                    return unknown
+            holes, oldest = [hole[1:3] for hole in runs.holes(uid, low, high)], runs.run(uid, "true ORDER BY lvc")
+            is_listed = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
+            is_final = is_listed and not runs.gaps.overlap(Kind.CHANGES, span)
+            return Coverage(holes, is_final, FOREVER_MS if oldest is None else oldest.lvc)
+
+        def with_samples(samples: Samples) -> Coverage:
+            """Before the first run, samples are the history: releases before 0.6.0 recorded nothing else."""
+            start, stop = own.holes[-1]
+            if not (own.is_final or samples.recorded_ms) or not (upto := lookup.sampled_upto(samples, uid, stop)):
+                return own
+            return Coverage(own.holes[:-1] + [(max(start, upto), stop)] * (upto < stop), own.is_final, 0)
+
+        own: Coverage = self.changes.do(look, unknown)
+        is_before_runs = own is not unknown and own.holes and own.holes[-1][1] <= own.oldest_lvc
+        return self.of_samples(uid, with_samples, unknown) if is_before_runs else own
 
     # ------------------------------------------------------------ forgetting
 
     def next_batch(self, now_ms: int, living: int) -> Batch | None:
         """Returns what is to be thinned next, for `thin`. `living`: the number of living spaces."""
-        runs, samples, room_bytes = self.changes.opened, self.samples.opened, self._room.nbytes
-        if runs is None or samples is None:
+        room_bytes = self.room.nbytes
+        if not self.is_open:
             return None
-        if self._samples_beginnings != self.samples.beginnings:
-            self._samples_beginnings = self.samples.beginnings
-            self._shorten(0, [*FINENESS], now_ms)
-        if self.nbytes > room_bytes:
-            self.samples.do(
-                lambda _: runs.sizes()[0] + samples.sizes()[0] > room_bytes and samples.give_anchor(), False
-            )
+        if self.nbytes > room_bytes and sum(shelves.sizes()[0] for shelves in self._shelves) > room_bytes:
+            self.samples.do(Samples.give_anchor, False)
         self._thinning, batch = self._forgetting.next_batch(self._shelves, now_ms, room_bytes, living) or (None, None)
         self._owed_bytes = 0 if batch is None else max(0, self._owed_bytes - batch.nbytes)
         if batch is None and self._uncommitted_bytes:
@@ -249,26 +252,27 @@ class Archive:
         """Thins the batch that `next_batch` has returned last."""
         lost_ms, cut = 0 if self._thinning is None else self._thinning.thin(batch, fates, now_ms), batch.cut
         if lost_ms:
-            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms)
+            reason: Reason = "disk_full" if self.room.is_reduced else "archive_full"
+            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms, reason)
             if cut.level == DAYS and not cut.expired_ms:
                 self.lose(Loss("no_room", cut.uid, 0, lost_ms))
         self._uncommitted_bytes += batch.nbytes
         is_of_samples = self._thinning is self._shelves[1]  # their reach is in the other file, which must not lag
-        if is_of_samples or self._uncommitted_bytes >= min(COMMIT_BYTES, self._room.nbytes // STEP_SHARE):
+        if is_of_samples or self._uncommitted_bytes >= min(COMMIT_BYTES, self.room.nbytes // STEP_SHARE):
             self._commit()
-        if self.nbytes > self._room.nbytes + self._room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
+        if self.nbytes > self.room.nbytes + self.room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
             self.give_back()
 
     def _commit(self) -> None:
         self._uncommitted_bytes = 0
-        for file in self._files:
+        for file in self.files:
             file.do(Database.commit, None)
 
     def give_back(self) -> bool:
         """Returns some free space of a file to the disk, if there is much. Returns whether it did."""
-        for file in self._files:
+        for file in self.files:
             used, file.nbytes = file.do(Database.sizes, (0, 0))
-            if file.nbytes > used and (self.nbytes > self._room.nbytes or file.nbytes > used + used // SLACK):
+            if file.nbytes > used and (self.nbytes > self.room.nbytes or file.nbytes > used + used // SLACK):
                 file.do(Database.give_back, None)
                 return True
         return False
@@ -385,13 +389,28 @@ class _Guarded:
         return self._file.do(lambda shelves: shelves.thin(batch, fates, now_ms), 0)
 
 
+def _list(runs: Runs, gaps: list[Gap], kinds: list[Kind]) -> None:
+    runs.gaps.add(gaps, kinds)
+
+
+def _list_all_samples(runs: Runs) -> bool:
+    """Lists the samples of all spaces as missing, because their file has been replaced."""
+    uid = 0
+    while uids := runs.uids(uid, 1_024):
+        gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_of(uids).items()]
+        runs.gaps.add(gaps, [Kind.SAMPLES])
+        uid = uids[-1]
+    runs.commit()
+    return True
+
+
 def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
     now: dict[int, bytes] = {}
 
     def read(page: int) -> Buffer:
         return now[page] if page in now else base.page(page)
 
-    for delta in lookup.steps_from(samples, base.uid, base.lvc):
+    for _, delta in lookup.leveled_steps_from(samples, base.uid, base.lvc):
         one = Chain(base.heap.page_size)
         one.add(delta.differences)
         try:

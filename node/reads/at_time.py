@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.sampling import GAP_MS
+from lastgood_server.node.archive.gaps import GAP_MS
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.limits import POSITION_BITS

@@ -35,7 +35,6 @@ from lastgood_server.node.undo.record import (
     RECORD_VERSION,
     ROLLBACK,
     ROLLED_BACK,
-    SMALL_BYTES,
     Context,
 )
 from lastgood_server.node.undo.window import UndoBook
@@ -244,7 +243,7 @@ class Reverter:
         )  # fmt: skip
         record = head + author + ROLLED_BACK.pack(from_lvc, to_lvc, target, left.taken.id, reverted)
         space.window.retain(space.lvc, leaves)
-        self.book.show_retained(space.uid, space.lvc, space.heap, leaves, range(size_before), SMALL_BYTES)
+        self.book.show_retained(space.uid, space.lvc, space.heap, leaves, range(size_before), moment.level)
         self.book.append(
             space.window,
             key=key,

@@ -94,6 +94,11 @@ class LogClock:
         """The oldest time that is known."""
         return self._walls[0] if self._walls else EVER
 
+    @property
+    def newest_ms(self) -> int:
+        """The time of the newest entry, even if that was applied before the state was loaded; 0 if it is unknown."""
+        return self.wall_ms or (self._walls[-1] if self._walls else 0)
+
     def elapsed_ms(self, wall_ms: int) -> int:
         """Returns how long after the newest entry that time is, or 0. The same on all nodes from level DELETION_HISTORY
         on."""

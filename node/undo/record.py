@@ -11,6 +11,7 @@ from struct import Struct as Layout
 from struct import error as layout_error
 from typing import Any, Final, NamedTuple
 
+from lastgood_server.node.log.levels import MEDIUM_STATE_RUNS
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import invariant
 
@@ -34,6 +35,7 @@ SMALL: Final = Layout(">QQIBQIIII")  # one PAGE and one RANGE, as most records h
 ROLLED_BACK: Final = Layout(">QQQQQ")  # from_lvc, to_lvc, target snapshot (0 = none), left snapshot, pages_reverted
 RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, bytes of the image that follows, whether these are all
 SMALL_BYTES: Final = 4096  # a state of at most one of the smallest pages is small
+MEDIUM_BYTES: Final = 256 << 10  # a larger state is sampled by the archive
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
 invariant(HEAD.size == 136, "docs/format.md, undo record", size=HEAD.size)
@@ -191,3 +193,8 @@ def _decode_record(raw: memoryview) -> UndoRecord:
         rows.append(UndoRange(offset, length, raw[image : image + nbytes], before_crc, after_crc))
         image += nbytes
     return UndoRecord(head, tx_id, raw[at:page_stop], rows, rollback, author)
+
+
+def exact_bytes_max(level: int) -> int:
+    """Returns the size up to which the archive stores a state together with its changes, at this feature level."""
+    return MEDIUM_BYTES if level >= MEDIUM_STATE_RUNS else SMALL_BYTES

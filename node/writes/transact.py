@@ -210,7 +210,7 @@ def _apply(
             _write_range(space, lvc, tx.size, tail_of(space, tx.size), touched, ranges, images)
         elif tx.size < space.size:
             book.show_retained(
-                space.uid, lvc, space.heap, space.table.leaves, range(tx.size, space.size), CUT_BYTES_MAX
+                space.uid, lvc, space.heap, space.table.leaves, range(tx.size, space.size), moment.level, CUT_BYTES_MAX
             )
             retained, cut_pages = yield from cut(space, tx.size, lvc)
             space.window.retain(lvc, retained)

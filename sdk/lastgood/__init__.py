@@ -25,6 +25,7 @@ from lastgood.answers import Exported as Exported
 from lastgood.answers import FieldValue as FieldValue
 from lastgood.answers import Found as Found
 from lastgood.answers import Happening as Happening
+from lastgood.answers import HistoryStatus as HistoryStatus
 from lastgood.answers import Imported as Imported
 from lastgood.answers import KeyBack as KeyBack
 from lastgood.answers import KeyChange as KeyChange

@@ -4,15 +4,13 @@ If a request was never sent, its answer is `no_leader`: nothing happened. If the
 answer is `unknown_outcome`. The connection's headers prove that a member passes the requests on, so the leader neither
 checks the client's token again nor passes them on itself. While the leader's address does not answer, requests go over
 the Raft connection (`relay.py`).
-
-The class `PeerHistory`, below, asks other nodes for old states of spaces.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -20,20 +18,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from lastgood import requests
-from lastgood.answers import FieldLog, Reach
 from lastgood.api.operation import TRACEPARENT
-from lastgood.memento import exact
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, problem
+from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.security.tls import node_names
 from lastgood_server.cluster.security.tokens import headers as pass_headers
 from lastgood_server.cluster.telemetry.tracing import Tracer
-from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.archive.step import OlderState
-from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.replica import Replica
     from lastgood_server.cluster.service.peers.relay import Relay
 
 
@@ -119,6 +110,7 @@ class Forwarder:
         tls: ssl.SSLContext | None = None,
         tracer: Tracer | None = None,
         relay: Relay | None = None,
+        silence_s: float = SILENCE_S,
     ) -> None:
         """`secret_of(leader)`: the secret that the leader told this node over the raft connection, None without one.
         `tls`: for https; the certificate must be from the cluster's CA and name the leader. `dial`: a WebSocket if not
@@ -128,7 +120,7 @@ class Forwarder:
         self._tls = tls
         self._tracer = tracer
         self._url_of = url_of
-        self._timeout_s = timeout_s
+        self._timeout_s, self._silence_s = timeout_s, silence_s
         self._dial = dial
         self._relay = relay
         self._links: dict[str, _Link] = {}  # small, large, relayed
@@ -161,7 +153,7 @@ class Forwarder:
         failed = last is not None and not last.connected and (last.closed or last.after_failure)
         relay = self._relay if failed and self._relay is not None and self._relay.reaches(leader) else None
         if last is None or (last.closed and (relay is None or asyncio.get_running_loop().time() > last.redial_s)):
-            silence_s = SILENCE_S if kind == "small" else LARGE_SILENCE_S
+            silence_s = self._silence_s if kind == "small" else LARGE_SILENCE_S
             dial = partial(self.dial, self._url_of(leader), silence_s, self._node_id, leader, secret)
             self._links[kind] = _Link(dial, leader, secret, OPEN_BYTES_MAX, after_failure=failed)
         if relay is None:
@@ -346,114 +338,3 @@ def _next_message(unsent: list[tuple[int, bytes]], bytes_max: int) -> list[tuple
     taken = unsent[:count]
     del unsent[:count]
     return taken
-
-
-# ------------------------------------------------------------------
-# Asks other nodes for older states that this node's archive does not have, because it joined lately or was down.
-#
-# A received state is compared with the present one, so that only pages that differ take memory here.
-
-PIECE_BYTES: Final = 1 << 20
-SIZE_MAX: Final = 64 << 20  # largest state that is copied
-
-
-class PeerHistory:
-    """Older states of spaces on other nodes. Loop thread only. `peers`: a forwarder that is not the one for the leader,
-    because a forwarder has connections to one node at a time."""
-
-    def __init__(self, replica: Replica, peers: Forwarder) -> None:
-        self._replica, self._peers = replica, peers
-
-    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer, index: int = 0) -> OlderState:
-        """Returns the state of a space at the moment `at`, as the present state `live` and the pages that differ.
-
-        `refused`: answer of this node, which does not have that moment. Raises ProblemError if no other node has it, or
-        it is too large; the problem names the nearest moments of all nodes. `index`: see `_has_applied`.
-        """
-        refusals = [refused]
-        for peer in self._replica.peers():
-            if not await self._has_applied(peer.id, index):
-                continue
-            answer = await self._call(peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale"))
-            body: Any = answer.body
-            if answer.status == 200 and body["size"] <= SIZE_MAX:
-                past = await self._fetch(peer.id, space, at, body, live)
-                if past is not None:
-                    return past
-            elif is_problem(body) and body["code"] == "outside_window":
-                refusals.append(answer)
-        raise ProblemError.of(_nearest(space, refusals))
-
-    async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
-        """Returns the values of a field before that LVC, from the first node that has any; None if no node has."""
-        asked = msgspec.structs.replace(args, from_=f"lvc:{lvc}", consistency="stale")
-        for peer in self._replica.peers():
-            found = await self._ask(peer.id, "logState", asked) if await self._has_applied(peer.id, index) else None
-            if found is None:
-                continue
-            log = exact.decoder(FieldLog)(found)
-            oldest = min([lvc if log.next is None else log.next, *(one.lvc for one in log.values)])
-            if oldest < lvc:
-                return log
-        return None
-
-    async def reach(self, space: str, here: Reach) -> Reach:
-        """Returns how far back the space can go on any node. `here`: how far it can go on this node."""
-        found = [msgspec.structs.astuple(here)]
-        for peer in self._replica.peers():
-            there = await self._ask(peer.id, "getReach", requests.GetReach(space=space, consistency="stale"))
-            if there is not None:
-                found.append(tuple(there[name] for name in Reach.__struct_fields__))
-        return Reach(*(min(filter(None, since), default=None) for since in zip(*found, strict=True)))
-
-    async def _has_applied(self, peer: str, index: int) -> bool:
-        """Tells whether a node has applied that log entry. One that lags takes its present for any later time, and an
-        earlier space of the same name for this one."""
-        if not index:
-            return True
-        view = await self._ask(peer, "getCluster", requests.GetCluster())
-        return view is not None and int(view["applied_index"]) >= index
-
-    async def _fetch(
-        self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion
-    ) -> OlderState | None:
-        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it, or
-        the name leads to another space there."""
-        when = f"lvc:{then['lvc']}" if live.space == space else when  # only the time leads to a deleted space
-        size, pages = live.heap.page_size, dict[int, bytes]()
-        for start in range(0, max(then["size"], live.size), PIECE_BYTES):
-            wanted = max(0, min(PIECE_BYTES, then["size"] - start))
-            piece = b""
-            if wanted:
-                args = requests.GetData(space=space, offset=start, length=wanted, at=when, consistency="stale")
-                found = await self._ask(peer, "getData", args)
-                if found is None or (found["uid"], found["lvc"], len(found["data"])) != (live.uid, then["lvc"], wanted):
-                    return None
-                piece = found["data"]
-            for at in range(0, min(PIECE_BYTES, max(then["size"], live.size) - start), size):
-                page = piece[at : at + size].ljust(size, b"\0")
-                if page != live.pages([((start + at) // size, 1)]):
-                    pages[(start + at) // size] = page
-        return OlderState(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
-
-    async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:
-        """Returns the body of a successful answer, else None."""
-        answer = await self._call(peer, op, args)
-        return answer.body if answer.status == 200 else None
-
-    async def _call(self, peer: str, op: str, args: requests.Request) -> Answer:
-        return await called_back(partial(self._peers.call, peer, op, args))
-
-
-def _nearest(space: str, refusals: list[Answer]) -> Answer:
-    """Refusal that names the nearest moments, before and after, that any node has."""
-    bodies: list[Any] = [refused.body for refused in refusals]
-    before = max((body["before_lvc"] for body in bodies if body.get("before_lvc") is not None), default=None)
-    after = min((body["after_lvc"] for body in bodies if body.get("after_lvc") is not None), default=None)
-    for refused, body in zip(refusals, bodies, strict=True):
-        if (body.get("before_lvc"), body.get("after_lvc")) == (before, after):
-            return refused
-    told = " and ".join(f"lvc:{lvc}" for lvc in (before, after) if lvc is not None)
-    detail = f"no node has that moment of space {space!r}: the nearest are {told}"
-    window = {name: bodies[0][name] for name in ("oldest_lvc", "newest_lvc") if name in bodies[0]}
-    return problem("outside_window", detail, **window, before_lvc=before, after_lvc=after)

@@ -2,6 +2,8 @@
 
 One connection, dialled by either side, keeps a member ready. So nothing else would show that one of its addresses is
 wrong, or that two followers can't reach each other, until the day when that is needed.
+
+The same note says whether the node has the full history. Releases before 0.7.0 ignore that field.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from lastgood.answers import HistoryStatus
 from lastgood.connection.endpoints import origin_of
 from lastgood_server.cluster.config import Peer, split_address
 from lastgood_server.cluster.consensus.seams import Message
@@ -72,6 +75,8 @@ class Reachability:
         self._faults: dict[str, list[str]] = {}  # of each connected member, as this node has found them
         self._due_s: dict[Peer, float] = {}  # when to try these addresses again
         self._failures: dict[Peer, int] = {}
+        self.own_history: Callable[[], HistoryStatus | None] = lambda: None
+        self._told_history: HistoryStatus | None = None
 
     # ------------------------------------------------------------ answers
 
@@ -89,7 +94,20 @@ class Reachability:
                     askers.setdefault(fault, []).append(asker)
         return [f"{fault}, tried by {', '.join(names)}" for fault, names in askers.items()]
 
+    def history_of(self, member: str) -> HistoryStatus | None:
+        """What a member has last said of its history. None if it is not connected or runs an older release."""
+        return (
+            self.own_history() if member == self._replica.config.node_id else self._told.get(member, {}).get("history")
+        )
+
     # ------------------------------------------------------------ notes
+
+    async def report_history(self) -> None:
+        """Tells the other members whenever the status of this node's history changes, until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            if self.own_history() != self._told_history:
+                self._tell()
 
     def on_note(self, peer: str, note: Message) -> None:
         self._told[peer] = note
@@ -104,10 +122,11 @@ class Reachability:
 
     def _note(self) -> Message:
         faults = [[name, fault] for name, found in sorted(self._faults.items()) for fault in found]
-        return {"type": "links", "links": self._replica.linked, "faults": faults}
+        return {"type": "links", "links": self._replica.linked, "faults": faults, "history": self.own_history()}
 
     def _tell(self) -> None:
         note = self._note()
+        self._told_history = note["history"]
         for peer in note["links"]:
             self._replica.send_note(peer, note)
 

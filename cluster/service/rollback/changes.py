@@ -13,6 +13,7 @@ import msgspec
 from lastgood import requests
 from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, rfc3339
+from lastgood_server.cluster.history.complete import Missing, MissingHistory
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.reading.reads import Author, Reads
@@ -117,7 +118,7 @@ class ChangeReads:
         named, seen = None if args.changed_by is msgspec.UNSET else args.changed_by, len(names)
         of_others = {} if named is None else await self._of_others(period, names, since_ms, named)
         names = [key for key in names if key not in of_others]
-        changed: list[_Changed] = []
+        changed, skipped = list[_Changed](), dict[str, str]()
         known = {at_ms: dict[str, int]() for at_ms in (since_ms, until_ms)}  # nearly all versions, found at once
         for at_ms in known:
             if (archivist := self._archivist) is not None and at_ms is not None:
@@ -134,10 +135,13 @@ class ChangeReads:
 
         async def compare_some(start: int) -> None:
             for key in names[start : start + A_TURN]:
-                await compare(key)
+                try:
+                    await compare(key)
+                except MissingHistory as error:
+                    skipped[str(key)] = error.missing.reason
 
         await each([*range(0, len(names), A_TURN)], compare_some)
-        reply(Answer(200, await self._answer(changed, seen, named, args.limit, {*of_others.values()})))
+        reply(Answer(200, await self._answer(changed, seen, named, args.limit, {*of_others.values()}, skipped)))
 
     async def _of_others(self, period: Period, keys: list[str], since_ms: int, named: str) -> dict[str, Author]:
         """Finds among many spaces those that only one author has changed since then, known and not the named one."""
@@ -150,7 +154,13 @@ class ChangeReads:
         return {key: others[numbers[uid]] for key, (uid, _) in versions.items() if numbers.get(uid) in others}
 
     async def _answer(
-        self, changed: list[_Changed], seen: int, named: str | None, limit: int, met: set[Author]
+        self,
+        changed: list[_Changed],
+        seen: int,
+        named: str | None,
+        limit: int,
+        met: set[Author],
+        skipped: dict[str, str],
     ) -> Changes:
         """`named`: the program or token whose changes count; None for all. `met`: authors of further spaces."""
         authors, own = defaultdict[Author, _Author](_Author), list[_Changed]()
@@ -163,6 +173,8 @@ class ChangeReads:
             counted = await self._reads.authors([(one.key, one.before, one.after) for one in some])
             for one, by_author in zip(some, counted, strict=True):
                 met.update(by_author)
+                if UNKNOWN_AUTHOR in by_author and (missing := await self._missing(one.key, one.before, one.after)):
+                    skipped[one.name] = missing.reason
                 meant = {author: its for author, its in by_author.items() if is_meant(author)}
                 own += [one.within(reduce(or_, meant.values()))] if meant else []
                 for author, its in by_author.items():
@@ -177,7 +189,22 @@ class ChangeReads:
             (one.answer(author, examples[author]) for author, one in authors.items()), key=lambda one: -one.count
         )
         count, deleted = sum(one.changes for one in changed), sum(one.deleted for one in changed)
-        return Changes(count, len(changed), seen, rows, by, deleted, others_than(named, met))
+        return Changes(
+            count,
+            len(changed),
+            seen,
+            rows,
+            by,
+            deleted,
+            others_than(named, met),
+            dict(sorted(skipped.items())[:CHANGED_MAX]) or msgspec.UNSET,
+        )
+
+    async def _missing(self, key: str, low: int, high: int) -> Missing | None:
+        """Returns a gap between two versions. A node without an archive is not expected to have older changes."""
+        uid = self._machine.of_versions.uid_of(key)
+        missing = None if uid is None else await self._reads.history.missing(uid, low, high)
+        return None if missing is None or (missing.is_beginning and self._archivist is None) else missing
 
     async def _examples(self, authors: dict[Author, _Author]) -> dict[Author, ChangedSpace]:
         """Finds for each author a change in which fields differ."""
@@ -214,7 +241,12 @@ class ChangeReads:
             if refused.answer.status == 404:
                 return 0
             lvc: int | None = refused.answer.body.get(nearest) if is_problem(refused.answer.body) else None
+            if isinstance(refused, MissingHistory):
+                raise
             if lvc is None:
+                after_lvc = refused.answer.body.get("after_lvc") if is_problem(refused.answer.body) else None
+                if after_lvc and (missing := await self._missing(key, 0, after_lvc)) and not missing.is_final:
+                    raise MissingHistory(key, missing) from None
                 raise
             return lvc
 

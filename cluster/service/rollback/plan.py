@@ -286,7 +286,9 @@ class Plan:
         if past.then is None and made.used:
             step = past.steps[made.used[-1]]
             lvc, at_ms = step.lvc, step.newer_ms - 1 if step.newer_ms else None
-        if past.then is None and not await self._is_by_author(now, lvc):
+        # If the search has ended at a gap, the author may have made the bad change within it.
+        searched_lvc = past.missing.low if past.missing is not None and made.without else lvc
+        if past.then is None and not await self._is_by_author(now, searched_lvc):
             return
         self._has_part.add(made.has_part)
         if made.without or made.why or made.left_out:
@@ -305,7 +307,9 @@ class Plan:
     def _without_good(self, past: StepsBack, without: list[str]) -> str:
         """Names the members without a good value, and says so if an older one may have existed."""
         members, end = listed(without), ""
-        if past.then is None and past.shortcut is None and past.oldest > 1:
+        if past.missing is not None and past.oldest > past.horizon:
+            end = past.missing.reason
+        elif past.then is None and past.shortcut is None and past.oldest > 1:
             end = (ROLLBACKS_UNKNOWN if past.oldest <= past.horizon else NOT_KEPT).format(past.oldest)
         return f"{members} ({end or NO_GOOD})" if members else end
 

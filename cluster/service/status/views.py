@@ -129,6 +129,7 @@ class Views:
         nodes.sort(key=lambda row: row["id"])
         for row in nodes:
             row["unanswered"] = self._reachability.unanswered(row["id"])
+            row["history"] = self._reachability.history_of(row["id"]) if row["reachable"] else None
         tokens: dict[str, str] = {}
         if replica.role == "leader":
             reporting = {peer.id: peer for peer in seen.values() if peer.news is not None}
@@ -143,7 +144,8 @@ class Views:
                     row["clock_ahead_s"] = round((ahead_ms[row["id"]] - median_ms) / 1000, 1)
                 row["safe_to_restart"] = self._roster.restart_risk(row["id"]) is None
         refused_full, refused_busy = self._metrics.refused.sums()
-        changes, seconds, minutes = [(None, None)] * 3 if self._archivist is None else self._archivist.kept()
+        changes, seconds, minutes = [(None, None, None)] * 3 if self._archivist is None else self._archivist.kept()
+        reasons = {"changes": changes[2], "seconds": seconds[2], "minutes": minutes[2]}
         reply(
             Answer(
                 200,
@@ -166,6 +168,7 @@ class Views:
                     "archive_changes_space": changes[1],
                     "archive_minutes_s": minutes[0],
                     "archive_minutes_space": minutes[1],
+                    "archive_reasons": {name: reason for name, reason in reasons.items() if reason},
                     "tokens_refused": sorted(node for node, one in tokens.items() if one.endswith(REFUSED)),
                 },
             )

@@ -52,6 +52,30 @@ class DiskStatus(Struct, frozen=True):
     full_in_s: float | None = None
 
 
+class HistoryStatus(Struct, frozen=True):
+    """Whether a node has all the history that the other members have.
+
+    state: `complete` if it has; `checking` while it catches up and looks for gaps; `copying` while it fills them;
+        `waiting` if only unavailable members may have the rest; `full` if its disk is too full to fill them;
+        `unavailable` if its archive cannot be opened or written; `disabled` if it is configured without an archive.
+    gaps: Ranges of history that it has yet to fetch.
+    lost_gaps: Ranges that no member has. They do not count against `complete`.
+    copied_bytes: Bytes of history that it has received since it started.
+    waiting_for: In the state `waiting`, the members that are unreachable, behind, or on a release before 0.7.0.
+    error: In the state `unavailable`, the reason.
+
+    >>> [node.history.lost_gaps for node in (await store.cluster()).nodes if node.role == "leader"]
+    [0]
+    """
+
+    state: Annotated[str, one_of("complete", "checking", "copying", "waiting", "full", "unavailable", "disabled")]
+    gaps: int = 0
+    lost_gaps: int = 0
+    copied_bytes: int = 0
+    waiting_for: list[str] = []
+    error: str | None = None
+
+
 class NodeStatus(Struct, frozen=True):
     """One node as the cluster sees it.
 
@@ -67,6 +91,7 @@ class NodeStatus(Struct, frozen=True):
     safe_to_restart: Whether the other nodes can commit writes without this one; null if no leader responded.
     unanswered: Describes the addresses of this running node that other members cannot reach.
     copy: The snapshot transfer that the node is receiving, as reported to the leader; null if there is none.
+    history: Whether it has the full history; null if it is unreachable or runs a release before 0.7.0.
 
     >>> sorted((node.id, node.role) for node in (await store.cluster()).nodes)
     [('n1', '...'), ('n2', '...'), ('n3', '...')]
@@ -88,6 +113,7 @@ class NodeStatus(Struct, frozen=True):
     safe_to_restart: bool | None = None
     unanswered: list[str] = []
     copy: Transfer | None = None
+    history: HistoryStatus | None = None
 
 
 class OtherCluster(Struct, frozen=True):
@@ -128,6 +154,8 @@ class ClusterStatus(Struct, frozen=True):
     archive_minutes_space: The space that limits `archive_minutes_s` because it uses a large part of the archive, or
         null.
     tokens_refused: Nodes that cannot load their token file and still use the previous tokens.
+    archive_reasons: Why retention is shorter than its maximum, for each of `changes`, `seconds` and `minutes` to which
+        that applies: `archive_full`, `disk_full`, `write_rate`, `gap`, `max_age`, `upgrade` or `unavailable`.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -153,6 +181,7 @@ class ClusterStatus(Struct, frozen=True):
     archive_minutes_s: int | None = None
     archive_minutes_space: str | None = None
     tokens_refused: list[str] = []
+    archive_reasons: dict[str, str] = {}
 
 
 @operation("GET", "/v1/cluster", Role.READ, ClusterStatus, reach="anyone")

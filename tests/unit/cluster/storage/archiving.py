@@ -8,7 +8,10 @@ from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
 
+from lastgood_server.cluster.history.sample_sweep import SampleSweep
+from lastgood_server.cluster.history.sweep import Sweep
 from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.gaps import Kind
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -33,8 +36,10 @@ class Inline:
 class World:
     """A node whose clock goes on by hand, its archive, and what each space was when."""
 
-    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None) -> None:
-        self.rig = Rig(limits=limits)
+    def __init__(
+        self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None, age_ms_max=None
+    ) -> None:
+        self.rig, self.age_ms_max = Rig(limits=limits), age_ms_max
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
         self.folder, self.path = folder, f"{folder}/archive.sqlite"
@@ -49,7 +54,7 @@ class World:
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
-            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max,
         )  # fmt: skip
 
     def files(self) -> dict[Path, bytes]:
@@ -62,6 +67,17 @@ class World:
         self.archivist.stop()
         for path, content in left.items():
             path.write_bytes(content)
+
+    def delete_archive(self) -> None:
+        for path in self.files():
+            path.unlink()
+
+    async def give_up_gaps(self) -> None:
+        """Looks for other members that could fill the gaps, and finds none."""
+        sweep = Sweep(self.archivist, SimpleNamespace(members=[]), None, 0, self.wall_ms)
+        await sweep.fill_changes(Kind.CHANGES)
+        await SampleSweep(sweep, {}).run()
+        await self.go_on(0)
 
     def miss(self) -> None:
         """Loses the undo records that the archive does not have, as if the state had come as a copy. Before `open`."""

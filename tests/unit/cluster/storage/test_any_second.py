@@ -224,8 +224,7 @@ async def test_a_large_disk_that_is_nearly_full_still_has_an_archive(tmp_path):
     assert await world.check("room", world.wall_ms - 2_000)
     world.disk.free_bytes = 2 << 30
     await world.go_on()
-    told = await world.at("room", world.wall_ms - 3_000)
-    assert told.code == "outside_window" and "node n1 has no archive, for lack of disk space" in told.detail
+    assert await world.check("room", world.wall_ms - 3_000)
     world.archivist.stop()
 
 
@@ -292,7 +291,7 @@ async def test_an_archive_that_begins_late_does_not_guess_what_was_before(tmp_pa
     for turn in range(12):
         if turn == 6:
             world.archivist.stop()
-            world.archive.drop()
+            world.delete_archive()
             world.open()
         world.write("room", 0, rng.randbytes(100_000))
         await world.go_on(20)
@@ -314,7 +313,7 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
     if archive != "has it in memory":
         world.archivist.stop()
         if archive == "began later":
-            world.archive.drop()
+            world.delete_archive()
         world.open()
     await world.go_on(10)
     good_ms = world.wall_ms
@@ -351,6 +350,7 @@ async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monk
     assert first.read(0, 8) in (b"turn 199", b"turn 200", b"turn 209", b"turn 210")
     assert (await world.archivist.not_kept("room", 50)).extra["after_lvc"] == first.lvc
     assert (await world.archivist.reach("room"))[1] >= middle_ms - 2_000
+    await world.give_up_gaps()
     assert world.archive.last_loss[:3] == ("gap", first.uid, 0), "all that was before"
     world.archivist.stop()
 
@@ -399,7 +399,7 @@ async def test_damage_is_never_returned(tmp_path):
                 assert digest(pinned.read(0, pinned.size)) in world.could_be("room", at_ms)
                 kept += 1
         world.archivist.stop()
-        world.archive.drop()
+        world.delete_archive()
     assert kept > 72, "of 144"
 
 
@@ -413,30 +413,12 @@ async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
         tried.append(1)
         raise OSError(f"no good, {len(tried)}")
 
-    world.archivist._keep = world.archivist._sampler.tick = tick
+    world.archivist._keep = world.archivist.sampler.tick = tick
     job = asyncio.ensure_future(world.archivist.run())
     async with asyncio.timeout(20):
         while len(tried) < 6:
             await asyncio.sleep(0.001)
     assert not job.done() and job.cancel()
-
-
-async def test_a_disk_that_gets_full_has_its_room_back_at_once(tmp_path):
-    world = World(tmp_path)
-    world.create("room")
-    for turn in range(70):
-        world.write("room", 0, b"%d" % turn)
-        await world.go_on()
-    assert world.archive.nbytes and any(tmp_path.iterdir())
-    world.disk.needed_bytes = world.disk.free_bytes
-    await world.go_on()
-    assert not world.archive.nbytes and not any(tmp_path.iterdir())
-    world.disk.needed_bytes = 0
-    for turn in range(70):
-        world.write("room", 0, b"%d again" % turn)
-        await world.go_on()
-    assert await world.check("room", world.wall_ms - 30_000)
-    world.archivist.stop()
 
 
 @pytest.mark.parametrize("undo_bytes", [1 << 20, 0])

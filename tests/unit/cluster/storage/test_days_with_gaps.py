@@ -16,7 +16,7 @@ from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 
 DAY_MS = 24 * HOUR_MS
-SIZES = {"small": 900, "medium": 16_384, "large": 60_000}  # the large one has more pages than one delta may have
+SIZES = {"small": 900, "medium": 16_384, "large": 270_000}  # the large one has more pages than one delta may have
 
 
 class Days:
@@ -76,7 +76,12 @@ class Days:
         world.open()
         await world.go_on()
         for name in SIZES:  # nothing is sampled while the node is down, and a kill loses the last samples
-            self.dark[name] += [(since_ms, world.wall_ms)] * (is_copied or name in world.large)
+            # A state between two gaps is in no run of this node; only another member could supply it.
+            start_ms, stop_ms = self.dark[name][-1]
+            is_between = is_copied and not any(stop_ms < at_ms < since_ms for at_ms, _ in world.was[name])
+            self.dark[name] += [(start_ms if is_between else since_ms, world.wall_ms)] * (
+                is_copied or name in world.large
+            )
 
     async def check_kept(self, name: str) -> None:
         """Each second of a day is kept, and each full hour."""

@@ -139,7 +139,7 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
             play.any_change(name, sizes[name])
 
     def open_with_writes_between() -> None:
-        thread = world.archivist._thread
+        thread = world.archivist.thread
         do_gently = thread.do_gently
         thread.do_gently = lambda *work: (rng.random() < 0.05 and some_changes(), do_gently(*work))[1]
 
@@ -151,7 +151,7 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
             world.kill()
             world.open()
             open_with_writes_between()
-    del world.archivist._thread.do_gently
+    del world.archivist.thread.do_gently
     await world.go_on()  # a node that has just started opens its files
     for name, made in play.made.items():
         await play.check_heads(name)
@@ -191,7 +191,7 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
     monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", images_bytes_max)
     play = Play(tmp_path)
     play.create("world")
-    play.save("world", size=40_000)
+    play.save("world", size=340_000)
     for _ in range(20):
         await play.world.go_on()
         for _ in range(4):
@@ -200,7 +200,7 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
                 Tx(
                     "world",
                     [(play.rng.randrange(15_000), play.rng.randbytes(5_000))],
-                    size=play.rng.randrange(21_000, 40_000),
+                    size=play.rng.randrange(321_000, 340_000),
                 )
             )
     await play.world.go_on()
@@ -216,7 +216,7 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
     play = Play(tmp_path)
     play.create("world")
     for _ in range(5):
-        play.save("world", size=40_000)
+        play.save("world", size=340_000)
         await play.world.go_on()
     play.world.archivist.stop()
     (tmp_path / "changes.sqlite").unlink()  # as 0.5.0 leaves its files
@@ -224,7 +224,7 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
         samples.execute("INSERT OR REPLACE INTO recorded VALUES(1, ?)", (play.world.wall_ms,))
     play.world.rig.now_ms += 10 * MINUTE_MS
     for _ in range(3 * has_missed):
-        play.save("world", size=40_000)
+        play.save("world", size=340_000)
     play.world.open()
     play.create("new")
     await play.world.go_on()
@@ -254,7 +254,7 @@ async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
     play.save("quiet")
     for _ in range(40):
         play.save("room")
-        play.save("world", size=5_000)
+        play.change(Tx("world", [(300_000, play.rng.randbytes(5_000))]))
         await play.pass_time(7_001)
     moments = start_ms + 30_000, start_ms + MINUTE_MS, start_ms
     for days, gone in ((0.9, 0), (1.1, 1), (8, 2), (360, 2), (367, 3)):
@@ -296,7 +296,7 @@ async def test_a_full_archive_forgets_the_oldest_of_all_and_spares_the_quiet(tmp
     assert all([await play.has("quiet", made.at_ms) for made in play.made["quiet"][1:]])
     changes, seconds, minutes = world.archivist.kept()
     assert 120 < seconds.seconds < 700 and changes.seconds <= seconds.seconds and (changes == seconds or size > SMALL)
-    assert minutes == (7 * 86_400, None) and seconds.space is None
+    assert minutes == (7 * 86_400, None, None) and seconds.space is None
     now_ms = play.machine.wall_ms
     for name in rooms[:3]:
         assert all(
@@ -344,7 +344,7 @@ async def test_a_space_with_a_large_share_loses_its_own_first_and_is_named(tmp_p
     assert not await play.has("busy", play.made["busy"][30].at_ms)
     assert play.world.archivist.kept()[0].space == "busy"
     play.world.rig.one(DeleteSpaceOp("busy"))
-    assert play.world.archivist.kept()[0] == (86_400, None)
+    assert play.world.archivist.kept()[0] == (86_400, None, None)
     play.world.archivist.stop()
 
 
@@ -386,7 +386,7 @@ async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_p
         await play.world.go_on()
         play.save("room")
     kept = [await play.has("room", made.at_ms) for made in play.made["room"][1:]]
-    assert kept == [not is_lost] * 5 + [True] * 5
+    assert kept == [not is_lost] * 4 + [True] * 6, "the fifth is the transferred state"
     play.world.archivist.stop()
 
 
@@ -397,8 +397,8 @@ async def test_long_streaks_of_one_author_are_counted_without_reading_their_runs
     for _ in range(600):
         play.save("room", size=20)
         await play.pass_time(play.rng.choice([1_000, 9_000, 50_000]))
-    read, facts = [], runs._facts
-    monkeypatch.setattr(runs, "_facts", lambda row: read.append(row) or facts(row))
+    read, facts = [], runs.facts_of
+    monkeypatch.setattr(runs, "facts_of", lambda row: read.append(row) or facts(row))
     for _ in range(100):
         await play.check_authors("room", *sorted(play.rng.sample(range(601), 2)))
     for passed_ms in (0, 2 * DAY_MS):
@@ -427,7 +427,7 @@ async def test_a_leader_whose_clock_is_a_year_ahead_expires_nothing_here(tmp_pat
 async def test_thinning_keeps_up_with_periods_that_follow_each_other(tmp_path):
     play, names = Play(tmp_path, limits=StateLimits(undo_bytes_total=1 << 20)), [f"room-{at}" for at in range(100)]
     keeper, sizes = play.world.archivist, []
-    keeper._bytes_max, end_period = 4 << 20, keeper._recorder.end_period
+    keeper._bytes_max, end_period = 4 << 20, keeper.recorder.end_period
     play.create(*names)
 
     async def end_and_fill_the_next() -> None:
@@ -437,7 +437,7 @@ async def test_thinning_keeps_up_with_periods_that_follow_each_other(tmp_path):
             play.world.rig.now_ms += 1_000
             play.save(*names, size=3_000)
 
-    keeper._recorder.end_period = end_and_fill_the_next
+    keeper.recorder.end_period = end_and_fill_the_next
     while len(sizes) < 35:
         await play.world.go_on()
     assert 3 << 20 < max(sizes) < 5 << 20

@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
-from lastgood_server.cluster.service.peers.forward import PeerHistory
+from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.storage.archivist import Archivist
@@ -88,12 +88,13 @@ class Node:
         replica = SimpleNamespace(
             configuration=(), state_invalid=False, installing=False, job_running=False, now=lambda: 0.0,
             read_barrier=lambda then: then(1), peers=lambda: [node for node in service.nodes if node is not self],
+            linked=["n1", "n2", "n3", "n4"], leader=None, hears=lambda peer: True,
         )  # fmt: skip
         self.id = self.name
         host = SimpleNamespace(
             machine=self.machine, archivist=self.archivist, replica=replica,
             config=SimpleNamespace(request_timeout_ms=1e6, repair_wait_ms=0),
-            feed=SimpleNamespace(wall_ms=lambda: service.wall_ms), peer_history=PeerHistory(replica, service),
+            feed=SimpleNamespace(wall_ms=lambda: service.wall_ms), peer_history=PeerHistory(replica, lambda: service),
         )  # fmt: skip
         self.reads = built(Reads, host, built(Barrier, host), None, asyncio.ensure_future)
 
@@ -146,6 +147,9 @@ class Service:
         """What one node asks another one."""
         if op == "getCluster":
             reply(Answer(200, {"applied_index": self.rig.machine.applied_index}))
+            return
+        if op == "readHistory":  # as from a member of 0.6.0
+            reply(Answer(404, None))
             return
         reads = next(node.reads for node in self.nodes if node.name == peer)
         asked = {"getMoment": reads.get_moment, "getData": reads.get_data}[op](args, lambda answer: reply(sent(answer)))

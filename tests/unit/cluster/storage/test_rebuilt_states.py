@@ -170,6 +170,7 @@ async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path,
     assert 0 <= minute - world.was["room"][34][0] <= 1_000 and second == minute and hour == day < start_ms + HOUR_MS
     assert await world.at("room", world.was["room"][30][0] + 500) == b"turn 29".ljust(size), "the last before the gap"
     assert [kept.seconds for kept in world.archivist.kept()] == [(world.rig.machine.wall_ms - second) // 1_000] * 3
+    await world.give_up_gaps()
     world.archivist.sample(metrics)
     assert metrics.counters["archive_losses"]
     *_, event = [json.loads(line) for line in capfd.readouterr().err.splitlines() if "archive.history_lost" in line]

@@ -12,7 +12,9 @@ from blake3 import blake3
 from lastgood.api.operation import Author
 from lastgood_server.node.archive import blocks
 from lastgood_server.node.archive.blocks import Entry
+from lastgood_server.node.archive.drafts import draft_of
 from lastgood_server.node.archive.records import Gatherer
+from lastgood_server.node.archive.run import Run
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AbsenceOp,
@@ -433,7 +435,9 @@ def test_a_block_of_the_archive():
         gatherer.read(extent)
     (uid,) = gatherer.uids()
     entries = [Entry(uid, 0, 4, 2, b"0123456789"), Entry(uid + 7, 9, 0, 1, b"thinned")]
-    encoded = blocks.encode(entries, gatherer.of(uid, uid), zstandard.ZstdCompressor())
+    changes = gatherer.of(uid, uid)
+    changes = draft_of(Run.of(changes.heads, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096).records
+    encoded = blocks.encode(entries, changes, zstandard.ZstdCompressor())
     golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
     block = blocks.Block(encoded, zstandard.ZstdDecompressor())
     assert [block.entry(0), block.entry(1)] == entries and block.ids(block.changes(0))[0] == b"first"

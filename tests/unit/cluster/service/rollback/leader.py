@@ -18,6 +18,7 @@ from lastgood.api.operation import Author
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.placing import place, read_placed
 from lastgood_server.cluster.answer import Answer, ProblemError
+from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.sandbox import last_good
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import Reads
@@ -72,10 +73,10 @@ class Leader:
         )  # fmt: skip
         replica = SimpleNamespace(
             now=time.monotonic, state_invalid=False, installing=False, job_running=False, peers=list, term=1,
-            read_barrier=lambda done: done(1), accepting_writes=True,
+            read_barrier=lambda done: done(1), accepting_writes=True, configuration=(),
         )  # fmt: skip
         self.parts = SimpleNamespace(
-            machine=machine, archivist=self.archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),
+            machine=machine, archivist=self.archivist, replica=replica, peer_history=PeerHistory(replica, None),
             pipeline=SimpleNamespace(submit=self.submit, deferring=self.deferring),
             feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), repairs=None,
             config=SimpleNamespace(id="n1", request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
@@ -98,9 +99,6 @@ class Leader:
     @property
     def registry(self):
         return self.node.machine.registry
-
-    async def nowhere(self, space: str, at: str, live: object, refused: Answer, index: int) -> None:
-        raise ProblemError.of(refused)
 
     def submit(self, operation: LogOperation, nbytes: int, reply) -> None:
         self.between()

@@ -100,7 +100,7 @@ async def test_a_search_by_author_sees_the_present_period_without_ending_it(tmp_
             leader.save(name, {"gold": gold}, by)
     spaces = [leader.archivist._machine.space(name) for name in unwritten]
     monkeypatch.setattr(recorder, "PERIOD_BYTES_MAX", 1)  # nor does it wait while a full period is written
-    async with leader.archivist._recorder._lock, asyncio.timeout(30):
+    async with leader.archivist.recorder._lock, asyncio.timeout(30):
         sole = await leader.archivist.sole_authors([(one.uid, one.lvc) for one in spaces], since_ms)
     assert [one.name for one in spaces if one.uid in sole] == ["a0", "a1"]
     await leader.changes.get_changes(

@@ -1,0 +1,141 @@
+"""The rule for all readers of history: a missing range is never treated as "no changes".
+
+What this node lacks is read from another member. If no reachable member has it, the reader gets `MissingHistory`.
+History that was thinned is not missing, but a member that has thinned less is preferred.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise, takewhile
+from typing import NamedTuple
+
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.history.messages import GetAuthors, GetCoverage, GetSteps, GetVersions
+from lastgood_server.cluster.history.peers import PeerHistory
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.run import is_same_state
+from lastgood_server.node.archive.step import Authored, Back, add_authors
+from lastgood_server.node.archive.worker import Coverage
+from lastgood_server.node.log.results import VersionRow
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.undo.record import MEDIUM_BYTES
+
+
+class Missing(NamedTuple):
+    """Changes after `low`, up to `high`, that no reachable member has. `is_final`: no other member has them either.
+    `is_beginning`: in addition there is nothing older, so the history of the space simply begins at `high`."""
+
+    low: int
+    high: int
+    is_final: bool
+    is_beginning: bool
+
+    @property
+    def reason(self) -> str:
+        if self.is_final:
+            return f"the history before lvc:{self.high} has a gap that no member can fill"
+        return (
+            f"the history before lvc:{self.high} is not on any reachable member; retry when all members are available"
+        )
+
+
+class MissingHistory(ProblemError):
+    def __init__(self, space: str, missing: Missing) -> None:
+        super().__init__(
+            "outside_window", f"space {space!r}: {missing.reason}", before_lvc=None, after_lvc=missing.high
+        )
+        self.missing = missing
+
+
+def is_single(step: Back) -> bool:
+    return step.lvc + 1 == step.newer_lvc or is_same_state(step.lvc, step.newer_lvc)
+
+
+def _common(holes: Iterable[tuple[int, int]], others: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    overlaps = ((max(low, other[0]), min(high, other[1])) for low, high in holes for other in others)
+    return [(low, high) for low, high in overlaps if low < high and not is_same_state(low, high)]
+
+
+def _attributed(authors: dict[int, Authored]) -> int:
+    return sum(own.changes for author, own in authors.items() if author)
+
+
+class History:
+    """Loop thread only. With `is_local`, for a stale read, no other member is asked."""
+
+    def __init__(self, archivist: Archivist | None, machine: StateMachine, peers: PeerHistory) -> None:
+        self._archivist, self._machine, self._peers = archivist, machine, peers
+
+    async def own_coverage(self, uid: int, low: int, high: int) -> Coverage:
+        """Tells what neither the undo log nor the archive of this node has."""
+        high = min(high, self._machine.of_versions.undo_from_lvc(uid, high))
+        if low >= high or is_same_state(low, high):
+            return Coverage([], is_final=True, oldest_lvc=low)
+        if self._archivist is None or not self._archivist.is_enabled:
+            return Coverage([(low, high)], is_final=True)
+        return await self._archivist.coverage(uid, low, high)
+
+    async def missing(self, uid: int, low: int, high: int, *, is_local: bool = False) -> Missing | None:
+        """Returns the newest range between two versions that no reachable member has."""
+        holes, is_final, oldest_lvc = await self.own_coverage(uid, low, high)
+        for peer in () if is_local else self._peers.members:
+            if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
+                holes, oldest_lvc = _common(holes, other.holes), min(oldest_lvc, other.oldest_lvc)
+        return Missing(*holes[0], is_final, is_final and holes[0][1] <= oldest_lvc) if holes else None
+
+    async def require(self, space: PinnedVersion, low: int, high: int, *, is_local: bool = False) -> None:
+        """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""
+        if (missing := await self.missing(space.uid, low, high, is_local=is_local)) is not None:
+            raise MissingHistory(space.space, missing)
+
+    async def until_hole(self, uid: int, steps: list[Back]) -> list[Back]:
+        """Returns the first of this node's steps, as far as none leads across a range that it lacks."""
+        if not steps or is_single(steps[0]):
+            return [*takewhile(is_single, steps)]
+        holes = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
+        return [step for step in steps if not holes or step.lvc >= holes[0][1]]
+
+    async def finest_steps(self, pinned: PinnedVersion, steps: list[Back], steps_max: int) -> list[Back]:
+        """Returns another member's steps if they are finer than this node's own `steps`."""
+        for peer in self._peers.members:
+            if not pinned.lvc or (steps and is_single(steps[0])):
+                break
+            # Each node samples other versions of a large state, so only single changes are an improvement there.
+            above = -1 if not steps else steps[0].lvc if pinned.size <= MEDIUM_BYTES else pinned.lvc - 2
+            steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above, steps_max)) or steps
+        return steps
+
+    async def own_authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
+        return {} if self._archivist is None else (await self._archivist.authors([(uid, low, high)]))[0]
+
+    async def authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
+        """Counts the archived changes between two versions by author. Leaves out those that no reachable member has."""
+        authors = await self.own_authors(uid, low, high)
+        if _attributed(authors) == high - low or not self._peers.members:
+            return authors
+        edges = {lvc for hole in (await self.own_coverage(uid, low, high)).holes for lvc in hole}
+        for peer in self._peers.members if edges else ():  # each may have other parts of this node's holes
+            if (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
+                edges.update(*other.holes)
+        authors = {}
+        for start, stop in pairwise(sorted({low, high, *edges})):
+            best = await self.own_authors(uid, start, stop)
+            for peer in self._peers.members:
+                if _attributed(best) < stop - start:
+                    best = max(best, await self._peers.query(peer, GetAuthors(uid, start, stop)) or {}, key=_attributed)
+            add_authors(authors, best.items())
+        return authors
+
+    async def versions(self, uid: int, lvcs: range, *, is_local: bool = False) -> list[VersionRow]:
+        """Lists the archived changes that made these descending versions, as far as some member has each."""
+        rows: list[VersionRow] = []
+        while left := lvcs[len(rows) :]:
+            more = [] if self._archivist is None else await self._archivist.versions(uid, left)
+            for peer in () if is_local else self._peers.members:
+                more = more or await self._peers.query(peer, GetVersions(uid, left.start, left.stop, left.step))
+            if not more:
+                break
+            rows += more
+        return rows

@@ -1,0 +1,120 @@
+"""Answers other members' requests for history, from this node's own undo log and archive."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Protocol
+
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.history import messages
+from lastgood_server.cluster.history.complete import History
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.node.archive import run_copy, sample_copy
+from lastgood_server.node.archive.deltas import StateRef
+from lastgood_server.node.archive.gaps import Gap, Kind
+from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.sample_copy import Offer
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.reads.pinned import PinnedVersion
+
+
+class Reads(Protocol):
+    """Reads of this node's own history; see cluster/service/reading/reads.py."""
+
+    history: History
+
+    async def pin_own(self, space: str, lvc: int) -> PinnedVersion: ...
+
+    async def own_steps(self, pinned: PinnedVersion, steps_max: int) -> list[Back]: ...
+
+
+def _offers(archive: Archive, query: messages.GetSamples, knows_gaps: bool) -> list[tuple[Offer | None, bool]] | None:
+    def has_no_gap(runs: Runs, gap: Gap) -> bool:
+        return runs.gaps.is_complete and not runs.gaps.overlap(Kind.SAMPLES, gap)
+
+    failures, offers = archive.failures, list[tuple[Offer | None, bool]]()
+    for gap in query.gaps:
+        offer = partial(sample_copy.offer_for, gap=gap, since_ms=query.since_ms, with_rows=query.with_rows)
+        is_whole = knows_gaps and archive.changes.do(partial(has_no_gap, gap=gap), False)
+        offers.append((archive.of_samples(gap.uid, offer, None), is_whole))
+    return offers if archive.samples.opened is not None and archive.failures == failures else None
+
+
+def _part_of(state: StateRef, query: messages.GetSample | messages.GetPages) -> object:
+    if isinstance(query, messages.GetSample):
+        return messages.SampleFacts(state.epoch, state.size, state.checksum(), sorted(state.leaves))
+    digests = enumerate(query.digests, query.first)
+    return {page: bytes(state.page(page)) for page, digest in digests if page_digest(state.page(page)) != digest}
+
+
+class HistoryServer:
+    """Loop thread only."""
+
+    def __init__(
+        self, reads: Reads, *, archivist: Archivist | None, machine: StateMachine, metrics: Metrics, replica: Replica
+    ) -> None:
+        self._reads, self._archivist, self._machine = reads, archivist, machine
+        self._metrics, self._replica = metrics, replica
+
+    async def read_history(self, args: messages.ReadHistory, reply: Reply) -> None:
+        if self._archivist is not None:
+            await self._archivist.thread.quiet()
+        response = None if self._replica.state_invalid else await self._respond(args.query)
+        if response is None:
+            raise ProblemError("conflict", "this node cannot read that history now")
+        body = messages.encode(response)
+        if isinstance(args.query, messages.COPYING):
+            self._metrics.add("history_sent_bytes", len(body))
+        reply(Answer(200, body))
+
+    async def _respond(self, query: messages.Query) -> object:
+        history = self._reads.history
+        archivist = self._archivist if self._archivist is not None and self._archivist.is_enabled else None
+        match query:
+            case messages.GetCoverage(uid, low, high):
+                return await history.own_coverage(uid, low, high) if self._has(uid, high) else None
+            case messages.GetAuthors(uid, low, high):
+                return await history.own_authors(uid, low, high)
+            case messages.GetVersions(uid, start, stop, step):
+                return await history.versions(uid, range(start, stop, step), is_local=True)
+            case messages.GetSteps():
+                return await self._steps(query)
+            case messages.GetRuns():
+                return (run_copy.Parcel([], []), True) if archivist is None else await self._runs(archivist, query)
+            case messages.GetSamples():
+                return [(None, False)] * len(query.gaps) if archivist is None else await self._samples(archivist, query)
+        if archivist is None or (state := await archivist.state_of(query.uid, query.lvc)) is None:
+            return None
+        return await archivist.thread.do(partial(_part_of, state, query))
+
+    def _has(self, uid: int, lvc: int) -> bool:
+        """Tells whether this node has applied that version. It may lag behind the one that asks."""
+        key = self._machine.of_versions.key_of(uid)
+        present = None if key is None else self._machine.of_versions.present(key)
+        return present is not None and present[2] >= lvc
+
+    async def _steps(self, query: messages.GetSteps) -> list[Back] | None:
+        if (key := self._machine.of_versions.key_of(query.uid)) is None:
+            return None
+        pinned = await self._reads.pin_own(key, query.lvc)
+        first = await self._reads.own_steps(pinned, 1) if pinned.uid == query.uid else []
+        return await self._reads.own_steps(pinned, query.steps_max) if first and first[0].lvc > query.above else []
+
+    async def _runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
+        has_applied = self._machine.applied_index >= query.index
+        await archivist.recorder.catch_up({gap.uid: gap.high for gap in query.gaps})
+        pack = partial(
+            run_copy.parcel_for, gaps=query.gaps, since_ms=query.since_ms, unthinned_at_ms=query.unthinned_at_ms
+        )
+        parcel: run_copy.Parcel | None = await archivist.thread.do(partial(archivist.archive.changes.do, pack, None))
+        return None if parcel is None else (parcel, has_applied and not archivist.error)
+
+    async def _samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
+        if self._machine.applied_index < query.index:
+            return None
+        return await archivist.thread.do(partial(_offers, archivist.archive, query, archivist.recorder.knows_gaps))

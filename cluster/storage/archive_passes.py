@@ -1,0 +1,93 @@
+"""Schedules the passes over the whole archive (node/archive/inspection.py). Runs on the node's loop."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from lastgood_server.cluster.storage.archive_thread import REST, ArchiveThread
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.node.archive import inspection
+from lastgood_server.node.archive.deltas import StateRef
+from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.shelves import DAY_MS, KEPT_MS, MINUTE_MS
+from lastgood_server.node.archive.store import Head
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.undo.record import exact_bytes_max
+
+log = get_log("cluster.archivist")
+
+HOUR_MS: Final = 60 * MINUTE_MS
+ERASURES_PER_AGE: Final = 24  # old history is erased this often within its maximum age, and at least every hour
+SET_ASIDE_MS_MAX: Final = DAY_MS  # with a maximum age; the content of a corrupt file cannot be erased selectively
+DAMAGES_MAX: Final = 100  # in one report
+
+
+def _anchor_at_head(samples: Samples, head: Head, state: StateRef) -> None:
+    if samples.head(state.uid, "lvc = ?", head.lvc) == head and samples.anchor(state._replace(at_ms=head.made_ms)):
+        samples.move_anchor(state.uid, head)
+
+
+class ArchivePasses:
+    """Loop thread only. `state_of(uid, lvc)` rebuilds a sampled state."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        archive: Archive,
+        thread: ArchiveThread,
+        state_of: Callable[[int, int], Awaitable[StateRef | None]],
+        wall_ms: Callable[[], int],
+        age_ms_max: int | None,
+    ) -> None:
+        self._machine, self._archive, self._thread = machine, archive, thread
+        self._state_of, self._wall_ms, self.age_ms_max = state_of, wall_ms, age_ms_max
+        self._erased_ms = 0
+        self._scrubbed_ms = wall_ms() - DAY_MS + HOUR_MS  # the first scrub begins an hour after the start
+
+    @property
+    def horizon_ms(self) -> int:
+        """Time before which no history is kept. By this node's clock, because that of an idle cluster stands still."""
+        return max(0, self._wall_ms() - min(self.age_ms_max or KEPT_MS[-1], KEPT_MS[-1]))
+
+    async def tick(self) -> None:
+        archive, runs = self._archive, self._archive.changes.opened
+        if runs is None:
+            return
+        if not runs.gaps.is_complete:
+            await self._thread.do_steps(inspection.list_old_gaps(archive))
+        every_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_AGE)
+        if abs((now_ms := self._wall_ms()) - self._erased_ms) >= every_ms:
+            self._erased_ms, horizon_ms = now_ms, self.horizon_ms
+            await self._thread.do(partial(archive.changes.do, lambda runs: runs.gaps.expire(horizon_ms), None))
+            if self.age_ms_max is not None:
+                await self._erase(now_ms - self.age_ms_max, now_ms - min(self.age_ms_max, SET_ASIDE_MS_MAX))
+
+    async def _erase(self, before_ms: int, set_aside_before_ms: int) -> None:
+        archive, thread, bytes_max = self._archive, self._thread, exact_bytes_max(self._machine.registry.level)
+        find = partial(inspection.stranded_heads, before_ms=before_ms, exact_bytes_max=bytes_max)
+        heads: list[tuple[int, Head]] = await thread.do(partial(archive.samples.do, find, []))
+        for uid, head in heads:
+            if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
+                await thread.do_gently(
+                    partial(archive.samples.do, partial(_anchor_at_head, head=head, state=state), None)
+                )
+        await thread.do_steps(inspection.erase(archive, before_ms, bytes_max))
+        for file in archive.files:
+            await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
+
+    async def scrub(self) -> None:
+        """Verifies the archive once a day, so that damage is refilled while the other members still have it."""
+        if abs(self._wall_ms() - self._scrubbed_ms) >= DAY_MS:
+            await self.verify(REST)
+
+    async def verify(self, rest: int = 0) -> list[str]:
+        """Reads the whole archive and returns the damage that was found."""
+        damages: dict[str, None] = {}
+        self._scrubbed_ms = self._wall_ms()
+        await self._thread.do_steps(inspection.check(self._archive, damages.setdefault), rest)
+        if damages:
+            log.warning("archive.damaged", reason=next(iter(damages)), damages=len(damages))
+        return [*damages][:DAMAGES_MAX]

@@ -1,0 +1,207 @@
+"""Drafts: runs with their content, before they are encoded in a block. They are created, cut and thinned here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+import zstandard
+
+from lastgood_server.node.archive import blocks
+from lastgood_server.node.archive.blocks import Block, Encoded, Entry
+from lastgood_server.node.archive.deltas import BrokenDelta
+from lastgood_server.node.archive.records import (
+    AT_MS,
+    EPOCH,
+    FLAGS,
+    NO_RECORDS,
+    SIZE,
+    SIZE_BEFORE,
+    UNDOES_ALL,
+    UNDOES_MEDIUM,
+    UNDOES_SMALL,
+    WRITTEN,
+    Records,
+    joined,
+    prefix_bytes_of,
+    undo_small,
+)
+from lastgood_server.node.archive.run import (
+    ALL_IMAGES,
+    ALL_STATES,
+    HAS_IMAGES,
+    HAS_STATE,
+    Newest,
+    Run,
+)
+from lastgood_server.node.archive.shelves import (
+    IMAGES,
+    SPANS_MS,
+)
+from lastgood_server.node.archive.step import Authored, add_authors
+from lastgood_server.node.undo.record import MEDIUM_BYTES, SMALL_BYTES
+
+CHANGE_BYTES: Final = 64  # counted for a change, in addition to its images
+RUN_BYTES: Final = 4 << 20  # a run with more images is split, because a read decompresses all of them
+
+
+class Draft(NamedTuple):
+    """A run with its content. `state`: the leading bytes of the state after its changes, or the state before them if
+    the run is thinned."""
+
+    run: Run
+    epoch: int
+    state: bytes | None
+    records: Records = NO_RECORDS
+
+    @classmethod
+    def read(cls, run: Run, block: Block, number: int) -> Draft:
+        entry = block.entry(number)
+        return cls(run, entry.epoch, entry.state, block.records(number) if entry.changes else NO_RECORDS)
+
+    @property
+    def nbytes(self) -> int:
+        """Approximate size before compression."""
+        images = self.records.images.tolist()
+        return len(self.state or b"") + sum(map(len, images)) + CHANGE_BYTES * (1 + len(images))
+
+
+def encoded(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor) -> Encoded:
+    """Encodes runs of one level as one block."""
+    entries = [Entry(run.uid, run.lvc, len(records.heads), epoch, state) for run, epoch, state, records in drafts]
+    changes = joined([draft.records for draft in drafts if draft.records is not NO_RECORDS])
+    return blocks.encode(entries, changes, compressor)
+
+
+def draft_of(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> Draft:
+    """Decides what is kept of these changes. `state`: the first `prefix_bytes` of the state after them. `has_images`:
+    the images of larger states are kept too."""
+    heads, epoch = records.heads, int(records.heads[-1, EPOCH])
+    sizes, flags = [*heads[:, SIZE_BEFORE].tolist(), int(heads[-1, SIZE])], heads[:, FLAGS].tolist()
+    is_medium = max(sizes) > SMALL_BYTES and all(map(UNDOES_MEDIUM.__and__, flags))
+    if not (is_medium and prefix_bytes == MEDIUM_BYTES):
+        prefix_bytes = SMALL_BYTES
+        heads[:, FLAGS] &= ~UNDOES_MEDIUM
+    fits = max(sizes) <= prefix_bytes
+    state = state[:prefix_bytes] if state is not None and min(sizes) <= prefix_bytes else None
+    run.level, run.flags = 0, 0 if state is None else HAS_STATE
+    if state is None and (fits or not has_images):
+        return Draft(run, epoch, None, records.without_images())
+    if fits:
+        run.flags |= HAS_IMAGES | (ALL_STATES | ALL_IMAGES) * all(map(UNDOES_SMALL.__and__, flags))
+    elif has_images:
+        wanted = (UNDOES_SMALL if size <= prefix_bytes and state is not None else UNDOES_ALL for size in sizes)
+        run.level = IMAGES
+        run.flags |= HAS_IMAGES | ALL_IMAGES * all(map(int.__and__, flags, wanted))
+    else:
+        for number in range(len(heads)):
+            records.clip(number, prefix_bytes)
+    return Draft(run, epoch, state, records)
+
+
+def without_large_images(draft: Draft) -> Draft:
+    prefix_bytes = prefix_bytes_of(draft.records.heads)
+    return draft_of(draft.run, draft.records, draft.state, has_images=False, prefix_bytes=prefix_bytes)
+
+
+def part_of(draft: Draft, low: int, high: int) -> Draft:
+    """Returns the changes of a run after the version `low`, up to `high`. Raises BrokenDelta."""
+    run, _, state, records = draft
+    if (low, high) == (run.lvc, run.last):
+        return draft
+    if not run.has_heads:
+        return _part_of_thinned(draft, low, high)
+    start, stop, heads = low - run.lvc, high - run.lvc, records.heads
+    prefix_bytes = prefix_bytes_of(heads)
+    if state is not None and (heads[stop:, FLAGS] & UNDOES_SMALL).all():
+        older = memoryview(bytearray(state.ljust(prefix_bytes, b"\0")))
+        for number in range(len(heads) - 1, stop - 1, -1):
+            undo_small(older, records.ranges[number], records.images[number])
+        state = bytes(older[: int(heads[stop - 1, SIZE])])
+    else:
+        state = None
+    changes = records.take(np.arange(start, stop))
+    part = Run.of(changes.heads, int(heads[start - 1, AT_MS]) if start else run.since_ms)
+    part.streak = 0 if start else run.streak
+    return draft_of(part, changes, state, has_images=bool(run.flags & HAS_IMAGES), prefix_bytes=prefix_bytes)
+
+
+def _part_of_thinned(draft: Draft, low: int, high: int) -> Draft:
+    """A thinned run has no single changes, so its part keeps the times of the whole run as bounds. Changes that cannot
+    be attributed to either side of the cut get the unknown author 0."""
+    run = draft.run
+    authors = {author: own for author, own in run.authors.items() if low < own.oldest and own.newest <= high}
+    if unknown := high - low - sum(own.changes for own in authors.values()):
+        author = next(iter(run.authors)) if len(run.authors) == 1 else 0
+        add_authors(authors, [(author, Authored(unknown, low + 1, high, run.first_ms, run.last_ms))])
+    part = msgspec.structs.replace(run, lvc=low, last=high, authors=authors, streak=0)
+    if low == run.lvc:
+        if high == low + 1:
+            part.last_ms, part.last_index = run.first_ms, run.first_index
+        return draft._replace(run=part)
+    if low + 1 == run.last:
+        part.first_ms, part.first_index = run.last_ms, run.last_index
+    part.flags, part.since_ms = 0, part.first_ms
+    return Draft(part, draft.epoch, None)
+
+
+def split(draft: Draft) -> list[Draft]:
+    """Splits a run into parts of about RUN_BYTES, oldest first."""
+    if int(draft.records.heads[:, WRITTEN].sum()) <= RUN_BYTES:
+        return [draft]
+    units = np.cumsum([*map(len, draft.records.images)]) // RUN_BYTES
+    parts, first = list[Draft](), draft.run.lvc
+    with suppress(BrokenDelta):  # the rest stays in one piece, and the read that meets the change reports it
+        for middle in (first + 1 + np.flatnonzero(np.diff(units)))[::-1].tolist():
+            newer, draft = part_of(draft, middle, draft.run.last), part_of(draft, first, middle)
+            parts.append(newer)
+    return [draft, *parts[::-1]]
+
+
+def _unit(at_ms: Any, level: int) -> Any:
+    """Returns the minute, hour or day at whose beginning a change at that time had not happened yet."""
+    return (at_ms - 1) // SPANS_MS[level]
+
+
+def coarser(run: Run, block: Block, number: int) -> list[Run]:
+    """Returns a run as runs of the next level: one for each minute that it touches."""
+    if not run.has_heads or _unit(run.first_ms, 1) == _unit(run.last_ms, 1):
+        run.level, run.block = run.level + 1, 0
+        return [run]
+    heads = block.heads[block.changes(number)]
+    units, found = _unit(heads[:, AT_MS], 1), []
+    before = Newest(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
+    for start, stop in pairwise([0, *((units[1:] != units[:-1]).nonzero()[0] + 1).tolist(), len(heads)]):
+        found.append(part := Run.of(heads[start:stop], 0))
+        part.follow(before)
+        part.level, before = 1, part.newest()
+    return found
+
+
+def with_states(parts: Sequence[Run], block: Block, number: int) -> list[Draft]:
+    """Gives the thinned parts of a run the state before each, if the run has it."""
+    states, wanted = dict[int, bytes](), {part.lvc for part in parts}
+    if 0 in wanted and block.begins_empty(number):  # a short game: none of its changes has to be undone
+        states[0] = b""
+        wanted.remove(0)
+    with suppress(BrokenDelta):
+        for lvc, size, state in block.small_states(number, min(wanted)) if wanted else ():
+            if lvc in wanted and size <= len(state):
+                states[lvc] = bytes(state[:size])
+    for part in parts:
+        part.flags = HAS_STATE * (part.lvc in states)
+    return [Draft(part, block.epoch(number, part.lvc), states.get(part.lvc)) for part in parts]
+
+
+def joins(before: Run, run: Run) -> bool:
+    """Makes a thinned run a part of the one before it, if that begins in the same minute, hour or day."""
+    level = run.level
+    if before.level < level or before.last != run.lvc or _unit(before.first_ms, level) != _unit(run.first_ms, level):
+        return False
+    before.last, before.last_ms, before.last_index = run.last, run.last_ms, run.last_index
+    add_authors(before.authors, run.authors.items())
+    return True

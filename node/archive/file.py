@@ -1,0 +1,129 @@
+"""One SQLite file of the archive, and the handling of its errors. No error may stop the node or delete history.
+
+| error | consequence |
+| --- | --- |
+| a damaged block | only that block is deleted, and its runs become gaps |
+| a corrupt file | the file is moved to DAMAGED_DIRECTORY, and an empty one takes its place |
+| any other, such as a lock or a full disk | the transaction is rolled back, and the file is opened again |
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
+
+import zstandard
+
+from lastgood_server.node.archive.blocks import DamagedBlock
+from lastgood_server.node.archive.database import Database, UnknownFormat
+from lastgood_server.node.archive.deltas import BrokenDelta
+from lastgood_server.wal.disk import Disk
+
+DAMAGED_DIRECTORY: Final = "archive-damaged"
+SET_ASIDE_MAX: Final = 2  # copies of each file; the oldest is deleted first
+SUFFIXES: Final = ("-journal", "-wal", "")
+# SQLITE_ERROR reports a missing table or column, and thus a damaged schema.
+CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+UNDECODABLE: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
+ERRORS: Final = (sqlite3.Error, OSError, *UNDECODABLE)
+
+T = TypeVar("T")
+D = TypeVar("D", bound=Database)
+Connect = Callable[[str], sqlite3.Connection]
+
+
+class File(Generic[D]):
+    """One file of the archive, which may be closed. `on_damage` is called with each error that has cost history."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        directory: str,
+        name: str,
+        connect: Connect,
+        make: Callable[[sqlite3.Connection], D],
+        on_damage: Callable[[Exception], None],
+    ) -> None:
+        self.name = name
+        self.opened: D | None = None
+        self.nbytes = 0
+        self.beginnings = 0  # how often it has started empty again
+        self.failures = 0  # errors that rolled a transaction back or prevented opening
+        self.error = ""  # the last of them
+        self.erases = False  # whether deleted rows are overwritten with zeros
+        self.now_ms = 0  # wall time, for the names of files that are set aside
+        self._disk, self._connect, self._make, self._on_damage = disk, connect, make, on_damage
+        self._directory, self._path, self._aside = directory, f"{directory}/{name}", f"{directory}/{DAMAGED_DIRECTORY}"
+        self._connection: sqlite3.Connection | None = None
+
+    def open(self) -> None:
+        if self.opened is None:
+            try:
+                self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
+                self._connection = self._connect(self._path)
+                self.opened = self._make(self._connection)
+                if self.erases:
+                    self.opened.ask("PRAGMA secure_delete=ON")
+            except ERRORS as error:
+                self._fail(error)
+
+    def do(self, work: Callable[[D], T], otherwise: Any) -> T:
+        """Runs a task with the file. Returns `otherwise` if the file is closed or the task fails."""
+        fallback: T = otherwise
+        try:
+            return fallback if self.opened is None else work(self.opened)
+        except (DamagedBlock, BrokenDelta) as error:
+            self._on_damage(error)
+        except ERRORS as error:
+            self._fail(error)
+            self.open()  # at once, because reads still work on a full disk
+        return fallback
+
+    def close(self) -> None:
+        if self.opened is not None:
+            with suppress(sqlite3.Error):
+                self.opened.commit()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        connection, self._connection, self.opened = self._connection, None, None
+        if connection is not None:
+            with suppress(sqlite3.Error):
+                connection.close()
+
+    def _fail(self, error: Exception) -> None:
+        self.failures, self.error = self.failures + 1, f"{self.name}: {error}"
+        error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
+        self._disconnect()
+        if isinstance(error, UNDECODABLE) or getattr(error, "sqlite_errorcode", 0) & 0xFF in CORRUPT_CODES:
+            with suppress(OSError):  # the file stays, and the next error moves it
+                self._set_aside()
+                self._on_damage(error)
+
+    def _set_aside(self) -> None:
+        disk = self._disk
+        disk.makedirs(self._aside)
+        times_ms = self._set_aside_at()
+        at_ms = max([self.now_ms, *(earlier_ms + 1 for earlier_ms in times_ms)])
+        for suffix in SUFFIXES:
+            if disk.exists(self._path + suffix):
+                disk.rename(self._path + suffix, f"{self._aside}/{at_ms}-{self.name}{suffix}")
+        self.beginnings, self.nbytes = self.beginnings + 1, 0
+        for directory in (self._aside, self._directory):
+            disk.fsync_dir(directory)
+        self.delete_set_aside([*times_ms, at_ms][-SET_ASIDE_MAX:][0])
+
+    def _set_aside_at(self) -> list[int]:
+        names = self._disk.listdir(self._aside) if self._disk.exists(self._aside) else []
+        parts = (name.partition("-") for name in names)
+        return sorted({int(at_ms) for at_ms, _, name in parts if at_ms.isdecimal() and name.startswith(self.name)})
+
+    def delete_set_aside(self, before_ms: int) -> None:
+        """Deletes the corrupt copies that were set aside before that time. Raises OSError."""
+        for at_ms in self._set_aside_at():
+            for path in (f"{self._aside}/{at_ms}-{self.name}{suffix}" for suffix in SUFFIXES):
+                if at_ms < before_ms and self._disk.exists(path):
+                    self._disk.unlink(path)

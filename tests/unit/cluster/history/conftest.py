@@ -1,0 +1,19 @@
+import pytest
+
+from lastgood_server.cluster.storage import recorder
+from tests.unit.cluster.history.members import Members
+
+
+@pytest.fixture
+def cluster_of(tmp_path, monkeypatch):
+    """Makes `Members`, and closes their archives after the test."""
+    monkeypatch.setattr(recorder, "ASKED_AT_ONCE", 10_000)  # the clock stands still while a read waits for its turn
+    made = []
+
+    def make(sizes, **options):
+        made.append(Members(tmp_path, sizes, **options))
+        return made[-1]
+
+    yield make
+    for members in made:
+        members.close()

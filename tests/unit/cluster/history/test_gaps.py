@@ -1,0 +1,236 @@
+"""A member that has missed history reads it from the others, fills its gaps, and never takes a gap for "no changes"."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from lastgood.requests import ListVersions
+from lastgood_server.cluster.answer import Answer, rfc3339
+from lastgood_server.cluster.history import messages
+from lastgood_server.cluster.history.complete import MissingHistory
+from lastgood_server.node.archive import run_copy, sample_copy
+from lastgood_server.node.archive.shelves import MINUTE_MS
+from lastgood_server.node.log.commands import DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+
+ROOMS = {"small": 900, "room": 20_000}
+WORLD = {"world": 300_000}
+COMPLETE = ["complete"] * 3
+DAY_S = 86_400
+
+
+async def with_gap(members, member, turns=6, seconds=7):
+    await members.play(3)
+    await member.stop()
+    await members.play(turns, seconds)
+    member.return_by_transfer()
+    await members.play(3)
+
+
+async def assert_has_everything(members, member):
+    for peer in member.peers():
+        peer.is_reachable = False
+    for name in members.sizes:
+        assert await member.walk(name) == members.every_version(name)
+        assert await member.authors(name) == members.authors(name)
+    for peer in member.peers():
+        peer.is_reachable = True
+
+
+async def assert_has_each_minute(members, member, until_ms):
+    for name, versions in members.versions.items():
+        for at_ms in range(versions[0].at_ms + MINUTE_MS, until_ms, MINUTE_MS):
+            assert await member.has(name, at_ms, slack_ms=2_000), (member.id, name, at_ms - versions[0].at_ms)
+
+
+async def listed_versions(member, name, before=None):
+    answers = []
+    await member.reads.list_versions(ListVersions(space=name, before=before), answers.append)
+    return [row.lvc for row in answers[0].body], answers[0].next
+
+
+@pytest.mark.promise(of="history")
+async def test_gap_is_read_from_another_member_and_refused_without_one(cluster_of):
+    members = cluster_of(ROOMS)
+    first, second, third = members.all
+    await with_gap(members, third)
+    first.is_reachable = False
+    for name in ROOMS:
+        assert await third.walk(name) == members.every_version(name)
+        assert await third.authors(name) == members.authors(name)
+        assert await listed_versions(third, name) == ([*range(25, 0, -1)], None)
+    second.is_reachable = False
+    with pytest.raises(MissingHistory, match="not on any reachable member"):
+        await third.walk("room")
+    with pytest.raises(MissingHistory):
+        await third.reads.pin_or_before("room", rfc3339(members.versions["room"][14].at_ms), "linearizable")
+    assert await listed_versions(third, "room") == ([*range(25, 19, -1)], "before=20")
+    with pytest.raises(MissingHistory):
+        await listed_versions(third, "room", before=20)
+    assert (await members.fill())[2] == "waiting" and third.filler.status().waiting_for == ["n1", "n2"]
+    assert third.archivist.kept()[0].reason == "gap"
+    second.is_reachable = True
+    assert await members.fill() == COMPLETE
+    await assert_has_everything(members, third)
+    assert third.archivist.kept()[0] == (DAY_S, None, None) and not third.archive.losses
+
+
+@pytest.mark.promise(of="history")
+@pytest.mark.parametrize("level", [6, 7])
+async def test_history_survives_the_replacement_of_all_members(cluster_of, level):
+    members = cluster_of(ROOMS | WORLD, level=level)
+    await members.play(6, seconds=25)
+    for member in members.all:
+        await member.replace()
+        assert await members.fill() == COMPLETE
+    await assert_has_everything(members, members.all[2])
+    until_ms = members.wall_ms
+    await members.wait(2 * DAY_S)
+    await assert_has_each_minute(members, members.all[2], until_ms)
+
+
+async def test_members_with_different_gaps_complete_each_other(cluster_of):
+    members = cluster_of(ROOMS)
+    for member in members.all[:2]:
+        await with_gap(members, member, turns=3)
+    await members.all[2].replace()
+    await members.wait(1)
+    assert await members.all[2].walk("room") == members.every_version("room")
+    assert await members.all[2].authors("room") == members.authors("room")
+    assert await members.fill() == COMPLETE
+    for member in members.all:
+        await assert_has_everything(members, member)
+
+
+async def test_gap_that_no_member_can_fill_is_reported_as_lost(cluster_of):
+    members = cluster_of(ROOMS, count=1)
+    (member,) = members.all
+    await with_gap(members, member, seconds=30)
+    assert await members.fill() == ["complete"] and member.filler.status().lost_gaps == 2
+    assert member.archive.last_loss.reason == "gap"
+    with pytest.raises(MissingHistory, match="no member can fill"):
+        await member.walk("room")
+    assert (await member.reads.pin_or_before("room", "lvc:12", "linearizable")).lvc == 7
+
+
+@pytest.mark.parametrize("undo_bytes", [0, 1 << 20])
+async def test_gap_of_release_0_6_is_found_and_filled_after_it_was_thinned(cluster_of, undo_bytes):
+    members = cluster_of(ROOMS, level=6, undo_bytes=undo_bytes)
+    third = members.all[2]
+    await with_gap(members, third, turns=9, seconds=25)
+    until_ms = members.wall_ms
+    await members.wait(70)
+    for name, size in [*ROOMS.items()] * 3:
+        members.change(Tx(name, [(0, bytes(size))] * (1 + undo_bytes // size // 2)))  # empties the undo window
+    await members.wait(1)
+    await members.wait(2 * DAY_S)
+    await third.stop()
+    with closing(sqlite3.connect(third.folder / "changes.sqlite")) as file:
+        file.executescript("DROP TABLE gap; DROP TABLE listed")
+    third.open()
+    assert await members.fill() == COMPLETE
+    await assert_has_each_minute(members, third, until_ms)
+    assert await third.authors("small") == members.authors("small")
+
+
+async def test_copy_resumes_after_a_restart_and_ignores_damaged_responses(cluster_of, monkeypatch):
+    monkeypatch.setattr(run_copy, "PARCEL_BYTES", 1)
+    members, received = cluster_of({"small": 900}), []
+    await members.play(12, seconds=61)
+    third = members.all[2]
+    await third.replace()
+    members.all[1].is_reachable = False
+
+    def damage_after_four(args, answer):
+        if len(received) == allowed:
+            return Answer(200, answer.body[:-5] + bytes([answer.body[-5] ^ 1]) + answer.body[-4:])
+        if isinstance(args.query, messages.GetRuns):
+            received.extend(rows[0][1] for _, rows in messages.decode(args.query, answer.body)[0].blocks)
+        return answer
+
+    members.tamper, allowed = damage_after_four, 4
+    assert (await members.fill())[2] == "waiting"
+    third.kill()
+    third.open()
+    allowed = None
+    assert await members.fill() == COMPLETE
+    assert len(received) > 8 and received == sorted({*received}, reverse=True), "newest first, and none twice"
+    await assert_has_everything(members, third)
+
+
+async def test_history_of_a_diverged_member_is_rejected(cluster_of):
+    members = cluster_of({"small": 900})
+    first, _, third = members.all
+    await third.stop()
+    for member in members.all:
+        member.rig.apply(Tx("small", [(900, b"wrong" if member is first else b"right")]))
+    members.all.append(members.all.pop(0))  # the model follows the first member
+    await members.play(2)
+    members.all.insert(0, members.all.pop())
+    third.return_by_transfer()
+    await members.play(2)
+    assert await members.fill() == COMPLETE
+    assert (await third.version("small", 3)).endswith(b"right")
+
+
+async def test_member_with_a_small_archive_gives_the_same_result(cluster_of):
+    members = cluster_of({"room": 100_000})
+    first, second, third = members.all
+    first.archivist._bytes_max = 4 << 20
+    for _ in range(60):
+        members.change(Tx("room", [(0, members.rng.randbytes(100_000))]))
+        await members.wait(10)
+    assert first.archivist.kept()[0].reason == "archive_full"
+    assert len(await first.walk("room", "stale")) < 60
+    assert await first.walk("room") == await second.walk("room") == members.every_version("room")
+    await third.replace()
+    assert await members.fill() == COMPLETE
+    await assert_has_everything(members, third)
+
+
+async def test_history_of_a_deleted_space_is_copied(cluster_of):
+    members = cluster_of(ROOMS | WORLD)
+    await members.play(4)
+    members.apply(*map(DeleteSpaceOp, members.sizes))
+    await members.all[2].replace()
+    assert await members.fill() == COMPLETE
+    for name, versions in members.versions.items():
+        assert (await members.all[2].reads.pin(name, rfc3339(versions[4].at_ms + 1), "stale")).lvc == 4
+
+
+async def test_copy_pauses_while_the_disk_is_nearly_full(cluster_of):
+    members = cluster_of(ROOMS)
+    third = members.all[2]
+    await with_gap(members, third)
+    third.disk.needed_bytes = third.disk.free_bytes
+    assert (await members.fill())[2] == "full"
+    third.disk.needed_bytes = 0
+    assert await members.fill() == COMPLETE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+async def test_members_converge_after_random_outages(cluster_of, monkeypatch, seed):
+    monkeypatch.setattr(run_copy, "PARCEL_BYTES", 1 << 20 if seed % 2 else 2_000)
+    monkeypatch.setattr(sample_copy, "DELTAS_MAX", 4_096 if seed % 2 else 3)
+    members = cluster_of(ROOMS | WORLD, seed=seed, level=7 if seed % 4 else 6, undo_bytes=3_000 * (seed % 3))
+    rng = members.rng
+    members.apply(TakeSnapshotsOp(["small", "room"]))
+    for _ in range(6):
+        member = rng.choice(members.all)
+        await with_gap(members, member, rng.choice([1, 3, 8]), rng.choice([1, 25, 70]))
+        if seed % 4:
+            members.change(RollbackOp("room", snapshot="1"))
+        if rng.random() < 0.4:
+            assert await members.fill() == COMPLETE
+            await rng.choice(members.all).replace()
+            assert await members.fill() == COMPLETE
+    until_ms = members.wall_ms
+    await members.wait(70)
+    if seed < 8:
+        assert await members.fill() == COMPLETE
+        await assert_has_everything(members, rng.choice(members.all))
+    await members.wait(2 * DAY_S)
+    assert await members.fill() == COMPLETE
+    for member in members.all:
+        await assert_has_each_minute(members, member, until_ms)

@@ -1,0 +1,98 @@
+"""States of up to 256 KiB are stored once and exactly, and no history outlives the maximum age."""
+
+import pytest
+
+from lastgood_server.node.archive import drafts, records
+from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
+from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.levels import LEVEL, Build
+from tests.tiers import slow_after
+from tests.unit.cluster.history.test_gaps import (
+    DAY_S,
+    ROOMS,
+    WORLD,
+    assert_has_each_minute,
+    assert_has_everything,
+    with_gap,
+)
+from tests.unit.cluster.storage.archiving import digest
+
+
+@pytest.mark.promise(of="history")
+@pytest.mark.parametrize("seed", slow_after(2, range(8)))
+async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster_of, monkeypatch, seed):
+    monkeypatch.setattr(records, "GATHERED_BYTES_MAX", 3 << 20)
+    monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", 100_000)
+    monkeypatch.setattr(drafts, "RUN_BYTES", 300_000)
+    members = cluster_of({f"room-{number}": 5_000 for number in range(6)}, count=1, seed=seed)
+    (member,), rng, exact = members.all, members.rng, []
+    sizes = [0, 3_000, 5_000, 200_000, 256 << 10, 400_000 if seed % 2 else 90_000]
+    members.apply(TakeSnapshotsOp([*members.sizes]))
+    for _ in range(20):
+        for name in members.sizes:
+            size = rng.choice(sizes)
+            save = Tx(name, [(size // 9, rng.randbytes(size - size // 9))] * (size > 0), size=size)
+            members.change(RollbackOp(name, snapshot="1") if rng.random() < 0.2 else save)
+            exact += [(name, len(members.versions[name]) - 1)] * (member.rig.machine.space(name).size <= 256 << 10)
+        await members.wait(7)
+    for name, lvc in exact:
+        assert digest(await member.version(name, lvc)) == members.versions[name][lvc].digest
+    if not seed % 2:
+        assert member.archive.samples.opened.uids(0, 9) == [] and member.archivist.kept()[0].seconds == DAY_S
+        await assert_has_everything(members, member)
+
+
+async def test_room_that_changes_little_does_not_store_its_state_every_minute(cluster_of):
+    members = cluster_of({"room": 100_000}, count=1)
+    (member,) = members.all
+    await members.play(32, seconds=60)
+    until_ms = members.wall_ms
+    for _ in range(2):
+        assert member.archive.changes.opened.sizes()[0] < 600_000
+        await members.wait(2 * DAY_S)
+    await assert_has_each_minute(members, member, until_ms)
+    assert len(await member.walk("room")) >= 32
+
+
+async def test_history_continues_when_the_feature_level_is_raised(cluster_of):
+    members = cluster_of(ROOMS, count=1, level=6)
+    await members.play(8, seconds=20)
+    members.apply(RaiseLevel(Build(LEVEL, "")))
+    await members.play(8, seconds=20)
+    await assert_has_everything(members, members.all[0])
+    until_ms = members.wall_ms
+    await members.wait(2 * DAY_S)
+    await assert_has_each_minute(members, members.all[0], until_ms)
+
+
+@pytest.mark.parametrize("age_s", [240, 28 * DAY_S])
+async def test_replaced_data_is_erased_after_the_maximum_age(cluster_of, age_s):
+    """The secret is random, so that compression leaves it recognizable in the files."""
+    members = cluster_of(ROOMS | WORLD, count=2, age_ms_max=1_000 * age_s)
+    (limited, unlimited), secret = members.all, members.rng.randbytes(3_000)
+    unlimited.archivist.passes.age_ms_max = None
+
+    def has_secret(member):
+        return any(secret[at : at + 40] in content for content in member.files().values() for at in (800, 2_000))
+
+    await members.wait(0)
+    for content in (secret, bytes(len(secret))):
+        for name, size in members.sizes.items():
+            members.change(Tx(name, [(size, content)]))
+        await members.play(2, seconds=age_s // 8)
+    removed_ms = members.versions["room"][7].at_ms
+    await with_gap(members, limited, turns=2)
+    await members.fill()
+    assert has_secret(limited)
+    (limited.folder / DAMAGED_DIRECTORY).mkdir()
+    (limited.folder / DAMAGED_DIRECTORY / f"{removed_ms}-changes.sqlite").write_bytes(secret)
+    await members.wait((removed_ms - members.wall_ms) // 1_000 + age_s + 2)
+    assert not any((limited.folder / DAMAGED_DIRECTORY).iterdir())
+    for _ in range(2):
+        assert not has_secret(limited) and has_secret(unlimited)
+        for name, versions in members.versions.items():
+            assert not await limited.has(name, removed_ms - 1)
+            assert await limited.has(name, versions[11].at_ms + age_s * 60, slack_ms=2_000), name
+        await limited.replace()
+        assert await members.fill() == ["complete"] * 2
+    assert limited.archivist.kept()[0].reason == ("max_age" if age_s < DAY_S else None)
