@@ -18,12 +18,17 @@ from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.wire import TokenBucket
+from lastgood_server.node.archive.shelves import MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.results import Refusal
 from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import World, digest
 
+ROOMS = {"small": 900, "room": 20_000}
+WORLD = {"world": 300_000}
+COMPLETE = ["complete"] * 3
+DAY_S = 86_400
 AUTHORS = [Author(None, "game", "::1"), Author(None, "shop", "::1")]
 
 
@@ -208,3 +213,27 @@ class Members:
             member.archivist.stop()
         for task in self._tasks:
             task.result()
+
+
+async def with_gap(members, member, turns=6, seconds=7):
+    await members.play(3)
+    await member.stop()
+    await members.play(turns, seconds)
+    member.return_by_transfer()
+    await members.play(3)
+
+
+async def assert_has_everything(members, member):
+    for peer in member.peers():
+        peer.is_reachable = False
+    for name in members.sizes:
+        assert await member.walk(name) == members.every_version(name)
+        assert await member.authors(name) == members.authors(name)
+    for peer in member.peers():
+        peer.is_reachable = True
+
+
+async def assert_has_each_minute(members, member, until_ms):
+    for name, versions in members.versions.items():
+        for at_ms in range(versions[0].at_ms + MINUTE_MS, until_ms, MINUTE_MS):
+            assert await member.has(name, at_ms, slack_ms=2_000), (member.id, name, at_ms - versions[0].at_ms)

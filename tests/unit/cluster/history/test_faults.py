@@ -10,7 +10,7 @@ from lastgood_server.cluster.storage import recorder
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY, SET_ASIDE_MAX
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.log.commands import Tx
-from tests.unit.cluster.history.test_gaps import (
+from tests.unit.cluster.history.members import (
     DAY_S,
     ROOMS,
     WORLD,

@@ -10,37 +10,16 @@ from lastgood_server.cluster.answer import Answer, rfc3339
 from lastgood_server.cluster.history import messages
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.node.archive import run_copy, sample_copy
-from lastgood_server.node.archive.shelves import MINUTE_MS
 from lastgood_server.node.log.commands import DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
-
-ROOMS = {"small": 900, "room": 20_000}
-WORLD = {"world": 300_000}
-COMPLETE = ["complete"] * 3
-DAY_S = 86_400
-
-
-async def with_gap(members, member, turns=6, seconds=7):
-    await members.play(3)
-    await member.stop()
-    await members.play(turns, seconds)
-    member.return_by_transfer()
-    await members.play(3)
-
-
-async def assert_has_everything(members, member):
-    for peer in member.peers():
-        peer.is_reachable = False
-    for name in members.sizes:
-        assert await member.walk(name) == members.every_version(name)
-        assert await member.authors(name) == members.authors(name)
-    for peer in member.peers():
-        peer.is_reachable = True
-
-
-async def assert_has_each_minute(members, member, until_ms):
-    for name, versions in members.versions.items():
-        for at_ms in range(versions[0].at_ms + MINUTE_MS, until_ms, MINUTE_MS):
-            assert await member.has(name, at_ms, slack_ms=2_000), (member.id, name, at_ms - versions[0].at_ms)
+from tests.unit.cluster.history.members import (
+    COMPLETE,
+    DAY_S,
+    ROOMS,
+    WORLD,
+    assert_has_each_minute,
+    assert_has_everything,
+    with_gap,
+)
 
 
 async def listed_versions(member, name, before=None):

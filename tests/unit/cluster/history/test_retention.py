@@ -7,7 +7,7 @@ from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from tests.tiers import slow_after
-from tests.unit.cluster.history.test_gaps import (
+from tests.unit.cluster.history.members import (
     DAY_S,
     ROOMS,
     WORLD,

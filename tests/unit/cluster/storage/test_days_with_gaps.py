@@ -77,8 +77,8 @@ class Days:
         await world.go_on()
         for name in SIZES:  # nothing is sampled while the node is down, and a kill loses the last samples
             # A state between two gaps is in no run of this node; only another member could supply it.
-            start_ms, stop_ms = self.dark[name][-1]
-            is_between = is_copied and not any(stop_ms < at_ms < since_ms for at_ms, _ in world.was[name])
+            start_ms = max((at_ms for at_ms, _ in world.was[name] if at_ms < since_ms), default=0)
+            is_between = is_copied and any(start <= start_ms <= stop for start, stop in self.dark[name])
             self.dark[name] += [(start_ms if is_between else since_ms, world.wall_ms)] * (
                 is_copied or name in world.large
             )
