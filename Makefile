@@ -10,6 +10,7 @@ SECONDS ?= 20
 FAULT_SECONDS ?= 300
 TRUST_SEEDS ?= 0:3000
 TRUST_ARCHIVE_SEEDS ?= 0:1000
+TRUST_TRADE_SEEDS ?= 0:300
 TRUST_NEMESES ?= 1 2 3
 TRUST_SECONDS ?= 1800
 TRUST_FUZZ_SECONDS ?= 60
@@ -91,6 +92,7 @@ trust: setup
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --history --seeds $(TRUST_SEEDS) --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --fleet --seeds $(TRUST_SEEDS) --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --archive --seeds $(TRUST_ARCHIVE_SEEDS) --jobs 2
+	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --trades --seeds $(TRUST_TRADE_SEEDS) --jobs 2
 	@for seed in $(TRUST_NEMESES); do \
 	  $(BIN)/lastgood chaos run nemesis --seconds $(TRUST_SECONDS) --seed $$seed --result results/nemesis-$$seed; status=$$?; \
 	  if [ $$status = 5 ]; then continue; fi; \

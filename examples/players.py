@@ -37,9 +37,9 @@ class Game:
             return False
         self._players[name] = player
         try:
-            await player.save({"gold": change((await player.load())["gold"])})
-        except (lastgood.StaleEpoch, lastgood.Conflict):  # another version serves him now
-            del self._players[name]
+            await player.change(lambda state: state.update(gold=change(state["gold"])))
+        except lastgood.StaleEpoch:  # another version serves this player now
+            self._players.pop(name, None)
             return False
         return True
 

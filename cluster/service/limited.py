@@ -13,7 +13,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, convert
 from msgspec.structs import replace
 
 from lastgood import answers, requests
@@ -69,6 +69,8 @@ class Limited:
             args.within = prefixes.spaces
         elif isinstance(args, requests.GetCluster | requests.PutSpace | requests.PostRollbacks):
             reply = partial(_without_names, prefixes, reply)
+        if isinstance(args, requests.PostRollback | requests.PostRollbacks):
+            reply = partial(_without_other_sides, prefixes, reply)
         if args.operation.reach == "update" or isinstance(args, LOOKED_UP) or _releases(args):
             return self._look_up(prefixes, args, reply)
         return self._dispatch(args.operation.id, args, reply)
@@ -195,6 +197,19 @@ def _without_names(prefixes: Prefixes, reply: Reply, answer: Answer) -> None:
         foreign = [name for name in NAMING if body.get(name) and not body[name].startswith(prefixes.spaces)]
         answer = replace(answer, body=body | dict.fromkeys(foreign))
     reply(answer)
+
+
+def _without_other_sides(prefixes: Prefixes, reply: Reply, answer: Answer) -> None:
+    """Removes the names of inaccessible spaces from the `one_sided` of a rollback's response."""
+    body: Any = answer.body
+    is_forwarded = isinstance(body, dict)
+    if listed := body.get("one_sided") if is_forwarded else getattr(body, "one_sided", None):
+        one_sided = [
+            save if (save.other or "").startswith(prefixes.spaces) else replace(save, other=None)
+            for save in convert(listed, list[answers.OneSided])
+        ]
+        body = body | {"one_sided": one_sided} if is_forwarded else replace(body, one_sided=one_sided)
+    reply(replace(answer, body=body))
 
 
 def _releases(args: Any) -> list[int]:

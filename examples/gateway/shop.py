@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from aiohttp import web
 
 import lastgood
@@ -26,15 +28,17 @@ class Shop:
             return web.Response(status=MISDIRECTED)
         self._carts[name] = cart
         try:
-            state = await cart.load()
-            if self.version == "v1" and state["money"] < PRICE:
-                return web.json_response(state, status=402)
-            state = {"money": state["money"] - PRICE, "items": state["items"] + 1}
-            await cart.save(state)
-        except (lastgood.StaleEpoch, lastgood.Conflict):  # it moved, or went back: whose is it now?
-            del self._carts[name]
+            state = await cart.change(self._add_item)
+        except lastgood.StaleEpoch:  # the cart has moved to another version, or was rolled back
+            self._carts.pop(name, None)
             return web.Response(status=MISDIRECTED)
         return web.json_response(state)
+
+    def _add_item(self, cart: dict[str, int]) -> None:
+        if self.version == "v1" and cart["money"] < PRICE:
+            raise web.HTTPPaymentRequired(text=json.dumps(cart), content_type="application/json")  # nothing is saved
+        cart["money"] -= PRICE
+        cart["items"] += 1
 
     def app(self) -> web.Application:
         app = web.Application()

@@ -24,6 +24,11 @@ class ClusterReader(Reader):
     def name(self) -> str | None:
         return self.registry.cluster_id
 
+    @property
+    def has_atomic_saves(self) -> bool:
+        """Whether an atomic save has ever been committed."""
+        return self.registry.has_atomic_saves
+
     def lineage_keys(self) -> list[str | None]:
         """Returns the keys of the clusters that this one was recovered from, oldest first, and then its own."""
         return [*(one.key for one in self.registry.lineage.ancestors), self.registry.cluster_key]

@@ -251,3 +251,27 @@ class RollbackReader(Reader):
                 found += [Undone(space.name, one) for one in runs if one is not None]
             yield None
         yield found
+
+    def affected_by(self, undo: str) -> list[int]:
+        """Returns the uids of the spaces that the rollback with this undo label changed or deleted."""
+        takes = self.registry.bulk.labelled(undo[1:], None)
+        return [uid for take in takes if isinstance(take, BulkWayBack) for uid in take.changed]
+
+    def lifetime_slices(self, uids: Iterable[int], *, only_deleted: bool) -> Iterator[list[Undone] | None]:
+        """Finds all changes of these spaces, which a rollback undoes by deleting them."""
+        changes = []
+        for uid in uids:
+            if (space := brief(self.registry, uid)) is not None and (space.gone is not None or not only_deleted):
+                key = space.name if space.gone is None else Deleted(space.name, uid)
+                changes.append(Undone(key, runs_between(space, space.lvc, 0) or []))
+            yield None
+        yield changes
+
+    def rolled_back_slices(self, uids: Iterable[int]) -> Iterator[dict[int, Undone] | None]:
+        """Finds the changes of these spaces that rollbacks have undone, by uid."""
+        changes = {}
+        for uid in uids:
+            if (space := brief(self.registry, uid)) is not None and (runs := rolled_back(space, space.lvc)):
+                changes[uid] = Undone(space.name if space.gone is None else Deleted(space.name, uid), runs)
+            yield None
+        yield changes

@@ -269,14 +269,14 @@ class Raised(NamedTuple):
     lineage: Lineage = Lineage()
     undo: UndoMeta = UndoMeta()
     purged_ms: int = 0
+    has_atomic_saves: bool = False  # stored only if true
 
     @property
     def stored(self) -> Raised:
         """Returns only the members that builds of the cluster's level write, because digests cover these bytes."""
         level = self.needs.level
-        return (
-            self if level >= LAST_CHANGE_TIMES else tuple.__new__(Raised, self[: 4 if level >= CLUSTER_LINEAGE else 3])
-        )
+        fields = 6 if level >= LAST_CHANGE_TIMES else 4 if level >= CLUSTER_LINEAGE else 3
+        return self if self.has_atomic_saves else tuple.__new__(Raised, self[:fields])
 
 
 class StateMeta(msgspec.Struct, array_like=True, frozen=True):

@@ -195,6 +195,7 @@ class Registry:
         self.by_uid = ByUid(self.spaces)  # including deleted ones that can be restored; uids ascend
         self.gone: list[tuple[int, int, str]] = []  # (when, uid, name) of these, ascending
         self.gone_bytes = 0  # of their pages
+        self.has_atomic_saves = False  # until the first one, rollbacks need not search the history for them
         self.purged_ms = 0  # wall time of the newest deletion that can no longer be undone
         # name -> uid of a deleted space that an open update restores if it is aborted, and id of that update
         self.covered: dict[str, tuple[int, int]] = {}

@@ -34,6 +34,7 @@ from lastgood.answers import KeysRolledBack as KeysRolledBack
 from lastgood.answers import KeyStep as KeyStep
 from lastgood.answers import Leadership as Leadership
 from lastgood.answers import ListedSpace as ListedSpace
+from lastgood.answers import ListedState as ListedState
 from lastgood.answers import Member as Member
 from lastgood.answers import NodeStatus as NodeStatus
 from lastgood.answers import OtherCluster as OtherCluster

@@ -23,6 +23,8 @@ from lastgood.requests import ListDeletedSpaces, ListVersions, Request
 if TYPE_CHECKING:
     from lastgood.answers import Written
 
+NOTHING: Final[Any] = object()
+"""The value of a `default` argument that was not given."""
 KNOWN_MAX: Final = 262_144
 _known: Final[OrderedDict[tuple[str, str], tuple[int, int, int]]] = OrderedDict()
 """Uid, epoch and version that this program last loaded or saved, for the names that it used last, by cluster. A forked

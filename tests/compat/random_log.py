@@ -79,6 +79,7 @@ class RandomLog:
             ],
             5: [self.demand_conditions, self.write_if_match, self.replace_parts, self.resume],
             6: [self.delete_if_match, self.save_unchanged, self.open_random_session, self.write_in_random_session],
+            7: [self.write_jointly, self.write_jointly],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -410,3 +411,9 @@ class RandomLog:
         index = self.replay.index
         request_id = ops.Seat(self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9))
         return ops.Tx(self.name(), self.writes(), request_id)
+
+    # ------------------------------------------------------------ operations of level 7
+
+    def write_jointly(self) -> ops.LogOperation:
+        parts = [ops.Tx(name, self.writes(), etag=self.etag(name)) for name in self.rng.sample(self.names, 2)]
+        return ops.JointTx(parts, self.rng.randbytes(16).hex(), self.ident())

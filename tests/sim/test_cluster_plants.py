@@ -38,6 +38,7 @@ QUICK = {
     "fork-epoch": "4 epochs",
     "clean-rollback": "6 rollback",
     "torn-tx": "6 all or nothing",
+    "split-trade": "6 trades",
     "event-dropped": "2 events",
     "own-level": "2 apply",
     "keys-lost": ("2 equal roots", "8"),

@@ -16,6 +16,13 @@ def test_three_nodes_hold(seed: int) -> None:
     assert verdict.counts["acks"] and verdict.counts["opened"] > 3  # it did something, and all were restarted
 
 
+@pytest.mark.parametrize("seed", slow_after(1, range(8)))
+def test_trades_preserve_the_total_amount_of_gold(seed: int) -> None:
+    verdict = run_seed(seed, 3, trades=True)
+    assert not verdict.violations
+    assert seed or verdict.counts["trades"]  # in some seeds, the feature level is too low for most of the run
+
+
 def test_five_nodes_hold() -> None:
     """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
     verdict = run_seed(1, 5)

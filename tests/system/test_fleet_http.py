@@ -262,6 +262,21 @@ def test_batch_reports_spaces_of_other_clusters_in_their_rows(fleet):
     assert local["status"] == 200
 
 
+async def test_sdk_lists_all_clusters_and_trades_within_one(fleet, monkeypatch):
+    monkeypatch.setattr("lastgood.store.PAGE", 2)
+    names = [f"trader-{number}" for number in range(10)]
+    in_a, in_b = ([name for name in names if HOME(name) == home] for home in "ab")
+    async with lastgood.connect(fleet.urls["a"]) as store:
+        for name in names:
+            await (await store.space(name, create=True)).save({"gold": 0})
+        assert [listed.space async for listed in store.states("trader-")] == names
+        await store.change(in_b[:2], lambda states: states[0].update(gold=-1))
+        with pytest.raises(lastgood.BadRequest, match="cannot span clusters"):
+            await store.change([in_a[0], in_b[0]], pytest.fail)
+        report = await store.rollback_dry_run("trader-", where="gold < 0")
+        assert [[save.space, save.other] for save in report.one_sided] == [in_b[:2]]
+
+
 def test_a_request_may_mean_one_cluster(fleet):
     rooms = {home: fleet.room(home) for home in "ab"}
     cut = fleet.good("a", "POST", "/v1/snapshots", {"prefix": "room-", "label": "b-alone"}, Lastgood_Cluster="b")

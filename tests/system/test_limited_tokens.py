@@ -339,3 +339,19 @@ async def test_status_shows_nodes_that_refuse_the_token_file(cluster, user):
             return (await asyncio.to_thread(user.run, "status")).count("refused its token file") == refusing
 
         await eventually(is_shown)
+
+
+async def test_trades_and_listings_stay_within_the_prefixes(ops, game):
+    for name in ("room-ann", "room-bob", "shop-till"):
+        await (await ops.space(name, create=True)).save({"gold": 0})
+    await ops.snapshot_many(prefix="room-ann", label="before")
+    await game.change(["room-ann", "room-bob"], lambda states: states[0].update(gold=1))
+    await ops.change(["room-ann", "shop-till"], lambda states: states[0].update(gold=2))
+    assert [listed.state async for listed in game.states("room-ann")] == [{"gold": 2}]
+    parts = [requests.TxPart(space=name, size=1) for name in ("room-ann", "shop-till")]
+    with pytest.raises(lastgood.Forbidden) as raised:
+        await game.ask(requests.PostJointTx(tx_id="7" * 32, parts=parts))
+    assert raised.value.extra == {"space": "shop-till"}
+    ann = await game.space("room-ann")
+    for report in (await ann.rollback_dry_run("before"), await game.rollback("room-ann", to="before")):
+        assert [save.other for save in report.one_sided] == [None, "room-bob"]

@@ -17,6 +17,7 @@ from lastgood_server.tools.localfiles import note_last
 from lastgood_server.tools.probe import ready, ready_checks
 from lastgood_server.wal.disk import RealDisk
 from tests.compat.releases import environ_of, releases_since
+from tests.system.contract_client import Client
 from tests.system.users import User, metric
 from tests.waiting import until
 
@@ -40,6 +41,12 @@ def to_snapshot(self, space, *rest, **more):
     done = revert(self, space, *rest, **more)
     fail(space.name)
     return done
+from lastgood_server.node.apply.applier import Applier
+def run(self, operations, outcomes, original=Applier.run):
+    if any(getattr(operation, "tx_id", None) == "b" * 32 for operation in operations):
+        fail("poison")
+    return original(self, operations, outcomes)
+Applier.run = run
 Catalogue.delete_space, Reverter.to_snapshot = delete_space, to_snapshot
 sys.exit(main(sys.argv[1:]))
 """
@@ -277,3 +284,27 @@ def test_in_the_middle_of_an_upgrade(release: str, faulty_release: str, started,
         today.serves(poison=None)
     finally:
         new.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["single", "staged", "atomic", "level 6"])
+def test_retry_of_a_skipped_save_is_rejected(day, kind) -> None:
+    today = day(nodes=1, settings={"level_max": 6} if kind == "level 6" else None)
+    api, state = Client({"n1": today.cluster.endpoints[0]}), "x" * (2 << 20 if kind == "staged" else 1)
+    etags = {name: api.ask("PUT", f"/v1/spaces/{name}/state", 0).headers["etag"] for name in ("poison", "room")}
+
+    def save(tx_id):
+        if kind != "atomic":
+            return api.ask("PUT", f"/v1/spaces/room/state?tx_id={tx_id}", state, If_Match=etags["room"])
+        saves = [{"space": name, "if_match": etag, "state": state} for name, etag in etags.items()]
+        return api.ask("POST", "/v1/states", {"tx_id": tx_id, "saves": saves})
+
+    today.plant("n1")
+    with pytest.raises(OSError):
+        save("b" * 32)
+    today.user.run("skip", today.supervise("n1"), "--timeout", "2m")
+    if kind == "single":
+        today.cluster.restart("n1")
+    today.cluster.wait_ready()
+    assert save("b" * 32).code == "skipped"
+    assert save("c" * 32).status == 200

@@ -151,6 +151,7 @@ def notice(document: Any) -> None:
     text = document.get("notice") if isinstance(document, dict) else getattr(document, "notice", None)
     if text:
         click.echo(readable(text), err=True)
+    _warn_of_one_sided(document)
     if writers := getattr(document, "writers", None):
         click.echo("These clients recently wrote to this state and are still connected:", err=True)
         for one in writers:
@@ -159,6 +160,23 @@ def notice(document: Any) -> None:
             "If one of them runs the faulty version, it will corrupt the state again. Stop it, then roll back.",
             err=True,
         )
+
+
+def _warn_of_one_sided(document: Any, shown_max: int = 20) -> None:
+    lines = []
+    if one_sided := getattr(document, "one_sided", None):
+        lines.append("Warning: this rollback undoes only one side of these atomic saves:")
+        lines += [
+            f"  {save.tx_id}: undone in {save.space}, remains in {save.other or 'another space'}"
+            for save in one_sided[:shown_max]
+        ]
+        if len(one_sided) > shown_max:
+            lines.append(f"  … ({shown_max} of {len(one_sided):,}; --json lists all)")
+        lines.append("Traded items may be duplicated or lost. Use `lastgood repair`, or roll back both sides.")
+    if getattr(document, "one_sided_complete", None) is False:
+        lines.append("Warning: not all undone changes could be checked for atomic saves with other spaces.")
+    for line in lines:
+        click.echo(readable(line), err=True)
 
 
 def named(one: Any, members: str, **forms: Callable[[Any], Cell]) -> list[tuple[str, Cell]]:

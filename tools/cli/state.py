@@ -14,10 +14,12 @@ import click
 import msgspec
 
 import lastgood
-from lastgood.answers import FieldChange, FieldLog, StateDiff, Written
+from lastgood.answers import FieldChange, FieldLog, StateDiff, StatePage, Written
+from lastgood.connection.calls import PAGE
 from lastgood.connection.http_client import Reply
 from lastgood.memento import exact
 from lastgood.names import pointer
+from lastgood.requests import ListStates
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
 from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable, shell_word
@@ -50,6 +52,33 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
         return (await home.door.request("GET", f"{_path(name)}", params=params)).body
 
     client.out.json(client.run(ask))
+
+
+@state.command("list", epilog="\b\nExample:\n  lastgood state list --prefix player- --where 'gold > 100' gold")
+@click.argument("path", default="")
+@click.option("--prefix", default="", help="List only spaces whose names start with this prefix.")
+@click.option("--where", metavar="CONDITION", multiple=True, help="List only states that match this condition.")
+@client_options
+def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> None:
+    """List the current states of many spaces, or their field at PATH, ordered by name.
+
+    Each line shows the name, the ETag, the time of the last change and the beginning of the value. With --json, each
+    line is a JSON object with the complete value. Spaces without a readable state are skipped.
+    """
+    if len(where) > 1:
+        raise click.UsageError("--where can be given only once; combine conditions with `and` or `or`")
+    request = ListStates(prefix=prefix, where=where[0] if where else None, path=pointer(path), limit=PAGE)
+
+    async def print_states(store: lastgood.Store) -> None:
+        is_empty = True
+        async for listed in store._states(request, exact.decoder(StatePage)):
+            is_empty = False
+            columns = listed.space, listed.etag, moment(listed.changed) or "-", _short(listed.state)
+            client.out.line(listed, "  ".join(columns))
+        if is_empty:
+            client.out.say("no matching states")
+
+    client.run(print_states)
 
 
 @state.command("set", epilog="\b\nExample:\n  lastgood state set room-17 state.json --if-lvc 41")

@@ -10,6 +10,7 @@ import msgspec
 from lastgood.answers import Read
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import Author, Seated
+from lastgood.requests import PostStates
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.cluster.answer import Answer, DataStream, problem
 from lastgood_server.cluster.api.checks import CHECKS, check_events_on_stream
@@ -64,7 +65,10 @@ class SimCalls:
             self._finish(number, None)
             return
         try:
-            asked = DECODERS[op](_encode(args))
+            if op == "postStates":  # its states stay JSON text
+                asked: Any = msgspec.json.decode(msgspec.json.encode(args), type=PostStates)
+            else:
+                asked = DECODERS[op](_encode(args))
         except msgspec.MsgspecError as error:
             reply(problem("bad_request", f"arguments of {op}: {error}"))
             return

@@ -5,6 +5,7 @@ python -m lastgood_server.chaos.sim.cluster --trace 17 --nodes 3
 python -m lastgood_server.chaos.sim.cluster --fleet --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --history --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --archive --seeds 0:500
+python -m lastgood_server.chaos.sim.cluster --trades --seeds 0:500
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ SHOWN: Final = (
     "changes",
     "moved",
     "archived",
+    "trades",
 )
 SHOWN_BAD_MAX: Final = 5
 SIMULATOR: Final = "simulator"  # the rule that a fault of the simulator itself breaks
@@ -52,11 +54,13 @@ class ClusterJob(NamedTuple):
     fleet: bool = False
     history: bool = False
     archive: bool = False
+    trades: bool = False
 
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
         more = " --fleet" * self.fleet + " --history" * self.history + " --archive" * self.archive
+        more += " --trades" * self.trades
         more += f" --plant {self.plant}" if self.plant else ""
         return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
 
@@ -68,7 +72,9 @@ def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
         if job.fleet or layer == "fleet":
             return run_fleet(job.seed, job.nodes, plant=job.plant, loud=loud)
         history, archive = job.history or layer == "history", job.archive or layer == "archive"
-        return run_seed(job.seed, job.nodes, plant=job.plant, history=history, archive=archive, loud=loud)
+        return run_seed(
+            job.seed, job.nodes, plant=job.plant, history=history, archive=archive, trades=job.trades, loud=loud
+        )
     except Exception as error:
         if loud:
             raise
@@ -158,6 +164,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--history", action="store_true", help="many changes of members while clients write; default: 1 to 5 founders"
     )
+    parser.add_argument("--trades", action="store_true", help="clients trade gold with atomic saves")
     parser.add_argument(
         "--archive", action="store_true", help="nodes keep archives, clients ask for old moments; default: 3 or 1 nodes"
     )
@@ -166,7 +173,15 @@ def main(argv: list[str] | None = None) -> int:
     def job(seed: int, nodes: int | None) -> ClusterJob:
         usual = FOUNDERS[seed % len(FOUNDERS)] if arguments.history else 1 if arguments.fleet else 3
         usual = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)] if arguments.archive else usual
-        return ClusterJob(seed, nodes or usual, arguments.plant, arguments.fleet, arguments.history, arguments.archive)
+        return ClusterJob(
+            seed,
+            nodes or usual,
+            arguments.plant,
+            arguments.fleet,
+            arguments.history,
+            arguments.archive,
+            arguments.trades,
+        )
 
     wanted = arguments.nodes or [None]
     if arguments.trace is not None:

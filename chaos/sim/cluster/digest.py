@@ -130,6 +130,7 @@ def common_facts(machine: StateMachine) -> Facts:
     )
     return (
         registry.needs, registry.now_ms, registry.counter, registry.book.meta, registry.purged_ms,
+        registry.has_atomic_saves,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
         len(book.keys), book.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)), len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.touched(bulk.taken), tuple(map(astuple, bulk.pending)), len(registry.gone),

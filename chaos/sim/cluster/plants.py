@@ -19,6 +19,7 @@ from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - they declare the
     plants_storage,
     plants_transfer,
     plants_updates,
+    trades,
 )
 from lastgood_server.chaos.sim.cluster.planting import (
     BUSY,

@@ -17,6 +17,7 @@ from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
 from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_archive, draw_history
+from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_process
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
@@ -49,12 +50,20 @@ class Verdict(NamedTuple):
 
 
 def run_seed(
-    seed: int, nodes: int, *, plant: str | None = None, history: bool = False, archive: bool = False, loud: bool = False
+    seed: int,
+    nodes: int,
+    *,
+    plant: str | None = None,
+    history: bool = False,
+    archive: bool = False,
+    trades: bool = False,
+    loud: bool = False,
 ) -> Verdict:
     """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members.
     `archive`: about old moments."""
     with ExitStack() as stack:
         scenario = (draw_archive if archive else draw_history if history else draw)(seed, nodes, plant)
+        scenario = replace(scenario, trades=trades)
         if plant is not None:
             PLANTS[plant].plant(stack)
             scenario = replace(scenario, **PLANTS[plant].sizes)
@@ -73,6 +82,7 @@ def run_seed(
         patches.set(spaces, "OBJECTS_MAX", scenario.objects_max)
         _size_appends(patches, scenario)
         _size_archive(patches, world)
+        decode_in_process(patches)
         run.nemesis.damage_pages(patches)
         checker.transfers.observe(patches)
         run.go()
@@ -109,7 +119,8 @@ class SimRun:
     def __init__(self, world: World, checker: Checker, seed: int, aim: dict[str, float] | None) -> None:
         self.world, self.checker = world, checker
         rng = random.Random(f"run/{seed}/{len(world.names)}")
-        self.workload = (RoomsWorkload if world.scenario.archive_bytes else Workload)(
+        usual = RoomsWorkload if world.scenario.archive_bytes else Workload
+        self.workload = (TradesWorkload if world.scenario.trades else usual)(
             world, checker, random.Random(rng.random())
         )
         self.nemesis = Nemesis(world, checker, random.Random(rng.random()), aim=aim)
@@ -249,5 +260,5 @@ class SimRun:
         if isinstance(self.workload, RoomsWorkload):
             self.workload.look_back()
             self._settle("after the look back")
-        else:
+        elif not self.world.scenario.trades:  # trades are checked after every entry
             judge_history(self.workload, self.checker)

@@ -97,6 +97,7 @@ class Scenario:
     operator: float = OPERATOR_SHARE  # share of the runs in which members change
     plans: dict[str, float] | None = None  # of the operator, in place of the usual mix
     between_plans_s: tuple[float, float] = (0.2, 1.5)
+    trades: bool = False  # the clients are those of `trades.py`
     history: bool = False  # the run is about changes of members, and clients mostly write
     writes_min: int = 0  # a history with fewer acknowledged writes breaks a rule
     trials: tuple[str, ...] = ()  # in the cluster at rest, at the end (`trials.py`)

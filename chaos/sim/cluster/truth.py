@@ -43,6 +43,7 @@ from lastgood_server.node.log.commands import (
     ExtendUpdateOp,
     GrowUpdateOp,
     Ident,
+    JointTx,
     Key,
     KvOp,
     LogOperation,
@@ -63,6 +64,7 @@ from lastgood_server.node.log.commands import (
     StagePart,
     TakeSnapshotsOp,
     Tx,
+    spaces_of,
 )
 from lastgood_server.node.log.results import (
     Refusal,
@@ -138,6 +140,8 @@ class Truth:
         self.planned = PlannedTruth(self)
         self.keys = KeysTruth(self)
         self.past: PastTruth | None = None  # in runs with an archive
+        self.after_entry: Callable[[int, StateMachine], None] = lambda index, machine: None
+        self.trades: set[str] = set()  # IDs of committed atomic saves
         self.spaces: dict[int, SpaceTruth] = {}
         self.living: dict[str, SpaceTruth] = {}
         self.transactions: dict[str, tuple[int, int]] = {}  # tx_id -> uid, lvc
@@ -200,6 +204,7 @@ class Truth:
         self.planned.note(index, command.wall_ms)
         self.updates.look(index, machine, shown)
         self.keys.look(index, machine)
+        self.after_entry(index, machine)
         self._before_s = self._now_s()
 
     def _look(self, index: int, truth: SpaceTruth, space: SpaceState, machine: StateMachine, *, touched: int) -> None:
@@ -294,6 +299,10 @@ class Truth:
             self._stages.setdefault(operation.stage, {})[operation.part] = operation.writes
         elif kind is Tx:
             self._tx(index, operation, outcome)
+        elif kind is JointTx and not isinstance(outcome, Refusal):
+            self.trades.add(operation.tx_id)
+            for part, (name, _, epoch, lvc) in zip(operation.parts, outcome.versions, strict=True):
+                self._tx(index, part, TxDone(lvc, epoch, 0, f"{operation.tx_id} in {name}"))
         elif kind is RollbackOp:
             self._rollback(index, operation, outcome, machine)
         elif kind is RecallOp and isinstance(outcome, RollbackDone):
@@ -558,8 +567,7 @@ def _names(operation: LogOperation, outcome: Any) -> list[str]:
         return [info.space for info in outcome.snapshots]
     if isinstance(outcome, UpdateInfo):
         return [part.space for part in outcome.parts]
-    name = getattr(operation, "space", None)
-    return [] if name is None else [name]
+    return spaces_of(operation)
 
 
 def values_after(values: tuple[int, ...], writes: Writes, size: int | None) -> tuple[int, ...]:

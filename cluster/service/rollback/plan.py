@@ -86,6 +86,7 @@ class Plan:
         self._part = part_of(ask.only)
         self._shortcuts: dict[int, Shortcut] = {}  # by uid
         self._shortcut_bytes = 0
+        self._named: dict[int, tuple[str, int]] = {}  # by uid: name and examined LVC, if the request lists its spaces
         self._by_author: set[int] = set()  # uids of spaces that the request's author has changed
         self._unknown = 0  # spaces to which the condition does not apply
         self._has_part: set[bool] = set()  # for the spaces that were compared
@@ -127,6 +128,15 @@ class Plan:
         names = [self.rows.pop(uid).now.space for uid in moved]
         self.stays |= dict.fromkeys(names, DELETED)  # until they are found
         await self._look(names)
+        # A named space that needed no rollback may have traded since with one that is rolled back.
+        while unplanned := [(uid, lvc) for uid, (_, lvc) in self._named.items() if uid not in self.rows]:
+            if not self._machine.of_cluster.has_atomic_saves:
+                break
+            changed = await self._reads.found(partial(self._machine.of_rollbacks.moved_slices, unplanned))
+            planned = len(self.rows)
+            await self._look([self._named.pop(uid)[0] for uid in changed])
+            if len(self.rows) == planned:
+                break
 
     async def _look(self, names: Sequence[str]) -> None:
         await each([names[at : at + LOOKED_AT] for at in range(0, len(names), LOOKED_AT)], self._look_at_some)
@@ -142,6 +152,8 @@ class Plan:
         some, nbytes = list[PinnedVersion](), 0
         for one in pinned:
             self.stays.pop(one.space, None)
+            if self.ask.names is not None:
+                self._named[one.uid] = one.space, one.lvc
             if one.size > STATE_BYTES_MAX:
                 is_decoded = self.ask.where is not None or self.ask.only is not None
                 if is_decoded and not _is_readable(await self._reads.piece(one, 0, HEAD_BYTES)):

@@ -20,8 +20,9 @@ from lastgood_server.cluster.sandbox.states import Holds
 from lastgood_server.cluster.service.conditions import fingerprint, joint_answer, refusal
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.ranges import parse_live
-from lastgood_server.cluster.service.reading.reads import Reads, result_of
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.saved.contents import Contents
+from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log.commands import is_unique_id, part_ids
 from lastgood_server.node.log.levels import SAVE_DIGESTS
 from lastgood_server.node.log.results import JointDone, Refusal, TxDone
@@ -50,6 +51,10 @@ def _digest(args: PutState | PostStates) -> bytes:
     return args.digest if isinstance(args, _Digested) else fingerprint(args)
 
 
+def _has_epoch(error: Answer) -> bool:
+    return is_problem(error.body) and "epoch" in error.body
+
+
 def may_be_retry(request: PutState | PostStates, error: Answer) -> bool:
     """Returns whether the history has to be searched for an earlier attempt of a rejected request."""
     if not is_problem(error.body) or not is_unique_id(request.tx_id or ""):
@@ -57,7 +62,7 @@ def may_be_retry(request: PutState | PostStates, error: Answer) -> bool:
     if isinstance(request, PostStates):
         return error.status in ATOMIC_RETRY_STATUSES and error.body["code"] != "idempotency_conflict"
     has_one_etag = len(set(parse_live(request.if_match or ""))) == 1
-    return has_one_etag and error.status in SINGLE_RETRY_STATUSES and "epoch" not in error.body
+    return has_one_etag and error.status in SINGLE_RETRY_STATUSES and not _has_epoch(error)
 
 
 class Repeats:
@@ -97,13 +102,13 @@ class Repeats:
 
     async def by_tx_id(self, request: PutState | PostStates, saves: list[PutState], error: Answer) -> Answer:
         """Returns the original response if this request created the versions that follow its ETags, and `error`
-        otherwise. Raises ProblemError if that cannot be determined now, because `error` implies "not saved"."""
+        otherwise. If that cannot be determined now, the error is retryable, because `error` implies "not saved"."""
         tx_id, etags = request.tx_id or "", [parse_live(save.if_match or "")[0] for save in saves]
-        original: list[Answer | None] = await result_of(
-            lambda end: self._barrier.run("linearizable", lambda: end([self._response_if_saved(request, etags)]), end)
+        original: Answer = await called_back(
+            lambda end: self._barrier.run("linearizable", lambda: end(self._if_saved(request, etags, error)), end)
         )
-        if original[0] is None:
-            return error
+        if original.status != 200:
+            return original
         is_atomic, is_certain = isinstance(request, PostStates), True
         recorded_ids = part_ids(tx_id, [uid for uid, _, _ in etags]) if is_atomic else [tx_id]
         async with self._lookups:
@@ -112,22 +117,28 @@ class Repeats:
                     return error
                 is_certain = is_certain and created is not None
         if is_certain:
-            return original[0]
-        if not is_atomic or (is_problem(error.body) and "epoch" in error.body):
+            return original
+        if not is_atomic or _has_epoch(error):
             return error
         detail = f"cannot determine whether atomic save {tx_id} was committed earlier"
         return problem("gone", f"{detail}: the versions after its ETags are no longer retained; load the states again")
 
-    def _response_if_saved(self, request: PutState | PostStates, etags: list[Version]) -> Answer | None:
-        """Builds the response that a successful attempt got. Returns None if no such attempt can be in effect."""
+    def _if_saved(self, request: PutState | PostStates, etags: list[Version], error: Answer) -> Answer:
+        """Builds the response that a successful attempt got. Returns an error if no such attempt can be in effect."""
         names, versions = request.spaces if isinstance(request, PostStates) else [request.space], []
         for name, (uid, epoch, lvc) in zip(names, etags, strict=True):
             current = self._machine.of_versions.present(name)
-            if current is None or current[0] != uid or current[1] < epoch or current[2] <= lvc:
-                return None
+            if current is None:
+                return problem("not_found", f"there is no space {name!r}", space=name)
+            if current[0] == uid and (current[1] < epoch or current[2] <= lvc):
+                return error
             # A release step or a new owner also changes the epoch, but leaves the save in effect.
-            if current[1] != epoch and self._machine.of_versions.is_rolled_back_since(name, lvc):
-                return None
+            if current[0] != uid or (current[1] != epoch and self._machine.of_versions.is_rolled_back_since(name, lvc)):
+                if _has_epoch(error):
+                    return error
+                # This happened after the rejection. As an ordinary conflict, the client would apply its change again.
+                detail = f"space {name!r} was rolled back or recreated; discard your state and load it again"
+                return problem("precondition_failed", detail, space=name, epoch=current[1])
             versions.append((name, uid, epoch, lvc + 1))
         if isinstance(request, PostStates):
             return replace(joint_answer(JointDone(request.tx_id or "", versions)), replayed=True)
@@ -147,7 +158,7 @@ class Repeats:
         except ProblemError as error:
             if error.answer.status >= 429:
                 raise
-            return None if error.answer.status == 410 else False
+            return None if error.answer.status in (404, 410) else False
 
     def _replayed(self, written: Written, uid: int) -> Answer:
         about = About(written.lvc, written.epoch, self._machine.applied_index, uid)

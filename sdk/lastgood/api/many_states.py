@@ -154,6 +154,10 @@ class ListedState(Struct, frozen=True):
     etag: ETag of this version, for a conditional save or delete.
     changed: Time of the last change (RFC 3339), or null if it is unknown.
     state: The state, or the part that `path` selects. Absent if there is no such part or it exceeds 4 MiB.
+
+    >>> saved = await room.save({"status": "open", "seats": [1]})
+    >>> [listed.state async for listed in store.states(room.name, where='status = "open"', path="seats")]
+    [[1]]
     """
 
     space: str

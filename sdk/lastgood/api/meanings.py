@@ -44,6 +44,8 @@ ANY: Final = {
     "max_pages": "Maximum size of the space in pages.",
     "notice": "Which labelled snapshots were removed to make room for this one, and how to keep them. Absent if none.",
     "offset": "Position of the first byte.",
+    "one_sided": "Atomic saves that this rollback undoes in only some of their spaces. Absent if none were found.",
+    "one_sided_complete": "False if not all undone changes could be examined for `one_sided`. Absent otherwise.",
     "page_size": "Page size in bytes.",
     "peer": "The remote node, or the source or destination of a client's stream.",
     "policy": "When snapshots are taken, and how long they are kept.",

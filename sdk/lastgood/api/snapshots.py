@@ -310,6 +310,19 @@ class Overwritten(Struct, frozen=True):
     count: int
 
 
+class OneSided(Struct, frozen=True):
+    """An atomic save that a rollback undoes in one space while it remains in effect in another.
+
+    space: The space in which it is undone.
+    other: The space in which it remains. Null if the token has no access to it or it was removed permanently.
+    tx_id: ID of the atomic save.
+    """
+
+    space: str
+    other: str | None
+    tx_id: str
+
+
 class RolledBack(Struct, frozen=True):
     """Result of a completed rollback.
 
@@ -341,6 +354,8 @@ class RolledBack(Struct, frozen=True):
     writers: list[Writer] | UnsetType = UNSET
     undone: int | UnsetType = UNSET
     authors: list[Overwritten] | UnsetType = UNSET
+    one_sided: list[OneSided] | UnsetType = UNSET
+    one_sided_complete: bool | UnsetType = UNSET
 
 
 class DryRun(Struct, frozen=True):
@@ -365,6 +380,8 @@ class DryRun(Struct, frozen=True):
     to_lvc: int | UnsetType = UNSET
     undone: int | UnsetType = UNSET
     authors: list[Overwritten] | UnsetType = UNSET
+    one_sided: list[OneSided] | UnsetType = UNSET
+    one_sided_complete: bool | UnsetType = UNSET
 
 
 class RollbackIf(Request, kw_only=True):
@@ -487,6 +504,8 @@ class SpacesRolledBack(Struct, frozen=True):
     authors: list[Overwritten] | UnsetType = UNSET
     at_most: bool | UnsetType = UNSET
     only: str | UnsetType = UNSET
+    one_sided: list[OneSided] | UnsetType = UNSET
+    one_sided_complete: bool | UnsetType = UNSET
 
 
 @operation(

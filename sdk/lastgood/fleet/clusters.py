@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -24,6 +24,7 @@ from lastgood.answers import (
     SpacesRolledBack,
     SpacesWatched,
     SpaceVersion,
+    StatePage,
     Update,
     UpdateHolder,
 )
@@ -233,11 +234,7 @@ class Fleet:
         merge = _LISTS.get(type(args))
         if merge is not None:
             found = await merge(self, args)
-            for name, why in self.down.items():
-                if name not in self._lacked:
-                    log.warning("lists lack the spaces of cluster %s, which is down: %s", name, why)
-            self._lacked = dict(self.down)
-            self.ever_down |= self.down
+            self._report_down()
             return found
         if isinstance(args, OF_AN_UPDATE):
             return await self._ask_update(args, **how)
@@ -405,6 +402,23 @@ class Fleet:
         """Returns the error for something that no answer of `all` had. A cluster that is down may have it."""
         down = "".join(f"; but cluster {name} is down: {why}" for name, why in self.down.items())
         return Unavailable(detail + down) if down else NotFound(detail)
+
+    def _report_down(self) -> None:
+        """Warns once about each cluster whose spaces are missing from a list."""
+        for name, why in self.down.items():
+            if name not in self._lacked:
+                log.warning("lists lack the spaces of cluster %s, which is down: %s", name, why)
+        self._lacked = dict(self.down)
+        self.ever_down |= self.down
+
+    async def state_page(self, fetch: Callable[[Member], Awaitable[StatePage]]) -> StatePage:
+        """Merges one page of each cluster, up to the last name that all of them have reached."""
+        pages: list[StatePage] = list((await self.all(fetch)).values())
+        self._report_down()
+        end = min((page.next for page in pages if page.next is not None), default=None)
+        states = [state for page in pages for state in page.states if end is None or state.space <= end]
+        seen, unknown = sum(page.seen for page in pages), sum(page.unknown for page in pages)
+        return StatePage(sorted(states, key=attrgetter("space")), end, seen, unknown)
 
     async def _spaces(self, args: requests.ListSpaces) -> list[Any]:
         found = await self.all(lambda one: one.stream.ask(replace(args)))

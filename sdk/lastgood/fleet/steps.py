@@ -1070,9 +1070,10 @@ def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> Spac
     for name in ("changed", "writes", "made", "restored", "earlier", "seen"):
         numbers = [getattr(one, name) for one in parts if getattr(one, name) is not UNSET]
         sums[name] = sum(numbers) if numbers else UNSET
-    for name in ("deleted", "spaces", "without", "writers"):
+    for name in ("deleted", "spaces", "without", "writers", "one_sided"):
         lists = [getattr(one, name) for one in parts if getattr(one, name) is not UNSET]
         sums[name] = [each for some in lists for each in some] if lists else UNSET
+    sums["one_sided_complete"] = False if any(one.one_sided_complete is False for one in parts) else UNSET
     if sums["spaces"]:
         sums["spaces"].sort(key=lambda one: one.space)
     if sums["without"]:

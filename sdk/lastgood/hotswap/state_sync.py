@@ -28,8 +28,9 @@ from lastgood.hotswap.core import (
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.swap import Swap, pack_quickly, started
+from lastgood.loaded_states import NOTHING
 from lastgood.memento import Memento
-from lastgood.space import NOTHING, Saving
+from lastgood.space import Saving
 
 if TYPE_CHECKING:
     from lastgood.hotswap.base import BaseHost

@@ -171,6 +171,7 @@ class _Step(Struct, gc=False):
     at: str | None
     saves: int
     program: str | None
+    tx_id: str | None
     state: Raw
 
 
@@ -203,7 +204,10 @@ async def _steps(space: RepairHandle, after: int, upto: int, state_bytes: int) -
     """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
 
     def steps(values: list[Value]) -> list[_Step]:
-        return [_Step(new.at, (new.lvc - old.lvc) % JUMP or 1, new.program, new.value) for new, old in pairwise(values)]
+        return [
+            _Step(new.at, (new.lvc - old.lvc) % JUMP or 1, new.program, new.tx_id, new.value)
+            for new, old in pairwise(values)
+        ]
 
     waiting: list[Value] = []
     async for values in values_between(space, after, upto, state_bytes):

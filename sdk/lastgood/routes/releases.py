@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from msgspec import Struct, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from lastgood.answers import ClusterStatus, RolledBack, Update
+from lastgood.answers import ClusterStatus, OneSided, RolledBack, Update
 from lastgood.connection.calls import if_there
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UpdateInProgress, UpdateRolledBack
 from lastgood.keys import Keys
@@ -166,9 +166,10 @@ class TakenBack(Struct, frozen=True):
 
     `version`: what all users get now. `spaces`: how many had changed since the release, and were rolled back. `writes`:
     how many changes that undid, if known. `undo`: label of the snapshots of the state before.
+    `one_sided` and `one_sided_complete` are as in `SpacesRolledBack`.
 
     >>> lastgood.TakenBack("game", "v1", spaces=3, writes=7, undo="@before-rollback-12")
-    TakenBack(service='game', version='v1', spaces=3, writes=7, undo='@before-rollback-12')
+    TakenBack(service='game', version='v1', spaces=3, writes=7, undo='@before-rollback-12', ...)
     """
 
     service: str
@@ -176,6 +177,8 @@ class TakenBack(Struct, frozen=True):
     spaces: int = 0
     writes: int | None = None
     undo: str | None = None
+    one_sided: list[OneSided] | UnsetType = UNSET
+    one_sided_complete: bool | UnsetType = UNSET
 
 
 @asynccontextmanager
@@ -252,7 +255,7 @@ async def take_back(store: _Releaser, service: str, reason: str) -> TakenBack:
     asked = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=spaces, steps=steps)
     size = 1024 + sum(len(step.value) for step in steps)
     done = await _when_free(lambda: store.ask(asked, size=size))
-    return TakenBack(service, version, done.changed, done.writes, done.undo)
+    return TakenBack(service, version, done.changed, done.writes, done.undo, done.one_sided, done.one_sided_complete)
 
 
 async def _is_wide(store: _Releaser) -> bool:

@@ -1,6 +1,7 @@
 """The budget of memory for decoding, and the two lines of tasks."""
 
 import asyncio
+import signal
 from contextlib import closing
 
 import pytest
@@ -123,3 +124,30 @@ async def test_a_process_that_was_started_ahead_does_the_first_task():
         process.start()
         assert await process.do(Differ([])) == b"[]"
         assert started is not None and process._process is started
+
+
+@pytest.mark.parametrize(
+    ("signals", "code"),
+    [([signal.SIGKILL], None), ([signal.SIGKILL] * 2, "installing"), ([signal.SIGSEGV] * 2, "unsupported_media_type")],
+)
+async def test_crashed_process_is_replaced_once(monkeypatch, signals, code):
+    ready, pending = Sandbox._ready, list(signals)
+
+    async def crash_when_ready(self):
+        process = await ready(self)
+        if pending:
+            process.send_signal(pending.pop())
+            process.wait()
+        return process
+
+    monkeypatch.setattr(Sandbox, "_ready", crash_when_ready)
+    with closing(Decoders()) as decoders:
+        (result,) = await asyncio.gather(decoders.do(Show(small.content_of(17)), 1), return_exceptions=True)
+    assert result == b"17" if code is None else result.code == code
+
+
+async def test_process_that_cannot_start_is_a_retryable_error(monkeypatch, tmp_path):
+    monkeypatch.setattr("sys.executable", str(tmp_path / "missing"))
+    with pytest.raises(StateRefusal, match="could not be started") as raised:
+        await Sandbox().do(Show(b""))
+    assert raised.value.code == "installing"

@@ -1,6 +1,8 @@
 """Concurrent and retried JSON saves, on one simulated node."""
 
+import asyncio
 import json
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -11,6 +13,7 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
+from lastgood_server.cluster.service.saved.repeats import Repeats
 from lastgood_server.cluster.service.saved.saving import Saves
 
 pytestmark = pytest.mark.promise(of="retries")
@@ -86,3 +89,20 @@ def test_retry_is_recognized_only_with_the_same_tx_id_content_and_etag(world):
 @pytest.mark.parametrize("tx_id", ["save-1", str(UUID(int=0))])
 def test_tx_id_that_another_client_could_choose_does_not_identify_a_retry(world, tx_id):
     assert [save(world, 1, tx_id=tx_id, if_match='"1-1-0"').status for _ in range(2)] == [200, 412]
+
+
+def test_rollback_during_the_search_for_a_retry_is_not_reported_as_a_conflict(world):
+    original, responses = {"state": 1, "tx_id": TX_ID, "if_match": '"1-1-0"'}, []
+    save(world, **original)
+    world.nodes["n1"].call("putState", save_arguments(**original), responses.append)
+    by_tx_id = Repeats.by_tx_id
+
+    async def delayed(*arguments):
+        await asyncio.sleep(2)
+        return await by_tx_id(*arguments)
+
+    with patch.object(Repeats, "by_tx_id", delayed):
+        world.run(0.5)
+    epoch = request(world, "postRollback", space="room", lvc=0).body["epoch"]
+    world.run(3)
+    assert (responses[0].status, responses[0].body["epoch"]) == (412, epoch)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, StagePart, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, JointTx, RollbackOp, StagePart, TakeSnapshotsOp, Tx
 from lastgood_server.node.machine import SlicedEntry
 from lastgood_server.node.pages.damage import LocalCorruption, RottenPage
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, StillRotten
@@ -61,6 +61,16 @@ def test_operations_before_it_in_the_entry_are_applied_once():
     assert [done.lvc for done in outcomes[:3]] == [2, 3, 4]
     assert rig.bytes_of("a")[::PAGE] == b"123"
     rig.check_references()
+
+
+def test_joint_transaction_writes_nothing_until_its_last_part_is_repaired():
+    rig, rotter = three_pages()
+    rig.apply(CreateSpaceOp("b"))
+    rotter.rot(*slot_of(rig, "a", 2), unread=False)
+    job = begin(rig, JointTx([Tx("b", [(0, b"1")]), Tx("a", [(2 * PAGE, b"2")])], "7" * 32))
+    assert job.step(1000) is None and rig.machine.space("b").lvc == 0
+    rotter.repair()
+    assert [lvc for *_, lvc in job.step(1000)[0].versions] == [1, 2]
 
 
 def test_a_staged_commit_keeps_its_parts_while_it_waits():

@@ -34,6 +34,7 @@ from lastgood_server.node.log.commands import (
     GrowUpdateOp,
     HolderRecord,
     InitCluster,
+    JointTx,
     Key,
     KvOp,
     KvStep,
@@ -71,6 +72,7 @@ from lastgood_server.node.log.commands import (
     decode_command,
     encode_command,
     level_of,
+    retry_key,
 )
 from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS, Build
 from lastgood_server.node.log.members import Configuration, MemberRecord
@@ -235,6 +237,15 @@ def test_a_delete_with_a_condition():
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-unchanged.bin", raw)
     assert decode_command(raw).operations == operations
+
+
+def test_joint_transaction():
+    parts = [Tx("a", [(0, memoryview(b"x"))], etag=(5, 7, 12), size=1), OwnedTx("b", [], size=9, owner=8)]
+    operations = [JointTx(parts, "7" * 32, Key("k", bytes(16)))]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-joint.bin", raw)
+    assert decode_command(raw).operations == operations
+    golden("retry-key.bin", retry_key(operations[0]).key.encode())
 
 
 def test_a_drawn_session():

@@ -1,0 +1,96 @@
+"""Finds the atomic saves that a rollback undoes in only some of their spaces.
+
+Each part of an atomic save is recorded with the uid of the next part's space, in a ring (`part_ids`). Unless all parts
+are undone, at least one undone part therefore points to a part that remains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood.answers import DryRun, OneSided, RolledBack, SpacesRolledBack
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.node.log.commands import parse_part_id
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.reads.rollbacks import Undone
+from lastgood_server.wal.checks import Corrupt
+
+SPACES_MAX: Final = 512
+CHANGES_MAX: Final = 16_384
+
+Report = TypeVar("Report", DryRun, RolledBack, SpacesRolledBack)
+
+
+class OneSidedSearch:
+    """The search for one rollback or dry run."""
+
+    def __init__(self, reads: Reads, machine: StateMachine) -> None:
+        self._reads, self._machine = reads, machine
+        self._changes_left = CHANGES_MAX
+        self._unread: set[int] = set()  # uids of spaces with undone changes that were not examined
+
+    async def add_to(
+        self, report: Report, undone: Sequence[Undone], affected: Sequence[int] = (), to_delete: Sequence[int] = ()
+    ) -> Report:
+        """Adds the result to the response. Never raises, because the rollback may already have happened.
+
+        `affected` has the uids of all spaces that the rollback changes or has deleted, if `undone` may lack some.
+        `to_delete` has those that a dry run would delete.
+        """
+        if not self._machine.of_cluster.has_atomic_saves:
+            return report
+        try:
+            is_done = isinstance(report, SpacesRolledBack) and not report.dry_run
+            uids = (affected if is_done else to_delete)[:SPACES_MAX]
+            lifetimes = partial(self._machine.of_rollbacks.lifetime_slices, uids, only_deleted=is_done)
+            deleted: list[Undone] = await self._reads.found(lifetimes) if uids else []
+            one_sided = await self._find([*undone, *deleted], [*affected, *to_delete])
+        except (ProblemError, Corrupt, LocalCorruption, OSError):
+            return replace(report, one_sided_complete=False)
+        lacks_spaces = isinstance(report, SpacesRolledBack) and report.changed + report.made > len(undone) + len(
+            deleted
+        )
+        complete = False if self._unread or lacks_spaces else UNSET
+        return replace(report, one_sided=one_sided or UNSET, one_sided_complete=complete)
+
+    async def _find(self, undone: Sequence[Undone], affected: Sequence[int]) -> list[OneSided]:
+        versions = self._machine.of_versions
+        by_uid = {uid: changes for changes in undone if (uid := versions.uid_of(changes.key)) is not None}
+        examined = list(by_uid)[:SPACES_MAX]
+        self._unread = {*affected, *by_uid}.difference(examined)
+        parts = {uid: await self._parts(uid, by_uid[uid]) for uid in examined}
+        candidates = [
+            (uid, tx_id, other)
+            for uid in examined
+            for tx_id, other in parts[uid].items()
+            if other not in self._unread and tx_id not in parts.get(other, ())
+        ]
+        # An earlier rollback may have undone the other side already.
+        others = sorted({other for _, _, other in candidates})
+        earlier = await self._reads.found(partial(self._machine.of_rollbacks.rolled_back_slices, others))
+        undone_earlier = {uid: await self._parts(uid, changes) for uid, changes in earlier.items()}
+        one_sided = [
+            OneSided(versions.name_of(uid) or "", versions.name_of(other), tx_id)
+            for uid, tx_id, other in candidates
+            if tx_id not in undone_earlier.get(other, ())
+        ]
+        return sorted(one_sided, key=lambda save: save.space)
+
+    async def _parts(self, uid: int, changes: Undone) -> dict[str, int]:
+        """Returns the atomic saves among these changes, newest first: the uid of the next space by transaction ID."""
+        parts: dict[str, int] = {}
+        for after, upto in changes.runs:
+            limit = min(upto - after, self._changes_left)
+            self._changes_left -= limit
+            tx_ids = await self._reads.tx_ids(changes.key, upto - limit, upto) if limit else []
+            if len(tx_ids) < upto - after:
+                self._unread.add(uid)
+            parts.update(filter(None, map(parse_part_id, tx_ids)))
+        return parts

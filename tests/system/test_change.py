@@ -1,0 +1,250 @@
+"""`Space.change` and `Store.change` with overlapping requests, and trades during snapshots, backups and failures."""
+
+import asyncio
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from uuid import uuid4
+
+import pytest
+
+import lastgood
+from tests.system.users import User
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+@dataclass
+class Player:
+    gold: int = 0
+    items: set[str] = field(default_factory=set)
+
+
+@pytest.fixture
+async def store(running):
+    async with lastgood.connect(running.endpoints) as store:
+        yield store
+
+
+@pytest.fixture
+def prefix():
+    return f"p{uuid4().hex[:8]}-"
+
+
+async def create(store, prefix, sizes=(0, 0)):
+    players = [await store.space(f"{prefix}{number}", create=True) for number in range(len(sizes))]
+    for player, size in zip(players, sizes, strict=True):
+        await player.save({"gold": 0, "trades": 0, "map": "x" * size})
+    return players
+
+
+def donate(state):
+    state["gold"] += 1
+
+
+def pay(states):
+    amount = random.randrange(1, 1_000)
+    for state, sign in zip(states, (-1, 1), strict=True):
+        state["gold"] += sign * amount
+        state["trades"] += 1
+
+
+@pytest.mark.parametrize("size", [0, 100_000])
+async def test_no_change_is_lost_on_shared_handles_of_two_clients(running, store, prefix, size):
+    async def donate_slowly(state):
+        await asyncio.sleep(0)
+        donate(state)
+
+    (guild,) = await create(store, prefix, [size])
+    async with lastgood.connect(running.endpoints) as other:
+        handles = [guild, await other.space(guild.name)] * 20
+        results = await asyncio.gather(*(handle.change(donate_slowly) for handle in handles))
+    assert sorted(state["gold"] for state in results) == list(range(1, 41))
+    assert (await guild.load())["gold"] == 40
+
+
+def test_blocking_client_runs_the_function_in_the_calling_thread(running, prefix):
+    with lastgood.sync.connect(running.endpoints) as store, ThreadPoolExecutor(4) as pool:
+        ann, bob = (store.space(prefix + name, create=True) for name in ("ann", "bob"))
+
+        def request(number):
+            store.change([ann, bob.name][:: (-1) ** number], pay, default={"gold": 0, "trades": 0})
+            state = ann.change(lambda state: state.update(thread=threading.get_ident(), other=bob.load()["gold"]))
+            assert (state["thread"], state["other"]) == (threading.get_ident(), -state["gold"])
+
+        list(pool.map(request, range(12)))
+        with pytest.raises(RuntimeError, match="nested"):
+            ann.change(lambda _: ann.change(donate))
+        with pytest.raises(TypeError, match="coroutine"):
+            ann.change(asyncio.sleep)
+        assert [listed.state for listed in store.states(prefix, path="trades")] == [12, 12]
+
+
+async def test_failed_calls_save_nothing(store, prefix):
+    ann, bob = await create(store, prefix)
+
+    def conflict(state):
+        raise lastgood.Conflict("raised by the application")
+
+    for call, error in [
+        (ann.change(lambda state: state | {"gold": 1}), TypeError),
+        (ann.change(conflict), lastgood.Conflict),
+        (ann.change(lambda _: store.change([bob, ann], pay)), RuntimeError),
+        (store.change([ann, ann.name], pay), lastgood.BadRequest),
+        (store.change([f"s{number}" for number in range(17)], pay), lastgood.BadRequest),
+        (store.change([ann, "missing"], pay), lastgood.NotFound),
+        (store.change([ann, bob], lambda states: states[1].update(map="x" * (1 << 20))), lastgood.TooLarge),
+        (store.change([ann, bob], lambda states: states[1].update(map=object())), lastgood.Unsavable),
+    ]:
+        with pytest.raises(error):
+            await call
+    assert [(await player.info()).lvc for player in (ann, bob)] == [1, 1]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_rollback_during_a_call_raises_and_the_next_call_succeeds(store, prefix, count):
+    players = await create(store, prefix, [0] * count)
+
+    async def interfere(states):
+        await (await store.space(players[0].name)).save({"gold": 7})
+        await (await store.space(players[-1].name)).rollback(lvc=1)
+
+    with pytest.raises(lastgood.StaleEpoch):
+        await store.change(players, interfere)
+    assert (await players[-1].change(donate))["gold"] == 1
+    with pytest.raises(lastgood.StaleEpoch):  # the state that the program saved earlier is still outdated
+        await players[-1].save({"gold": -1})
+
+
+async def test_unknown_outcome_does_not_run_the_function_again(store, prefix, monkeypatch):
+    async def lose_response(*arguments, **options):
+        await lastgood.Space.tx(ann, *arguments, **options)
+        raise lastgood.UnknownOutcome("lost")
+
+    ann, _ = await create(store, prefix)
+    monkeypatch.setattr(ann, "tx", lose_response)
+    with pytest.raises(lastgood.UnknownOutcome):
+        await ann.change(donate)
+    assert (await ann.load())["gold"] == 1
+
+
+async def test_types_codecs_defaults_and_owners(store, prefix):
+    ann, bob = [await store.space(prefix + name, create=True) for name in ("ann", "bob")]
+    await bob.take_over()
+    default, codec = Player(), lastgood.JsonCodec(Player, name="player", version=3)
+    await store.change([ann, bob], lambda states: states[0].items.add("sword"), [Player, codec], default)
+    await bob.change(lambda player: player.items.add("cap"), codec)
+    assert [await ann.load(Player), await bob.load(codec), default] == [
+        Player(0, {"sword"}),
+        Player(0, {"cap"}),
+        Player(),
+    ]
+    assert (await bob.load(lastgood.Memento)).version == 3
+    with pytest.raises(lastgood.StaleEpoch):
+        await store.change([ann, bob.name], lambda states: None)
+
+
+async def test_watches_repairs_and_rollbacks_see_both_sides(running, store, prefix, tmp_path):
+    ann, bob = await create(store, prefix)
+    await store.snapshot_many(prefix=prefix, label="before")
+    watching = asyncio.ensure_future(store.watched(prefix=prefix, index=(await store.watched(prefix=prefix)).index))
+    async with lastgood.connect(running.endpoints, program="market") as market:
+        await market.change([ann.name, bob.name], pay)
+        assert {space.name for space in (await watching).spaces} == {ann.name, bob.name}
+        tx_ids = set()
+
+        def collect(case):
+            tx_ids.update(step["tx_id"].partition("+")[0] for step in case["steps"])
+            return case["now"]
+
+        await store.repair("pairs", collect, prefix=prefix, since="@before", steps=True, dry_run=True)
+        output = await asyncio.to_thread(User(running, tmp_path).run, "rollback", bob.name, "@before")
+    (tx_id,) = tx_ids
+    assert f"{tx_id}: undone in {bob.name}, remains in {ann.name}" in output
+    assert "lastgood repair" in output and "(market, pid" in output
+
+
+# ---------------------------------------------------------------- never half a trade
+
+SIZES = (0, 0, 5_000, 20_000, 60_000, 200_000)
+
+
+@asynccontextmanager
+async def trading(endpoints, players):
+    """Three clients trade during the block. Yields the acknowledged trades and a function that waits for more."""
+    trades, stopped = [], asyncio.Event()
+
+    async def trade(endpoints):
+        async with lastgood.connect(endpoints, timeout_s=120, unreachable_s=120) as store:
+            while not stopped.is_set():
+                with suppress(lastgood.StaleEpoch):
+                    await store.change(names := [player.name for player in random.sample(players, 2)], pay)
+                    trades.append(names)
+
+    async def more_trades():
+        count = len(trades)
+        await eventually(lambda: len(trades) > count + 10)
+
+    async with asyncio.TaskGroup() as group:
+        for first in range(3):
+            group.create_task(trade(endpoints[first:] + endpoints[:first]))
+        await more_trades()
+        yield trades, more_trades
+        stopped.set()
+
+
+async def total(store, prefix, path="gold"):
+    values = [listed.state async for listed in store.states(prefix, path=path)]
+    assert len(values) == len(SIZES)
+    return sum(values)
+
+
+async def test_snapshot_never_captures_half_a_trade(running, store, prefix):
+    players = await create(store, prefix, SIZES)
+    async with trading(running.endpoints, players):
+        for _ in range(10):
+            await store.snapshot_many(prefix=prefix, label="cut")
+            assert sum([(await player.load(at="@cut"))["gold"] for player in players]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_backup_run_never_captures_half_a_trade(running, store, prefix, started, tmp_path, by_name):
+    players, target = await create(store, prefix, SIZES), started()
+    spaces = [player.name for player in players] if by_name else ["--prefix", prefix]
+    async with trading(running.endpoints, players):
+        for _ in range(2):  # a full and an incremental run
+            await asyncio.to_thread(User(running, tmp_path).run, "backup", "run", "backups", *spaces)
+    await asyncio.to_thread(User(target, tmp_path).run, "backup", "restore", "backups", "--all")
+    async with lastgood.connect(target.endpoints) as restored:
+        assert await total(restored, prefix) == 0 < await total(restored, prefix, "trades")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("undo_records", [65_536, 2], ids=["undo log", "archive"])
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_rollback_to_a_time_never_captures_half_a_trade(started, by_name, undo_records):
+    cluster = started(settings={"undo_records_max": undo_records})
+    await asyncio.sleep(2)  # the archive of a new node starts with its first pass
+    async with lastgood.connect(cluster.endpoints) as store:
+        players = await create(store, "p", SIZES)
+        async with trading(cluster.endpoints, players) as (_, more_trades):
+            for _ in range(4):
+                moment = await store.when("0s ago")
+                await more_trades()
+                report = await store.rollback("p", to=moment, names=players if by_name else None)
+                assert report.changed and not (report.one_sided or report.without)
+        assert await total(store, "p") == 0
+
+
+@pytest.mark.slow
+async def test_each_trade_is_applied_once_across_a_leader_failure(started):
+    cluster = started(nodes=3)
+    async with lastgood.connect(cluster.endpoints) as store:
+        async with trading(cluster.endpoints, await create(store, "p", SIZES)) as (trades, more_trades):
+            cluster.kill(await eventually(cluster.leader))
+            await more_trades()
+        assert (await total(store, "p"), await total(store, "p", "trades")) == (0, 2 * len(trades))
