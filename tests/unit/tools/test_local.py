@@ -118,7 +118,7 @@ def test_a_copy_neither_starts_nor_stops_what_it_was_copied_from(tmp_path):
     copy = LocalCluster(tmp_path / "trial", command=DUMMY)
     assert copy.running() == [] and copy.stop() == []
     for change in (copy.start, copy.add_node):
-        with pytest.raises(LocalClusterError, match=f"copy of the cluster in {cluster.folder}, which is still there"):
+        with pytest.raises(LocalClusterError, match=f"copy of the cluster in {cluster.folder}, which still exists"):
             change()
     assert cluster.running() == cluster.ids
     cluster.stop(grace_s=5)
