@@ -70,6 +70,7 @@ class Meddler:
     def __init__(self, nodes: Sequence[str]) -> None:
         self.requests: list[Request] = []
         self._rules: list[tuple[str, Rule]] = []
+        self._choosing = threading.Lock()
         self._servers = [self._serve(node) for node in nodes]
         self.urls = [f"http://{HOST}:{server.server_port}" for server in self._servers]
 
@@ -85,15 +86,17 @@ class Meddler:
 
     def _answer(self, request: Request) -> Reply | None:
         self.requests.append(request)
-        for pattern, rule in self._rules:
-            if re.search(pattern, f"{request.method} {request.target}"):
-                self._rules.remove((pattern, rule))
-                try:
-                    return rule(request)
-                except ConnectionRefusedError:  # this node is dead, so the rule is for the next attempt
-                    self._rules.insert(0, (pattern, rule))
-                    raise
-        return request.send()
+        line = f"{request.method} {request.target}"
+        with self._choosing:  # concurrent requests must not take the same rule
+            if match := next((entry for entry in self._rules if re.search(entry[0], line)), None):
+                self._rules.remove(match)
+        if match is None:
+            return request.send()
+        try:
+            return match[1](request)
+        except ConnectionRefusedError:  # this node is dead, so the rule is for the next attempt
+            self._rules.insert(0, match)
+            raise
 
     def _serve(self, node: str) -> ThreadingHTTPServer:
         answer = self._answer

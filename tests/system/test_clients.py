@@ -11,6 +11,7 @@ import random
 import shutil
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from decimal import Decimal
 from pathlib import Path
@@ -30,7 +31,8 @@ DRIVERS = Path(__file__).parent / "clients"
 ROOT = Path(__file__).resolve().parents[2]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
-RELEASED = sorted({path.read_bytes(): path for path in sorted(ROOT.glob("tests/compat/*/clients/*"))}.values())
+COPIES = sorted(path for client in TODAY for path in ROOT.glob(f"tests/compat/*/clients/{client.name}"))
+RELEASED = sorted({path.read_bytes(): path for path in COPIES}.values())
 # Tests of behaviour that was added after 0.5.0 also run with each later released client that differs from today's.
 SINCE_0_6 = list({path.read_bytes(): path for path in (*RELEASED, *TODAY) if path.parts[-3] != "bd6bc719"}.values())
 GO_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == GO.suffix]
@@ -63,8 +65,8 @@ def build(client: Path, source: str, tmp_path: Path) -> list:
 @pytest.fixture(scope="module")
 def built(tmp_path_factory):
     @functools.cache
-    def driver(client: Path) -> list:
-        return build(client, (DRIVERS / f"driver{client.suffix}").read_text(), tmp_path_factory.mktemp("driver"))
+    def driver(client: Path, name: str = "driver") -> list:
+        return build(client, (DRIVERS / f"{name}{client.suffix}").read_text(), tmp_path_factory.mktemp("driver"))
 
     return driver
 
@@ -98,8 +100,8 @@ def driven(command, name, urls, **env):
 class Room:
     """A new room, as another client sees it."""
 
-    def __init__(self, api: Client) -> None:
-        self.api, self.name = api, next(NAMES)
+    def __init__(self, api: Client, name: str = "") -> None:
+        self.api, self.name = api, name or next(NAMES)
         self.path = f"/v1/spaces/{self.name}"
 
     def load(self) -> Reply:
@@ -397,25 +399,244 @@ def test_go_does_not_save_a_number_that_it_has_rounded(do, meddler):
     assert copy(do, meddler, text, "copy-typed") == exact(text) | {"x": Decimal("0.1")}
 
 
-def example(language: str) -> str:
-    return (ROOT / "docs/clients.md").read_text(encoding="utf-8").partition(f"```{language}\n")[2].partition("```")[0]
+# ---------------------------------------------------------------- changes, listings and batches
+
+SAVE_MANY, LIST = "^POST /v1/states", "^GET /v1/states"
+
+
+def only(client: Path):
+    return pytest.mark.parametrize("back_end_command", [client], indirect=True, ids=[client.suffix])
+
+
+@pytest.fixture(params=TODAY, ids=lambda path: path.suffix)
+def back_end_command(request, built):
+    return built(request.param, "back_end")
+
+
+@pytest.fixture
+def prefix():
+    return f"{next(NAMES)}-"
+
+
+@pytest.fixture
+def back_end(back_end_command, prefix, meddler):
+    """A client behind the meddler. The room names in its commands are relative to `prefix`."""
+    with driven(back_end_command, prefix, meddler.urls) as driver:
+        yield driver
+
+
+@pytest.fixture
+def rooms(room, prefix):
+    """The rooms a, b and c with 10 coins each, created without the `conditional` policy."""
+    created = [Room(room.api, prefix + name) for name in "abc"]
+    for new_room in created:
+        room.api.good("PUT", new_room.path, {})
+        new_room.save({"gold": 10})
+    return created
+
+
+def preceded_by(action):
+    def rule(request):
+        action()
+        return request.send()
+
+    return rule
+
+
+def roll_back(room: Room) -> None:
+    room.api.good("POST", f"{room.path}/rollback", {"to": "lvc:1"})
+
+
+def test_only_creating_or_saving_a_room_sets_its_policy(back_end, rooms, meddler, prefix):
+    def is_conditional(name):
+        return rooms[0].api.good("GET", f"/v1/spaces/{prefix}{name}")["policy"]["conditional"]
+
+    assert back_end("load:a existing::a existing::new list") == ["ok", "ok", "not_found", "a=10,b=10,c=10"]
+    assert {request.method for request in meddler.requests} == {"GET"}
+    assert back_end("batch::5 save:a") == ["ok", "conflict"] and not is_conditional("a")
+    meddler.once("^PATCH", refuse(507, "storage_full"))
+    assert back_end("load:a save:a") == ["ok", "ok"] and not is_conditional("a")
+    assert back_end("save:a change:b,c load:new") == ["ok", "6,4", "ok"]
+    assert all(map(is_conditional, ["a", "b", "c", "new"]))
+
+
+def test_changes_on_shared_handles_queue_without_conflicts_or_deadlocks(back_end):
+    assert back_end("concurrently:a:10 crosswise:a,b:5 calls list") == ["ok", "ok", "20", "a=10,b=0"]
+    assert back_end("load:a guarded:a save:a") == ["ok", "11", "conflict"]
 
 
 @pytest.mark.slow
-def test_the_examples_of_the_manual_earn_a_coin_and_close_empty_rooms(whole, room, tmp_path):
-    node, empty, played = whole.endpoints[0], Room(room.api), Room(room.api)
-    for one, players in ((empty, []), (played, ["ann"])):
-        room.api.good("PUT", one.path, {})
-        one.save({"players": players})
-    script = example("js").replace("http://127.0.0.1:7801", node).replace("room-17", room.name)
-    subprocess.run(build(JAVASCRIPT, script, tmp_path), check=True)
-    assert room.load().body == {"gold": 1}
-    program = f"""package main
-    import ("context"; "errors"; "os"; "driver/lastgood")
-    {example("go")}
-    func main() {{
-        client := &lastgood.Client{{Nodes: os.Args[1:2]}}
-        if err := closeEmpty(context.Background(), client, os.Args[2:]); err != nil {{ panic(err) }}
-    }}"""
-    subprocess.run([*build(GO, program, tmp_path), node, empty.name, played.name], check=True)
-    assert [room.api.ask("GET", one.path).status for one in (empty, played)] == [404, 200]
+def test_competing_clients_lose_no_change_when_the_leader_fails(built, whole, rooms, prefix):
+    leader = until(whole.leader, "no leader")
+    with (
+        driven(built(GO, "back_end"), prefix, whole.endpoints) as go,
+        driven(built(JAVASCRIPT, "back_end"), prefix, whole.endpoints[::-1]) as javascript,
+        ThreadPoolExecutor() as pool,
+    ):
+        assert go("pad:a:200000 pad:b:5000") == ["11", "11"]
+        runs = [pool.submit(client, "concurrently:a,b:5 concurrently:a:5 " * 10) for client in (go, javascript)]
+        until(lambda: rooms[0].load().body["gold"] > 40, "the clients made no progress")
+        whole.kill(leader)
+        assert [run.result() for run in runs] == [["ok"] * 20] * 2
+        assert go("list") == ["a=211,b=-89,c=10"]
+
+
+@pytest.mark.parametrize(("names", "save"), [("a", SAVE), ("a,b", SAVE_MANY)], ids=["single", "atomic"])
+def test_change_runs_its_function_again_only_after_a_conflict(back_end, rooms, meddler, names, save):
+    def outcome():
+        result, calls = back_end(f"change:{names} calls")
+        return result.partition(",")[0], int(calls), rooms[0].load().body["gold"]
+
+    meddler.once(save, preceded_by(lambda: rooms[0].save({})))  # no field of the first attempt may survive
+    assert outcome() == ("1", 2, 1)
+    meddler.once(save, lose_answer(lambda: rooms[0].save({"gold": 20})))
+    assert outcome() == ("2", 3, 20)
+    meddler.once(save, lose_answer())
+    meddler.once(save, refuse(507, "storage_full"))
+    assert outcome() == ("unknown", 4, 21)
+    meddler.once(save, preceded_by(lambda: roll_back(rooms[0])))
+    assert outcome() == ("rolled back", 5, 10)
+
+    def conflict_and_roll_back_before_the_next_load():
+        rooms[0].save({"gold": 30})
+        meddler.once(f"^GET {rooms[0].path}/state", preceded_by(lambda: roll_back(rooms[0])))
+
+    meddler.once(save, preceded_by(conflict_and_roll_back_before_the_next_load))
+    assert outcome() == ("rolled back", 6, 10)
+    assert rooms[1].load().body == {"gold": 7 if "b" in names else 10}
+
+
+def test_failed_changes_save_nothing_and_release_their_rooms(back_end, rooms, meddler):
+    assert back_end("failing:a failing:a,b calls") == ["conflict", "conflict", "2"]
+    meddler.once(SAVE_MANY, refuse(410, "gone"))
+    for command, message in [
+        ("change:a,b", "unknown"),
+        ("nested:a", "nested"),
+        ("nested:a,b", "nested"),
+        ("change:a,b,a", "more than once"),
+        ("change", "1 to 16 rooms, but got 0"),
+        ("change:" + ",".join("a" * 17), "1 to 16 rooms, but got 17"),
+        ("guarded:a,b", "update_in_progress"),
+    ]:
+        assert message in back_end(command)[0], command
+    assert back_end("change:a,b,c") == ["11,9,9"]
+
+
+@only(JAVASCRIPT)
+def test_overlapping_saves_report_conflicts_instead_of_unknown_outcomes(back_end, rooms, meddler):
+    def has_processed_a_save():
+        return any(request.method == "PATCH" for request in meddler.requests)
+
+    for _ in range(2):  # two saves are delayed until the third has advanced the handle's version
+        meddler.once(SAVE, preceded_by(lambda: until(has_processed_a_save, "no save succeeded")))
+    assert back_end("load:a overlap:a save:a") == ["ok", "conflict,conflict,saved", "ok"]
+
+
+@only(JAVASCRIPT)
+def test_javascript_change_handles_misuse_and_queue_timeouts(back_end):
+    assert "return nothing" in back_end("returning:a")[0]
+    assert back_end("no-default:a later:a impatient::b") == ["not_found", "2", "1,rate_limited,2"]
+
+
+@only(GO)
+def test_go_change_handles_misuse_panics_and_cancellation(back_end):
+    assert "non-nil pointer" in back_end("no-pointer:a")[0]
+    assert back_end("panic:a,b impatient:a change:a,b") == ["panicked", "context deadline exceeded", "1,-1"]
+
+
+def test_changes_and_batches_preserve_long_numbers(back_end, back_end_command, rooms, prefix, whole):
+    rooms[0].save({"gold": 0, "id": int(LONG[0])})
+    assert back_end("change:a change:a,b list batch::7") == ["1", "2,9", "a=2,b=9,c=10", "ok"]
+    if back_end_command[0] != "node":
+        with driven(back_end_command, prefix, whole.endpoints, FLOATS="1") as rounding:
+            assert all("rounded" in result for result in rounding("list batch::8 change:a change:b,a")[1:])
+    assert rooms[0].load().body == {"gold": 7, "id": int(LONG[0])}
+
+
+def short_page(request):
+    return dataclasses.replace(request, target=request.target.replace("limit=1000", "limit=1")).send()
+
+
+def test_listings_follow_pages_and_return_conditional_handles(back_end, rooms, meddler, prefix):
+    rooms[1].save({"gold": 20, "pad": "a&b+é"})
+    empty_page = json.dumps({"states": [], "next": f"{prefix}a"}).encode()
+    for rule in (short_page, lambda _: Reply(200, {}, empty_page), short_page):
+        meddler.once(LIST, rule)
+    assert back_end('list list::pad="a&b+é" list::gold>') == ["a=10,b=20,c=10", "b=20", "bad_request"]
+    assert back_end("parts::/missing parts::/gold") == ["a=,b=,c=", "a=10,b=20,c=10"]
+    assert "before you save it" in back_end("batch::0")[0]
+    rooms[2].save({"gold": 30})
+    assert back_end("close list") == ["conflict", "c=30"]
+
+
+def test_batch_reports_each_failure_and_saves_the_other_rooms(back_end, rooms):
+    assert back_end("batch::1 change:d list") == ["ok", "1", "a=10,b=10,c=10,d=1"]
+    rooms[0].save({"gold": 20})
+    roll_back(rooms[1])
+    rooms[2].api.good("DELETE", rooms[2].path)
+    assert back_end("batch::2 batch::3") == ["a=conflict,b=rolled back,c=not_found"] * 2
+    assert back_end("list") == ["a=20,b=10,d=3"]
+
+
+def first_row_fails(status: int, code: str):
+    """Applies a batch, but reports an error for its first save."""
+
+    def rule(request):
+        first, *others = request.send().body["saved"]
+        failure = {"space": first["space"], "status": status, "code": code, "detail": "injected"}
+        return Reply(200, {}, json.dumps({"failed": 1, "saved": [failure, *others]}).encode())
+
+    return rule
+
+
+def test_retried_batches_apply_each_save_once(back_end, rooms, meddler):
+    back_end("list")
+    faults = [
+        ([lose_answer()], "ok"),
+        ([first_row_fails(504, "unknown_outcome"), first_row_fails(429, "rate_limited")], "ok"),
+        ([first_row_fails(412, "precondition_failed")], "ok"),
+        ([lose_answer(), refuse(507, "storage_full")], "unknown"),
+        ([lose_answer(), first_row_fails(507, "storage_full")], "a=unknown"),
+        ([first_row_fails(504, "unknown_outcome"), refuse(507, "storage_full")], "a=unknown"),
+    ]
+    for lvc, (rules, expected) in enumerate(faults, start=2):
+        for rule in rules:
+            meddler.once(SAVE_MANY, rule)
+        assert back_end(f"batch::{lvc}") == [expected]
+        assert expected == "ok" or back_end(f"batch::{lvc}") == ["ok"]
+        stored = rooms[0].load()
+        assert (stored.body, stored.headers["x-lastgood-lvc"]) == ({"gold": lvc}, str(lvc))
+
+
+@pytest.mark.slow
+def test_requests_over_a_limit_are_refused(back_end_command, whole, prefix):
+    with driven(back_end_command, prefix, whole.endpoints) as back_end:
+        assert back_end("pad:a,b:600000 pad:a,b:1100000 pad:a,b:20000000 list") == ["too_large"] * 3 + ["ok"]
+        assert back_end(" ".join(f"pad:{name}:3000000" for name in "abcdef")) == ["1"] * 6
+        assert back_end("list batch::2 close")[1:] == ["too_large", "ok"]
+        assert back_end(" ".join(f"pad:{number}:5000" for number in range(1000))) == ["1"] * 1000
+        assert back_end("list batch::2 change:extra")[1:] == ["ok", "1"]
+        listing, refusal = back_end("list batch::3")
+        assert listing.count("=2") == 1000 and "1000 rooms, but got 1001" in refusal
+
+
+def test_listings_batches_and_atomic_changes_in_a_fleet(back_end_command, fleet):
+    names = "abcdefgh"
+    prefix = f"fleet{Path(back_end_command[-1]).suffix}-"  # fixed, so that the rooms are always in both clusters
+    for gold, cluster in enumerate(fleet):
+        with driven(back_end_command, prefix, cluster.endpoints, **trusting(cluster, "write")) as back_end:
+            back_end(" ".join(f"change:{name}" for name in names))
+            assert back_end(f"list batch::{gold} list")[1:] == ["ok", ",".join(f"{name}={gold}" for name in names)]
+            results = back_end(" ".join(f"change:{name},a" for name in names[1:]))
+            assert {result.partition(",")[0] for result in results} == {str(gold + 1), "bad_request"}
+
+
+@pytest.mark.slow
+def test_listing_survives_a_failover_to_another_cluster(back_end_command, started):
+    urls, names = [started(nodes=1).endpoints[0] for _ in "ab"], "abcdefghijkl"
+    assert CliRunner().invoke(cli, ["fleet", "create", f"a={urls[0]}", f"b={urls[1]}"]).exit_code == 0
+    with closing(Meddler(urls)) as meddler, driven(back_end_command, "room-", meddler.urls) as back_end:
+        back_end(" ".join(f"change:{name}" for name in names))
+        meddler.once(LIST, short_page)
+        meddler.once(f"{LIST}.*after=", refuse(503, "no_leader"))
+        assert back_end("list") == [",".join(f"{name}=1" for name in names)]

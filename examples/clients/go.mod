@@ -1,0 +1,3 @@
+module lastgood
+
+go 1.19

@@ -1,0 +1,118 @@
+/// <reference lib="es2020" />
+
+/** Creates a client for the nodes at these URLs. It sends no request until it is used. */
+export function connect(nodes: readonly (string | URL)[], options?: ConnectOptions): Client;
+
+export interface ConnectOptions {
+  /** The author that `lastgood changed` shows. */
+  program?: string | undefined;
+  token?: string | undefined;
+  /** How long a call keeps retrying. The default is 30,000. */
+  patienceMs?: number | undefined;
+}
+
+/** Modifies its argument in place and returns nothing. It runs again after a conflict. If it throws, nothing is saved. */
+export type Modify<State> = (state: State) => void | Promise<void>;
+
+export type StatesOf<Rooms extends readonly Room[]> = {
+  -readonly [Index in keyof Rooms]: Rooms[Index] extends Room<infer State> ? State : never;
+};
+
+export interface Client {
+  /** Opens a room. If it does not exist, creates it, or throws `Refused` (`not_found`) if `create` is false. */
+  room<State = any>(name: string, options?: { create?: boolean | undefined }): Promise<Room<State>>;
+
+  /** Like `Room.change` for up to 16 rooms. Saves either all of them or none. */
+  change<Rooms extends readonly Room[]>(
+    rooms: readonly [...Rooms],
+    modify: Modify<StatesOf<Rooms>>,
+    otherwise?: StatesOf<Rooms>[number],
+  ): Promise<StatesOf<Rooms>>;
+
+  /** Saves up to 1,000 rooms in one request. Each save succeeds or fails independently, like `Room.save`.
+   * Returns the errors by room name. An error that is thrown applies to all rooms. */
+  saveBatch<Rooms extends readonly Room[]>(
+    rooms: readonly [...Rooms],
+    states: Readonly<StatesOf<Rooms>>,
+  ): Promise<Map<string, Error>>;
+
+  /** Lists the rooms whose names begin with `prefix`, ordered by name. */
+  states<State = any>(prefix?: string, options?: ListOptions): AsyncGenerator<Listed<State>, void>;
+}
+
+export interface ListOptions {
+  /** A condition that the states must match, such as `status = "open"`. */
+  where?: string | undefined;
+  /** The part of each state to return, as a JSON pointer such as `/seats`. */
+  path?: string | undefined;
+}
+
+export interface Listed<State = any> {
+  space: string;
+  etag: string;
+  /** The time of the last change (RFC 3339), or null if it is unknown. */
+  changed: string | null;
+  /** Absent if the path is absent or the state exceeds 4 MiB. */
+  state?: State;
+  /** A handle at the listed version. `save` requires that the whole state was listed or has been loaded. */
+  readonly room: Room;
+}
+
+/** A handle for the state of one space. Concurrent requests that share a handle must use `change`, because `load`,
+ * `save` and `delete` work with the single version that the handle remembers. */
+export interface Room<State = any> {
+  /** Loads the state, calls `modify`, saves the result and returns it. Starts again after a conflict.
+   * If no state has been saved yet, starts with a copy of `otherwise`, or throws `Refused` if that is omitted. */
+  change(modify: Modify<State>, otherwise?: State): Promise<State>;
+
+  /** Returns the state, or `otherwise` if none has been saved yet.
+   * A value that a `number` cannot represent is returned as a `bigint` or a `LongDecimal`. */
+  load(otherwise: State): Promise<State>;
+  load<Default = undefined>(otherwise?: Default): Promise<State | Default>;
+
+  /** Replaces the state that this handle loaded or saved last. Throws `Outdated` if the room has changed since. */
+  save(state: State): Promise<void>;
+
+  /** Deletes the room, under the same condition as `save`. Succeeds if the room has already been deleted. */
+  delete(): Promise<void>;
+
+  /** Runs `block`. The room is rolled back to its current state if the block throws or takes longer than `deadlineS`,
+   * or if this process sends no heartbeat for `lostS`. The call then throws, and the room must be loaded again. */
+  guard<Result>(label: string, deadlineS: number, block: () => Result, options?: { lostS?: number }): Promise<Awaited<Result>>;
+
+  /** Yields the current version, and then the latest version after each change. A rollback changes `epoch`. */
+  watch(options?: { signal?: AbortSignal | undefined }): AsyncGenerator<{ epoch: number; lvc: number }, void>;
+}
+
+export interface Problem {
+  status: number;
+  detail: string;
+  code?: string;
+  /** The room that caused the error, in a call that covers several. */
+  space?: string;
+  [field: string]: unknown;
+}
+
+/** The request was rejected and changed nothing. */
+export class Refused extends Error {
+  constructor(problem: Problem);
+  /** A code from docs/errors.md, or undefined if a proxy rejected the request. */
+  code: string | undefined;
+  problem: Problem;
+}
+
+/** The room has changed since it was loaded. Discard the state and load it again. */
+export class Outdated extends Error {
+  constructor(rolledBack: boolean);
+  /** If false, another client has saved, and you can apply your change again to the new state. */
+  rolledBack: boolean;
+}
+
+/** The write may or may not have been applied. Retry a `save` with the same state, or load the room to find out. */
+export class UnknownOutcome extends Error {}
+
+/** A decimal with more digits than a `number` can hold. Saving preserves all of them; arithmetic rounds. */
+export class LongDecimal extends Number {
+  constructor(text: string);
+  toString(): string;
+}
