@@ -1,0 +1,105 @@
+// A storage adapter for boardgame.io: Server({ games, db: new LastgoodStorage(connect(nodes)) }).
+// Each match is one room, so a rollback restores its state, log and metadata together.
+
+import { createHash } from 'node:crypto';
+import { isDeepStrictEqual } from 'node:util';
+import { Async } from 'boardgame.io/dist/cjs/internal.js';
+
+export class LastgoodStorage extends Async {
+  #client; #prefix;
+  // Metadata as it was fetched. The key is its `players` object, which survives the framework's shallow copies.
+  #fetchedMetadata = new WeakMap();
+
+  constructor(client, { prefix = 'match-' } = {}) {
+    super();
+    [this.#client, this.#prefix] = [client, prefix];
+  }
+
+  // Makes the server fail at startup if the address or the token is wrong.
+  async connect() { await this.#client.states(this.#prefix, { path: '/lobby/id' }).next(); }
+
+  async createMatch(id, { initialState, metadata }) {
+    await this.#change(id, (match) => {
+      // Two players can create a match on demand concurrently. The slower one must not erase the first move.
+      if (!match.log.length) Object.assign(match, { lobby: { id, metadata }, initialState, state: initialState });
+    });
+  }
+
+  async setState(id, state, deltalog) {
+    await this.#change(id, (match) => {
+      // The framework computed this move from an earlier fetch. Saving it after a rollback would restore the bad state.
+      const base = deltalog?.[0]?._stateID, stored = match.state?._stateID;
+      if (base !== undefined && stored !== undefined && base !== stored) {
+        console.warn(`match ${id}: discarded a move from state ${base}, because the stored state is ${stored}`);
+        return;
+      }
+      match.state = state;
+      match.log.push(...deltalog ?? []);
+    });
+  }
+
+  // The framework fetches and rewrites metadata without a lock. Saving only the fields that it has changed prevents a
+  // join or disconnect from erasing another player's credentials or the result of the game.
+  async setMetadata(id, metadata) {
+    const fetched = this.#fetchedMetadata.get(metadata.players);
+    await this.#change(id, ({ lobby }) => { lobby.metadata = merge(fetched, metadata, lobby.metadata); }, { create: !fetched });
+  }
+
+  async fetch(id, wanted) {
+    const match = await this.#withRoom(id, { create: false }, (room) => room.load());
+    if (!match) return {};
+    const { metadata } = match.lobby;
+    if (metadata?.players) this.#fetchedMetadata.set(metadata.players, structuredClone(metadata));
+    return Object.fromEntries(Object.entries({ ...match, metadata }).filter(([field]) => wanted[field]));
+  }
+
+  async wipe(id) {
+    await this.#withRoom(id, { create: false }, async (room) => {
+      for (;;) {
+        await room.load();
+        try {
+          return await room.delete();
+        } catch (error) {
+          if (error.rolledBack !== false) throw error; // otherwise, a save came between the load and the delete
+        }
+      }
+    });
+  }
+
+  async listMatches({ gameName, where: { isGameover, updatedBefore, updatedAfter } = {} } = {}) {
+    const ids = [];
+    for await (const { state: { id, metadata } = {} } of this.#client.states(this.#prefix, { path: '/lobby' })) {
+      if (metadata
+        && (gameName === undefined || metadata.gameName === gameName)
+        && (isGameover === undefined || (metadata.gameover !== undefined) === isGameover)
+        && (updatedBefore === undefined || metadata.updatedAt < updatedBefore)
+        && (updatedAfter === undefined || metadata.updatedAt > updatedAfter)) ids.push(id);
+    }
+    return ids;
+  }
+
+  #change(id, modify, options) {
+    return this.#withRoom(id, options, (room) => room.change(modify, { lobby: { id }, log: [] }));
+  }
+
+  // Returns undefined if the match does not exist or is rolled back during the call. Neither may throw, because the
+  // framework does not catch storage errors in its socket handlers.
+  async #withRoom(id, options, use) {
+    // Players can choose any match ID, but the name of a space is restricted.
+    const suffix = /^[\w-]{1,64}$/.test(id) ? id : `.${createHash('sha256').update(String(id)).digest('hex')}`;
+    try {
+      return await use(await this.#client.room(this.#prefix + suffix, options));
+    } catch (error) {
+      if (error.rolledBack) console.warn(`match ${id}: discarded a write, because the match was rolled back`);
+      else if (error.code !== 'not_found') throw error;
+    }
+  }
+}
+
+// Applies the differences between `before` and `after` to `stored`.
+function merge(before, after, stored) {
+  if (isDeepStrictEqual(before, after)) return stored;
+  if (![before, after, stored].every((value) => value?.constructor === Object)) return after;
+  const keys = Object.keys({ ...stored, ...after });
+  return Object.fromEntries(keys.map((key) => [key, merge(before[key], after[key], stored[key])]));
+}
