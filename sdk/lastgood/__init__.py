@@ -1,4 +1,4 @@
-"""Client of lastgood, a replicated snapshot store that brings a live service back to its last good state.
+"""Client for lastgood, a replicated snapshot store that rolls a live service back to its last good state.
 
     async with lastgood.connect("http://127.0.0.1:7801") as store:
         room = await store.space("room-17", create=True)
@@ -6,7 +6,7 @@
         before = await room.snapshot(label="v2.3.0")
         await room.rollback(before)
 
-`lastgood.sync.connect` gives the same to programs without an event loop.
+`lastgood.sync.connect` provides the same API for programs without an event loop.
 """
 
 from importlib import import_module

@@ -20,7 +20,7 @@ from lastgood.api.updates import *  # noqa: F403
 
 
 class Imported(Struct, frozen=True):
-    """Result of an import. `snapshot` and `rollback_lvc` name the state before it, to go back to.
+    """Result of an import. Roll back to `snapshot` or `rollback_lvc` to restore the previous state.
 
     >>> done = await room.import_file(path)
     >>> done.bytes, await room.read(0, 4)
@@ -35,7 +35,7 @@ class Imported(Struct, frozen=True):
 
 
 class Exported(Struct, frozen=True):
-    """Result of an export. The file has the state of `lvc`, whose root is `root`.
+    """Result of an export. The file contains version `lvc`, whose root checksum is `root`.
 
     >>> done = await room.import_file(path)
     >>> (await room.export_file(path.with_suffix(".copy"))).bytes

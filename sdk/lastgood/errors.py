@@ -1,7 +1,7 @@
-"""Exceptions of the client. A call has three outcomes: an answer, a refusal (nothing happened), or unknown.
+"""Client exceptions. A call either succeeds, is refused without any effect, or has an unknown outcome.
 
-`Refused` and its subclasses mirror `codes.py` one to one. `Unavailable` means that the request never reached a node,
-`NoAnswer` that a read did, and took too long. Only `UnknownOutcome` leaves open whether the change happened.
+The subclasses of `Refused` correspond to the codes in `codes.py`. `Unavailable` means that the request never reached a
+node, and `NoAnswer` means that a read timed out. Only `UnknownOutcome` means that a write may have been applied.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BY_CODE: Final[dict[str, type[Refused]]] = {}
 
 
 class LastgoodError(Exception):
-    """Base of all exceptions that this library raises on purpose.
+    """Base class of this library's exceptions.
 
     >>> try:
     ...     got = await room.get_snapshot("none")
@@ -40,7 +40,7 @@ class Unavailable(LastgoodError):
 
 
 class NoAnswer(LastgoodError):
-    """A read reached a node, and took longer than `timeout_s`. (A change that does so raises `UnknownOutcome`.)
+    """A read reached a node but exceeded `timeout_s`. A write that times out raises `UnknownOutcome` instead.
 
     >>> raise lastgood.NoAnswer("no response to listVersions within 0.1 s (timeout_s), although the request was sent")
     Traceback (most recent call last):
@@ -49,9 +49,9 @@ class NoAnswer(LastgoodError):
 
 
 class UnknownOutcome(LastgoodError):
-    """A change was sent, and its outcome is unknown: it may have happened, or may still happen.
+    """A write was sent, but its outcome is unknown. It may have been applied, or may be applied later.
 
-    `code` is `unknown_outcome`, `internal`, or None when the connection broke and nobody answered before the deadline.
+    `code` is `unknown_outcome`, `internal`, or None if the connection failed and no node responded before the deadline.
 
     >>> error = lastgood.UnknownOutcome("postTx was sent and not answered", code="unknown_outcome")
     >>> isinstance(error, lastgood.Refused)
@@ -65,7 +65,7 @@ class UnknownOutcome(LastgoodError):
 
 
 class ProtocolError(LastgoodError):
-    """A node sent an answer that this version of the library can't read.
+    """A node sent a response that this version of the library cannot decode.
 
     >>> raise lastgood.ProtocolError("answer to getSpace: not msgpack")
     Traceback (most recent call last):
@@ -76,7 +76,7 @@ class ProtocolError(LastgoodError):
 class Refused(LastgoodError):
     """A node refused the request; nothing happened.
 
-    `extra` has the other members of the problem document, such as `oldest_lvc`.
+    `extra` contains the remaining fields of the problem document, such as `oldest_lvc`.
 
     >>> try:
     ...     got = await room.get_snapshot("none")
@@ -109,7 +109,7 @@ class Refused(LastgoodError):
 
 
 class BadRequest(Refused, code="bad_request"):
-    """The request is not valid; the text names the value and the limit.
+    """The request is invalid. The message gives the offending value and the limit.
 
     >>> await room.snapshot("17")
     Traceback (most recent call last):
@@ -118,7 +118,7 @@ class BadRequest(Refused, code="bad_request"):
 
 
 class Unauthorized(Refused, code="unauthorized"):
-    """The cluster asks for a token, and this request had none or a wrong one.
+    """The cluster requires a token, and the request's token was missing or invalid.
 
     >>> error = lastgood.Unauthorized("why")
     >>> error.code, error.status, error.retryable
@@ -154,7 +154,7 @@ class MethodNotAllowed(Refused, code="method_not_allowed"):
 
 
 class Conflict(Refused, code="conflict"):
-    """A condition of the request does not hold, or something exists already with other settings.
+    """A condition of the request failed, or the resource already exists with different settings.
 
     >>> await room.tx([(0, b"on what I have seen")], if_lvc=7)
     Traceback (most recent call last):
@@ -163,7 +163,7 @@ class Conflict(Refused, code="conflict"):
 
 
 class StaleEpoch(Refused, code="stale_epoch"):
-    """The space was rolled back or made anew since the program last looked. Call `load()`, and continue from there.
+    """The space was rolled back or recreated since the program last read it. Call `load()` before continuing.
 
     >>> before = await room.snapshot()
     >>> other = await store.space(room.name)
@@ -214,7 +214,7 @@ class Pinned(Refused, code="pinned"):
 
 
 class Skipped(Refused, code="skipped"):
-    """The log entry with this request halted the nodes, and an operator has skipped it. A new call may halt them again.
+    """The request's log entry halted the nodes and was skipped by an operator. Retrying may halt them again.
 
     >>> error = lastgood.Skipped("why")
     >>> error.code, error.status, error.retryable
@@ -237,10 +237,10 @@ def _told(name: str) -> Any:
 
 
 class OutsideWindow(Refused, code="outside_window"):
-    """The asked version or moment of the space is not kept.
+    """The requested version or moment is not retained.
 
-    `oldest_lvc` and `newest_lvc` are the bounds of the undo window. `before_lvc` and `after_lvc` are the nearest states
-    that are kept (None if the node did not say).
+    `oldest_lvc` and `newest_lvc` are the bounds of the undo window. `before_lvc` and `after_lvc` are the nearest
+    retained versions, or None if the node did not report them.
 
     >>> try:
     ...     got = await room.read(0, 4, at_lvc=99)
@@ -274,7 +274,7 @@ class PreconditionRequired(Refused, code="precondition_required"):
 
 
 class TooLarge(Refused, code="too_large"):
-    """The request is larger than allowed. Where the client can know that, it raises this before it sends anything.
+    """The request exceeds a size limit. When possible, the client raises this before sending anything.
 
     >>> await room.tx([(0, bytes(65 << 20))])
     Traceback (most recent call last):
@@ -301,10 +301,10 @@ class RangeNotSatisfiable(Refused, code="range_not_satisfiable"):
 
 
 class WrongCluster(Refused, code="wrong_cluster"):
-    """The nodes at these endpoints belong to another cluster than the one that this client has worked with.
+    """The endpoints belong to a different cluster than the one this client has been using.
 
-    A client follows its cluster to the successor that `lastgood recover` made of it, and to no other. To work with the
-    other cluster, make a new client.
+    A client switches automatically only to a successor created by `lastgood recover`. To use any other cluster, create
+    a new client.
 
     >>> error = lastgood.WrongCluster("why")
     >>> error.code, error.status, error.retryable
@@ -313,7 +313,7 @@ class WrongCluster(Refused, code="wrong_cluster"):
 
 
 class RateLimited(Refused, code="rate_limited"):
-    """Too many requests at once, in this client or at the server. The same call may succeed later.
+    """The client or the server has too many requests in flight. A retry may succeed.
 
     >>> error = lastgood.RateLimited("why")
     >>> error.code, error.status, error.retryable
@@ -322,7 +322,7 @@ class RateLimited(Refused, code="rate_limited"):
 
 
 class InternalError(Refused, code="internal"):
-    """A node failed to answer a read because of an internal error. (After a change that is `UnknownOutcome`.)
+    """A read failed because of an internal server error. A write raises `UnknownOutcome` instead.
 
     >>> error = lastgood.InternalError("why")
     >>> error.code, error.status, error.retryable
@@ -331,7 +331,7 @@ class InternalError(Refused, code="internal"):
 
 
 class NoLeader(Refused, code="no_leader"):
-    """No leader is known, so nothing can be decided at the moment.
+    """No leader is known, so the cluster cannot currently process the request.
 
     >>> error = lastgood.NoLeader("why")
     >>> error.code, error.status, error.retryable
@@ -340,7 +340,7 @@ class NoLeader(Refused, code="no_leader"):
 
 
 class Installing(Refused, code="installing"):
-    """The asked node is getting a transfer, and can't answer yet.
+    """The node is receiving a snapshot transfer and cannot serve the request yet.
 
     >>> error = lastgood.Installing("why")
     >>> error.code, error.status, error.retryable
@@ -358,7 +358,7 @@ class StorageFull(Refused, code="storage_full"):
 
 
 class UpdateRolledBack(LastgoodError):
-    """A guarded update was rolled back: its spaces are as they were before it. The handles of the guard have followed.
+    """A guarded update was rolled back. The guard's handles have already adopted the new epoch.
 
     `update` says how it ended: its `state` is `expired` or `aborted`.
 
@@ -374,9 +374,9 @@ class UpdateRolledBack(LastgoodError):
 
 
 class ImportFailed(LastgoodError):
-    """An import stopped half way; the cause is in `__cause__`.
+    """An import failed partway through. The cause is in `__cause__`.
 
-    `rollback_lvc` is the LVC to go back to. `outcome_known` is False if a write may still happen.
+    `rollback_lvc` is the LVC to roll back to. `outcome_known` is False if a write may still be applied.
 
     >>> error = lastgood.ImportFailed("stopped", rollback_lvc=7, snapshot=3, outcome_known=True)
     >>> error.rollback_lvc, error.snapshot

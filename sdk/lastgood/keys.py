@@ -20,7 +20,7 @@ _STEP_BYTES: Final = 64
 
 
 class Keys:
-    """Keys and values of the cluster. When a change returns, a majority has it on disk.
+    """The cluster's key-value store. A write returns once a quorum has stored it on disk.
 
     >>> await store.kv.put("route/lobby/current", b"v1", cas=0)
     True
@@ -33,7 +33,7 @@ class Keys:
     >>> await store.kv.delete("route/lobby/", recurse=True), await store.kv.get("route/lobby/current")
     (True, None)
 
-    One change can be undone, whatever came after it:
+    A single change can be undone regardless of later changes:
 
     >>> await store.kv.put("shop/price", b"0")
     True
@@ -52,22 +52,22 @@ class Keys:
         self._store = store
 
     async def get(self, key: str) -> KeyEntry | None:
-        """Returns a key as it is now, None if there is none."""
+        """Returns the current entry for a key, or None if the key does not exist."""
         found: Found = await self._store.ask(ListKeys(key=key))
         return found.entries[0] if found.entries else None
 
     def history(self, prefix: str = "", *, limit: int = 100) -> Awaitable[list[KeyChange]]:
-        """Lists the newest changes of keys that begin with `prefix`, newest first, as far as they are kept."""
+        """Lists the retained changes to keys that begin with `prefix`, newest first."""
         return self._store.ask(ListKeyChanges(prefix=prefix, limit=limit))
 
     async def rollback(
         self, prefix: str, index: int | str | datetime | timedelta, *, reason: str | None = None
     ) -> KeysRolledBack:
-        """Restores all keys that begin with `prefix`, in one step, to right after the change with that `index`.
+        """Atomically restores all keys that begin with `prefix` to their state immediately after `index`.
 
-        Instead of an index you can name a time, as for a space: `"10m ago"`, a `datetime` or a `timedelta`. The
-        rollback is a change like any other, so `undo` takes it back. Raises OutsideWindow if an old value is no longer
-        kept, NotFound if no key existed at that time.
+        Instead of an index, you can pass a time: `"10m ago"`, a `datetime` or a `timedelta`. The rollback is itself a
+        change, which `undo` can reverse. Raises OutsideWindow if an old value is no longer retained, or NotFound if no
+        key existed at that time.
         """
         return await self._rollback(prefix, index, reason=reason)
 
@@ -76,8 +76,7 @@ class Keys:
         return await self._rollback(prefix, index, dry_run=True)
 
     async def undo(self, prefix: str, index: int, *, reason: str | None = None) -> KeysRolledBack:
-        """Takes back the change with that `index`, such as a rollback: the keys below `prefix` that it changed become
-        what they were before it. All others stay as they are.
+        """Reverses the change at `index`, such as a rollback, for keys under `prefix`. Other keys are unaffected.
 
         Raises OutsideWindow if the change is no longer kept, NotFound if it changed none of these keys.
         """
@@ -104,8 +103,8 @@ class Keys:
     async def list(self, prefix: str, index: int | None = None, wait: float | None = None) -> Found:
         """Returns all keys that begin with `prefix`, in order, as of one moment.
 
-        With the `index` of an earlier answer it waits until a key below the prefix has changed since, or for `wait`
-        seconds (5 minutes if not given). Raises TooLarge if it then has to return more than 4 MiB.
+        Given the `index` of an earlier response, waits until a matching key changes or `wait` seconds pass (5 minutes
+        by default). Such a call raises TooLarge if the result exceeds 4 MiB.
         """
         if index is None:
             return await self._all(prefix)
@@ -137,14 +136,14 @@ class Keys:
         raise TooLarge(f"the keys under {prefix!r} change faster than they can be read; use a longer prefix")
 
     async def put(self, key: str, value: bytes | str, flags: int = 0, cas: int | None = None) -> bool:
-        """Writes a key. With `cas` only if that is its `modify_index` (0: if there is no key); else returns False."""
+        """Writes a key. Returns False if `cas` is given and differs from its `modify_index` (0 for a missing key)."""
         content = value.encode() if isinstance(value, str) else bytes(memoryview(value))
         return await self._do(KeyStep("set" if cas is None else "cas", key, content, flags, cas or 0))
 
     async def delete(self, key: str, recurse: bool = False, cas: int | None = None) -> bool:
-        """Deletes a key, or with `recurse` all keys that begin with it. Deleting a missing key is no error.
+        """Deletes a key or, with `recurse`, all keys that begin with it. Deleting a missing key succeeds.
 
-        With `cas` only if that is the key's `modify_index`; else returns False.
+        Returns False without deleting if `cas` is given and differs from the key's `modify_index`.
         """
         if recurse and cas is not None:
             raise ValueError("cas applies to a single key and cannot be combined with recurse")
@@ -159,11 +158,11 @@ class Keys:
         return True
 
     async def txn(self, steps: Iterable[KeyStep], reason: str | None = None) -> Found:
-        """Applies all steps or none. Returns the keys that were written or checked.
+        """Applies the steps atomically. Returns the keys that were written or checked.
 
-        Raises Conflict, which names the step that could not be applied. Steps that read are only for HTTP: this method
-        may send a step twice, and `list` also reads all keys as of one moment. `reason` appears in the event of a route
-        that the steps change.
+        Raises Conflict, identifying the step that failed. Read steps are supported only over HTTP, because this method
+        may retry; use `list` for a consistent read. `reason` is recorded in the event of any route that the steps
+        change.
         """
         made = [step if isinstance(step, KeyStep) else KeyStep(*step) for step in several(steps)]
         asked = PostKeys(steps=made, reason=reason)
@@ -173,7 +172,7 @@ class Keys:
 
 
 class SyncKeys(Blocking):
-    """Blocking twin of `lastgood.Keys`: every method returns when the outcome is known.
+    """Blocking version of `lastgood.Keys`.
 
     >>> sync_store.kv.put("motd", b"hello"), sync_store.kv.get("motd").value
     (True, b'hello')

@@ -4,8 +4,8 @@
         room = store.space("room-17", create=True)
         room.write(0, b"...")
 
-Any number of threads may share a store and its handles; calls that they make at the same time are sent together. Each
-blocking class is defined beside its asynchronous twin.
+Any number of threads may share a store and its handles, and concurrent calls are batched. Each blocking class is
+defined next to its asynchronous counterpart.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def connect(endpoints: str | Iterable[str], **options: Any) -> Store:
 
 
 class Caretaker:
-    """Blocking twin of `lastgood.Caretaker`. The originator's `save` and `restore` run in the calling thread.
+    """Blocking version of `lastgood.Caretaker`. The originator's `save` and `restore` run in the calling thread.
 
     >>> caretaker = lastgood.sync.Caretaker(sync_room, game)
     >>> caretaker.keep("v2.3.0").label

@@ -8,9 +8,9 @@
     async def test_my_service(lastgood_cluster):
         async with lastgood.connect(lastgood_cluster.endpoints) as store: ...
 
-pytest finds them by itself where the library is installed. The server is the command in `LASTGOOD_SERVER`, or the
-`lastgood` beside the running Python or on the PATH. If there is none, tests that ask for a cluster fail and say so.
-Each worker of pytest-xdist has a cluster of its own.
+pytest discovers the fixtures automatically when the library is installed. The server is the command in
+`LASTGOOD_SERVER`, or the `lastgood` executable next to the Python interpreter or on the PATH. If none is found, tests
+that need a cluster fail with an explanation. Each pytest-xdist worker has its own cluster.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class TestCluster:
         raise RuntimeError(f"{shlex.join(self._command)} up failed ({done.returncode}): {done.stderr.strip()}")
 
     def stop(self) -> None:
-        """Stops all nodes. Their data stays until pytest removes the folder."""
+        """Stops all nodes. Their data is kept until pytest removes the directory."""
         self._run("down", limit_s=STOP_S)
 
     def kill(self, node_id: str) -> None:

@@ -93,7 +93,7 @@ def opening(
 
 
 class Updates:
-    """Updates of the cluster, one call each. `Store.updates` returns this object.
+    """Manages commit-confirmed updates. Available as `Store.updates`.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> written = await room.write(0, b"bad")
@@ -123,11 +123,11 @@ class Updates:
         deadline_s: float,
         keys: str | None = None,
     ) -> Awaitable[Update]:
-        """Opens one update over named spaces (at most 1,024), or all whose name starts with `prefix`: all or none.
+        """Atomically opens an update for up to 1,024 named spaces, or for all spaces that start with `prefix`.
 
-        Spaces that are made below the prefix while it is open belong to it. `keys`: also cover the keys that begin with
-        this text, at most 256 with 256 KiB; `spaces` and `prefix` may then be left out. Raises UpdateInProgress,
-        NotFound, BadRequest (`deadline_s` is 0.01 to 604800).
+        Spaces created under the prefix while the update is open become part of it. `keys` also covers the keys with
+        that prefix, up to 256 keys and 256 KiB, and makes `spaces` and `prefix` optional. `deadline_s` must be from
+        0.01 to 604800. Raises UpdateInProgress, NotFound or BadRequest.
         """
         if (spaces is None) == (prefix is None) and (keys is None or spaces is not None):
             raise ValueError("specify either spaces or a prefix")
@@ -145,12 +145,12 @@ class Updates:
         prefix: str | None = None,
         percent: float = 100,
     ) -> Awaitable[Update]:
-        """Adds spaces to an open update, all or none, and gives it at least `deadline_s` from now on.
+        """Atomically adds spaces to an open update, and extends its deadline to at least `deadline_s` from now.
 
-        `prefix`: instead of named spaces add `percent` of all whose name starts so. `fence`: give the added spaces new
-        epochs, so that older handles get StaleEpoch; with a `prefix` that always happens. `steps`: changes of keys in
-        the same moment. Raises Conflict if the update has ended or a step does not apply, UpdateInProgress, NotFound,
-        BadRequest.
+        `prefix` adds `percent` of the matching spaces instead of named ones. `fence` assigns new epochs to the added
+        spaces, so that existing handles get StaleEpoch; `prefix` implies it. `steps` are key changes applied in the
+        same transaction. Raises Conflict if the update has ended or a step fails, and may raise UpdateInProgress,
+        NotFound or BadRequest.
         """
         args = requests.ExtendUpdate(
             id=_id_of(update),
@@ -166,24 +166,24 @@ class Updates:
         return self._store.ask(args, size=_CALL_BYTES + size)
 
     def confirm(self, update: Update | int) -> Awaitable[Update]:
-        """Keeps what was written since `open`. Can be repeated. Raises NotFound, and Conflict if it was rolled back."""
+        """Keeps the writes made since `open`. Idempotent. Raises NotFound, or Conflict if it was rolled back."""
         return self._store.ask(requests.ConfirmUpdate(id=_id_of(update)))
 
     def abort(self, update: Update | int, reason: str | None = None) -> Awaitable[Update]:
-        """Rolls back all spaces of the update. Can be repeated. Raises NotFound, and Conflict if it was confirmed."""
+        """Rolls back all spaces of the update. Idempotent. Raises NotFound, or Conflict if it was confirmed."""
         return self._store.ask(requests.AbortUpdate(id=_id_of(update), reason=reason))
 
     def get(self, update: Update | int) -> Awaitable[Update]:
-        """Returns an update as it is now. Raises NotFound, also for one that ended long ago."""
+        """Returns an update. Raises NotFound if it does not exist or is no longer retained."""
         return self._store.ask(requests.GetUpdate(id=_id_of(update)))
 
     def spaces(self, update: Update | int) -> AsyncIterator[UpdatePart]:
-        """Yields the update's spaces with their snapshots from before it; of more than 1,024, only changed ones."""
+        """Yields the update's spaces with their pre-update snapshots. Above 1,024 spaces, yields only changed ones."""
         args, places = requests.ListUpdateSpaces(id=_id_of(update), limit=PAGE), count(PAGE, PAGE)
         return listed(self._store.ask, args, "from_", lambda last: next(places))
 
     def list(self, *, space: str | None = None, limit: int = 100, before: int | None = None) -> Awaitable[list[Update]]:
-        """Lists updates of a space or of the cluster, newest first. `before`: only those with lower ids."""
+        """Lists the updates of a space or of the cluster, newest first. `before` selects those with lower IDs."""
         if space is None:
             return self._store.ask(requests.ListUpdates(limit=limit, before=before))
         return self._store.ask(requests.ListSpaceUpdates(space=space, limit=limit, before=before))

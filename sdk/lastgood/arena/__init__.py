@@ -1,4 +1,4 @@
-"""Arenas: memory that is saved by its written pages, which the kernel reports.
+"""Arenas are memory regions that are saved incrementally, using the kernel's dirty-page tracking.
 
 Needs Linux and NumPy: `pip install 'lastgood[arena]'`.
 """

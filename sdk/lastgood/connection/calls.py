@@ -113,7 +113,7 @@ _decode_problem = msgspec.msgpack.Decoder().decode
 
 @dataclass(frozen=True)
 class Limits:
-    """Limits of one client. The first two are those of the server.
+    """Limits of a client. The first two mirror the server's limits.
 
     >>> async with lastgood.connect(endpoints, limits=lastgood.Limits(queue_calls_max=100)) as small:
     ...     (await small.space_info(room.name)).lvc

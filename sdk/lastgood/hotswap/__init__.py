@@ -1,4 +1,4 @@
-"""Swaps code under a running service: the new version starts beside the old one, which takes over again if it is bad.
+"""Replaces code in a running service, and restores the old version if the new one fails.
 
     async with hotswap.Host(hotswap.load("rules_v1.py"), room=room) as host:
         while True:

@@ -105,7 +105,7 @@ class BaseHost(ABC, Generic[G]):
         room: Any = None,
         save_every_s: float = 1.0,
     ) -> None:
-        """`code`: from `hotswap.load`. `state`: the first state, by default what the module's `new_state()` returns.
+        """Takes `code` from `hotswap.load` and an initial `state`, which defaults to the module's `new_state()`.
 
         Raises HotswapError if the code has no `tick`, or there is neither a codec nor a `room`.
         """
@@ -183,12 +183,12 @@ class BaseHost(ABC, Generic[G]):
 
     @property
     def health(self) -> Health:
-        """Health of the running version since its probation. HotswapError without a room."""
+        """Health of the running version since its probation. Raises HotswapError if the host has no room."""
         return self._kept.health
 
     @property
     def way_back(self) -> WayBack | None:
-        """Where `take_back` leads, and what it costs. None if no version was swapped in since the host began."""
+        """What `take_back` would restore and discard, or None if this host has not swapped versions."""
         return self._kept.way_back
 
     @property

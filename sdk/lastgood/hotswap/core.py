@@ -221,13 +221,13 @@ class BrokenRule(Exception):
 class Limits:
     """Limits of a swap. All times are seconds; a step that takes longer counts as hanging.
 
-    `probation_ticks`: number of first ticks of new code that are watched. Each may take `tick_s`. After `probation_s`
-    a single one is enough. `load_s`, `migrate_s`, `check_s`: for import, migration and health check. `guard_s`: for
-    opening the guard.
+    The first `probation_ticks` ticks of new code are monitored, and each may take up to `tick_s`. After `probation_s`,
+    one successful tick is enough. `load_s`, `migrate_s`, `check_s` and `guard_s` limit the import, the migration, the
+    health check and opening the guard.
 
-    `budget_s`: how long ticks may take on average, without the slowest tenth. By default the time from one tick to the
-    next under the old version, or twice the duration of its ticks if they came without a pause; at least 5 ms. A
-    probation of fewer than 10 ticks does not check it.
+    `budget_s` limits the mean tick duration, excluding the slowest tenth. It defaults to the old version's tick
+    interval, or to twice its tick duration if ticks ran back to back, with a minimum of 5 ms. The budget is not checked
+    if the probation has fewer than 10 ticks.
 
     >>> lastgood.hotswap.Limits(probation_ticks=100, tick_s=0.25, budget_s=0.033).probation_s
     30.0
@@ -257,12 +257,12 @@ class Limits:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Result of a swap. `live`: the new version runs. Else the old one does, with its state at the switch.
+    """Result of a swap. If `live` is false, the old version is running with its state as of the switch.
 
-    `phase`: where the swap failed. `error`, `trace`: what was raised. `ticks`: number of ticks that the new version
-    made. `interruption_s`: how long no tick was possible at the switch. `guard_error`: error at the end of the guard;
-    check the state in the cluster then. `threads`: threads that the new version started, which Python can't stop.
-    `warnings`: what did not go as one would expect, such as a changed module that was not loaded anew.
+    `phase` is where the swap failed, and `error` and `trace` describe the exception. `ticks` counts the new version's
+    ticks. `interruption_s` is how long the switch blocked ticks. `guard_error` is any error from ending the guard; if
+    it is set, check the state in the cluster. `threads` lists threads started by the new version, which Python cannot
+    stop. `warnings` reports unexpected conditions, such as a changed module that was not reloaded.
 
     >>> outcome = await host.swap(plugins / "broken.py")
     >>> outcome.live, outcome.phase, outcome.reason, outcome.error
@@ -368,7 +368,7 @@ def trace_of(error: BaseException) -> str:
 
 
 class Phase(StrEnum):
-    """Phase of a swap. The old version makes the ticks up to `switching`, the new one from `probation` on.
+    """Phase of a swap. The old version runs the ticks until `switching`, and the new one from `probation` on.
 
     >>> lastgood.hotswap.Phase.PROBATION.value
     'probation'

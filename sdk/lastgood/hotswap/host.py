@@ -67,11 +67,11 @@ class Host(BaseHost[Guard]):
     `new_state()`, `migrate(old_state, from_version)`, `health_check(state)` and `invariant(state)`. All are plain
     functions.
 
-    With a `room` (`lastgood.Space`) the state is loaded from there when the host is entered. It is saved between ticks
-    every `save_every_s`, at a switch, and at the end. If a swap fails, or its process dies, the room is rolled back to
-    the switch. The host continues to check after the probation: a tick that raises returns None, and a state that
-    breaks the invariant is replaced by the last saved one; see `health` and `take_back`. If somebody else rolls the
-    room back or saves to it, the host takes over that state between two ticks.
+    With a `room` (a `lastgood.Space`), the state is loaded when the host is entered. It is saved between ticks every
+    `save_every_s`, at each switch, and on exit. If a swap fails or its process dies, the room is rolled back to the
+    switch. Checks continue after the probation: a tick that raises returns None, and a state that violates the
+    invariant is replaced with the last saved one; see `health` and `take_back`. If another client rolls back or saves
+    to the room, the host adopts that state between ticks.
 
     A `room` may also be a `lastgood.Arena` with a space. The state is then its memory: docs/arena.md.
 
@@ -119,15 +119,15 @@ class Host(BaseHost[Guard]):
         await self.close()
 
     async def tick(self, *args: Any) -> Any:
-        """Makes one tick with the running version: `tick(state, *args)`. See `call`."""
+        """Runs one tick with the current version: `tick(state, *args)`. See `call`."""
         return await self.call("tick", *args)
 
     async def call(self, function: str, *args: Any) -> Any:
         """Calls a function of the running version: `function(state, *args)`.
 
-        During a probation the call runs in a thread of its own, with a time limit, while the loop waits for it. If it
-        fails, the old version and its state are restored, and the old version repeats the call with the same arguments,
-        so a call must not change them. An error that the old version raises too, on a copy, is no failure.
+        During probation, the call runs in a separate thread with a timeout while the event loop waits. If it fails, the
+        old version and its state are restored, and the call is retried with the same arguments, so it must not modify
+        them. An error does not count as a failure if the old version also raises it on a copy of the state.
 
         After the probation, a `tick` that raises returns None if the host has a room. All other errors are raised here.
         """
@@ -136,18 +136,18 @@ class Host(BaseHost[Guard]):
 
     @asynccontextmanager
     async def between_ticks(self) -> AsyncIterator[Running]:
-        """Gives access to the running version and its state. No tick and no switch happens meanwhile."""
+        """Provides access to the running version and its state while blocking ticks and switches."""
         async with self._ticking:
             yield Running(self._charge.code, self._charge.state)
 
     async def swap(self, source: Code | str | os.PathLike[str], *, version: str | None = None) -> Outcome:
         """Swaps to the version at a path, or to code loaded before. Returns when it is live or rolled back.
 
-        Ticks must continue from other tasks meanwhile: the probation needs them. Errors of the new version are not
-        raised, but in the outcome. Raises SwapInProgress, HotswapError. If cancelled, it restores the old version.
-        During the confirmation it first waits for the end of the guard, which decides which version stays (see
-        `version`). Code that the host loaded from a path is unloaded when it no longer runs; other code belongs to the
-        caller.
+        Other tasks must keep calling `tick` so that the probation can finish. Errors from the new version are returned
+        in the outcome. Raises SwapInProgress or HotswapError if the swap cannot start. Cancellation restores the old
+        version, except during confirmation, when the call waits for the guard's outcome to decide which version stays
+        (see `version`). The host unloads code that it loaded from a path once that code stops running; the caller owns
+        any other code.
         """
         return await self._swap(source, version)
 
@@ -165,11 +165,11 @@ class Host(BaseHost[Guard]):
                 await asyncio.wait(self._tasks, timeout=CLOSE_S)
 
     async def take_back(self) -> WayBack:
-        """Goes back to the version before the last swap, with its state at the switch, also in the room.
+        """Restores the version before the last swap and its state as of the switch, including in the room.
 
-        Play since then is lost; `way_back` says beforehand how much. If the older version can read the present state,
-        `swap(rules)` goes back without a loss. Raises HotswapError if there is no such version, LastgoodError if the
-        room could not be rolled back; nothing has changed then.
+        Changes since the switch are lost; `way_back` reports how many in advance. If the older version can read the
+        current state, use `swap(rules)` instead to keep them. Raises HotswapError if there is no previous version, or
+        LastgoodError if the room could not be rolled back. In both cases, nothing is changed.
         """
         return await self._whole(self._kept.take_back())
 

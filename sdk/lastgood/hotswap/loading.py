@@ -164,11 +164,11 @@ class Code:
 
 
 def load(path: str | os.PathLike[str], *, name: str | None = None, version: str | None = None) -> Code:
-    """Loads a `.py` file or a package's folder as a separate version. Modules that are loaded already don't change.
+    """Loads a `.py` file or package directory as a separate version, without affecting loaded modules.
 
-    `name`: public name, by which this version and its successors may import themselves; by default the name of each
-    file or folder. `version`: by default the module's `VERSION`, or else a number. A version of only digits gets a `v`
-    in front. Raises FileNotFoundError, and errors of the code during its import; then nothing stays loaded.
+    `name` is the name under which this version and its successors can import themselves, and defaults to the file or
+    directory name. `version` defaults to the module's `VERSION`, or otherwise a number. A numeric version is prefixed
+    with `v`. Raises FileNotFoundError or any exception from the import, in which case nothing stays loaded.
 
     >>> one, two = lastgood.hotswap.load(plugins / "rules.py"), lastgood.hotswap.load(plugins / "rules.py")
     >>> one.module is two.module

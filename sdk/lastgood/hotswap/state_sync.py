@@ -51,7 +51,7 @@ END_S: Final = 5.0
 
 @dataclass(frozen=True)
 class WayBack:
-    """Where `take_back` leads: to the version before, with its state at the switch. `str()` of it says what that costs.
+    """The version and state that `take_back` would restore. `str()` describes what would be lost.
 
     >>> str(lastgood.hotswap.WayBack(version="v1", ticks=130, seconds=4.33))
     'back to v1 as it was 4.3 s ago: 130 ticks of play since then are lost'
@@ -69,11 +69,11 @@ class WayBack:
 
 @dataclass(frozen=True)
 class Health:
-    """Health of the running version. `failures`: number of ticks that raised or broke the invariant; `error`: the last
-    one.
+    """Health of the running version. `failures` counts ticks that raised or violated the invariant, and `error` is the
+    latest such error.
 
-    `save_error`: why the last save failed, None if it succeeded. `tick_s`: usual duration of a tick, from the last 64.
-    `budget_s`: how long a tick should take. Both are None before there were 10 ticks.
+    `save_error` is the reason the last save failed, or None. `tick_s` is the typical duration of the last 64 ticks, and
+    `budget_s` is the allowed duration. Both are None until 10 ticks have run.
 
     >>> async with lastgood.hotswap.Host(rules, {"turn": 1}, room=room) as host:
     ...     await host.tick()

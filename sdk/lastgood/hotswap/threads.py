@@ -100,8 +100,7 @@ class _Guarding:
 
 
 class ThreadHost(BaseHost[Guard]):
-    """Does the same as `Host`, with blocking calls. `guard` returns plain context managers, as
-    `lastgood.sync.Space.guard`.
+    """Blocking version of `Host`. `guard` must return a plain context manager, as `lastgood.sync.Space.guard` does.
 
     >>> with lastgood.hotswap.ThreadHost(rules, {"turn": 1}, codec=codec) as host:
     ...     with ThreadPoolExecutor() as pool:
@@ -132,7 +131,7 @@ class ThreadHost(BaseHost[Guard]):
         self.close()
 
     def tick(self, *args: Any) -> Any:
-        """Makes one tick with the running version: `tick(state, *args)`. See `Host.call`."""
+        """Runs one tick with the current version: `tick(state, *args)`. See `Host.call`."""
         return self.call("tick", *args)
 
     def call(self, function: str, *args: Any) -> Any:
@@ -141,7 +140,7 @@ class ThreadHost(BaseHost[Guard]):
 
     @contextmanager
     def between_ticks(self) -> Iterator[Running]:
-        """Gives access to the running version and its state. No tick and no switch happens meanwhile."""
+        """Provides access to the running version and its state while blocking ticks and switches."""
         with self._ticking:
             yield Running(self._charge.code, self._charge.state)
 
@@ -149,7 +148,7 @@ class ThreadHost(BaseHost[Guard]):
         """Swaps to another version, and returns when it is live or rolled back. Other threads tick meanwhile. See
         `Host.swap`.
 
-        A KeyboardInterrupt has the same effect as cancelling there.
+        A KeyboardInterrupt has the same effect as cancelling `Host.swap`.
         """
         return _run(self._swap(source, version))
 
@@ -163,7 +162,7 @@ class ThreadHost(BaseHost[Guard]):
         _run(self._end_keeping())
 
     def take_back(self) -> WayBack:
-        """Goes back to the version before the last swap, with its state at the switch. See `Host.take_back`."""
+        """Restores the version before the last swap and its state as of the switch. See `Host.take_back`."""
         return _run(self._whole(self._kept.take_back()))
 
     # ------------------------------------------------------------ how it waits

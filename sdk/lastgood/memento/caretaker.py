@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Originator(Protocol):
-    """An object that can save its state and restore it. `restore` changes all of it or, if it raises, nothing.
+    """An object that can save and restore its state. If `restore` raises, it must leave the state unchanged.
 
     >>> class Scores:
     ...     codec = lastgood.JsonCodec(dict[str, int], name="scores", version=1)
@@ -37,18 +37,18 @@ class Originator(Protocol):
     """
 
     def save(self) -> Memento:
-        """Returns a memento of the present state."""
+        """Returns a memento of the current state."""
 
     def restore(self, memento: Memento, /) -> None:
         """Replaces the state by that of the memento."""
 
 
 class Caretaker:
-    """Keeps the mementos of an originator in a space of its own, each with a label, without looking inside.
+    """Stores an originator's mementos in a dedicated space as opaque, labelled values.
 
-    The newest ones are kept, as many as `labelled` in the space's policy says. A memento whose snapshot is pinned
-    (`Space.pin`) stays longer. Only one caretaker may write to a space at a time. `lastgood.sync.Caretaker` is the
-    blocking twin.
+    The `labelled` setting of the space's policy determines how many are retained. Pin a memento's snapshot
+    (`Space.pin`) to keep it longer. Only one caretaker may write to a space at a time. `lastgood.sync.Caretaker` is the
+    blocking version.
 
     >>> caretaker = lastgood.Caretaker(room, game)
     >>> kept = await caretaker.keep("v2.3.0")
@@ -65,22 +65,21 @@ class Caretaker:
         self._lock = asyncio.Lock()
 
     async def keep(self, label: str) -> Kept:
-        """Saves the originator's present state under a label. When this returns, a majority has it on disk.
+        """Saves the originator's current state under a label. Returns once a quorum has stored it on disk.
 
-        A label may be used again: the newest memento counts. Raises the exceptions of the originator's `save`, Conflict
-        if the space holds other content, StaleEpoch after a rollback until `restore` is called, … UnknownOutcome is
-        only raised while no node answers; it is safe to repeat the call.
+        A reused label refers to the newest memento. Raises any exception from the originator's `save`, Conflict if the
+        space holds other content, and StaleEpoch after a rollback until `restore` is called. UnknownOutcome is raised
+        only if no node responds, and the call is safe to retry.
         """
         epoch, memento = self._shelf.epoch, self._originator.save()
         async with self._lock:
             return await self._shelf.put(memento, label, epoch)
 
     async def restore(self, label: str | None = None) -> Kept:
-        """Restores the originator from the newest memento with that label, or without a label from what the space holds
-        now.
+        """Restores the originator from the newest memento with `label`, or by default from the current content.
 
-        After a rollback that is the state which the rollback brought back. Nothing is written. Raises NotFound,
-        DamagedMemento, and the exceptions of the originator's `restore`, such as Incompatible.
+        After a rollback, the current content is the restored state. Nothing is written. Raises NotFound,
+        DamagedMemento, or any exception from the originator's `restore`, such as Incompatible.
         """
         now, memento, kept = await self._shelf.to_restore(label)
         self._originator.restore(memento)

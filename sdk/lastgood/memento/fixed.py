@@ -196,7 +196,7 @@ class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
         return Unsavable(f"{path} does not fit", path=path)
 
     def unpack(self, memento: Memento) -> list[tuple[Any, ...]]:
-        """Returns the rows as tuples in the order of the present fields. Raises Incompatible, DamagedMemento."""
+        """Returns the rows as tuples in the current field order. Raises Incompatible or DamagedMemento."""
         layout, _, content = self._opened(memento)
         texts = [at for at, kind in enumerate(layout.types) if kind[0] == "S"]
         rows: list[tuple[Any, ...]] = list(layout.row.iter_unpack(content))
@@ -211,7 +211,7 @@ class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
 
 
 class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
-    """Codec for a NumPy array of rows, with the bytes of FixedCodec (`pip install 'lastgood[arena]'`): the fastest one.
+    """The fastest codec, for NumPy arrays of rows in FixedCodec's format. Requires `lastgood[arena]`.
 
     >>> codec = lastgood.ArrayCodec({"hp": "u2", "x": "f8"}, name="players", version=1)
     >>> players = numpy.zeros(1000, codec.dtype)

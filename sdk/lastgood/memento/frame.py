@@ -53,8 +53,8 @@ class Kind(IntEnum):
 class Memento(msgspec.Struct, frozen=True, kw_only=True):
     """A saved state: immutable, opaque, with the name, version and fingerprint of its schema and a checksum.
 
-    A codec's `pack` makes it, `unpack` reads it; all others pass it on as it is. Two mementos are equal if all their
-    bytes are. `bytes(memento)` returns the bytes to store, `Memento.from_bytes` reads them.
+    A codec creates a memento with `pack` and reads it with `unpack`; other code treats it as opaque. Mementos are equal
+    if their bytes are equal. Use `bytes(memento)` to serialize one and `Memento.from_bytes` to deserialize it.
 
     >>> saved = lastgood.JsonCodec(dict, name="scores", version=1).pack({"ann": 3})
     >>> saved
@@ -69,7 +69,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     """Version of the schema in the code that made the memento."""
     fingerprint: bytes
-    """Digest of the schema's fields and types. All mementos of one version have the same."""
+    """Digest of the schema's fields and types, shared by all mementos of one version."""
     payload: bytes | memoryview
     """Encoded state, for the codec."""
     reads_from: int = 1
@@ -186,7 +186,7 @@ def memento_size(start: bytes | bytearray | memoryview) -> int:
 
 
 class MementoError(LastgoodError):
-    """Base of the three errors of mementos. Nothing was changed.
+    """Base class of memento errors. Nothing was changed.
 
     >>> issubclass(lastgood.Unsavable, lastgood.MementoError)
     True
@@ -207,8 +207,8 @@ class Unsavable(MementoError):
 
 
 class Incompatible(MementoError):
-    """The memento is intact, but this code can't read it: another schema, or versions too far apart. Names field and
-    versions.
+    """The memento is intact, but has a different schema or an incompatible version. The message identifies the field
+    and the versions.
 
     >>> old = lastgood.JsonCodec(dict[str, int], name="scores", version=1).pack({"ann": 3})
     >>> lastgood.JsonCodec(dict[str, str], name="scores", version=2).unpack(old)
@@ -218,7 +218,7 @@ class Incompatible(MementoError):
 
 
 class DamagedMemento(MementoError):
-    """These bytes are no memento, or were changed: a length or checksum is wrong.
+    """The data is corrupt or is not a memento: a length or checksum is wrong.
 
     >>> lastgood.Memento.from_bytes(b"something else" * 10)
     Traceback (most recent call last):

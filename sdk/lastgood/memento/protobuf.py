@@ -31,8 +31,7 @@ _WIDER: Final = {
 
 
 class ProtobufCodec(Versioned, Generic[M]):
-    """Saves messages of protobuf (`pip install 'lastgood[protobuf]'`). Fields are known by their numbers, as in
-    protobuf.
+    """Codec for protobuf messages, which identifies fields by number. Requires `lastgood[protobuf]`.
 
     Unknown fields of a newer memento are kept and written again. If a field's number now has another type, protobuf
     would silently misread or drop it. This codec raises Incompatible, unless the new type is wider.
@@ -50,8 +49,7 @@ class ProtobufCodec(Versioned, Generic[M]):
     def __init__(
         self, message: type[M], *, name: str | None = None, version: int, reads_from: int = 1, readable_from: int = 1
     ) -> None:
-        """`message`: a generated message class. `name`: by default its name in lower case. For the others see
-        StructCodec."""
+        """Takes a generated `message` class. `name` defaults to its lowercase name. See StructCodec for the rest."""
         try:
             from google.protobuf import message as library
         except ImportError as error:

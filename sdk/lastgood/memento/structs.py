@@ -45,7 +45,7 @@ class Codec(Protocol[S]):
     """
 
     def pack(self, state: S, /) -> Memento:
-        """Returns a memento of the present state."""
+        """Returns a memento of the current state."""
 
     def unpack(self, memento: Memento, /) -> S:
         """Returns a new state from a memento."""

@@ -15,7 +15,7 @@ Progress: TypeAlias = Callable[[str, int, int], object]
 
 
 class Leave(Exception):
-    """Raised by the function of a repair for a space that is to stay as it is. The text says why.
+    """Raise this from a repair function to skip a space. The message gives the reason.
 
     >>> def mend(case):
     ...     raise lastgood.Leave("under review")
@@ -26,8 +26,8 @@ class Leave(Exception):
 
 
 class RepairFailed(LastgoodError):
-    """A repair has stopped, because its script failed or another run of it is under way. Spaces that it has repaired
-    stay so. Repeat it to go on.
+    """A repair stopped because its script failed or another run is in progress. Completed repairs are kept; run it
+    again to resume.
 
     >>> saved = await room.save({"gold": 170})
     >>> await store.repair("forgetful", lambda case: None, names=[room], since="1h ago")
@@ -49,12 +49,12 @@ class RepairedSpace(Struct, frozen=True):
 
 
 class Repaired(Struct, frozen=True):
-    """Result of a repair or its undo. Of a dry run, what it would be.
+    """Result of a repair or its undo, or the predicted result of a dry run.
 
-    seen: Number of spaces that were looked at.
+    seen: Number of spaces examined.
     changed: Names of the spaces that this run has changed.
     earlier: Number of spaces that an earlier run had repaired, or undone.
-    left: For each space that stays as it is though it may need the repair, the reason.
+    left: Maps each skipped space that may still need the repair to the reason.
     examples: The first 20 changed spaces, with fields that differ.
 
     >>> saved = await room.save({"gold": 170})

@@ -42,7 +42,7 @@ class EarlyCheck:
 
 
 def url_check(url: str) -> Check:
-    """Makes a check that passes if the URL answers with a status below 400.
+    """Creates a check that passes if the URL returns a status below 400.
 
     >>> await lastgood.url_check(f"{endpoints[0]}/readyz")()
     """
@@ -54,9 +54,9 @@ def url_check(url: str) -> Check:
 
 
 def metric_check(prometheus: str, expression: str) -> Check:
-    """Makes a check that passes if a PromQL expression has results, none of them 0: `error_ratio < 0.01`.
+    """Creates a check that passes if a PromQL query, such as `error_ratio < 0.01`, has only nonzero results.
 
-    `prometheus`: URL of the server. An expression without data fails too.
+    `prometheus` is the server's URL. A query that returns no data fails the check.
 
     >>> good = lastgood.metric_check("http://127.0.0.1:9090", 'rate(errors_total{version="v2"}[1m]) < 0.1')
     """

@@ -32,7 +32,7 @@ log = logging.getLogger("lastgood.routes")
 
 
 class Routes:
-    """Routes of the cluster, one call for each change. `Store.routes` returns this object.
+    """Manages the cluster's routes. Available as `Store.routes`.
 
     >>> first = await store.routes.start("mail", "v1")
     >>> (await store.routes.start("mail", "v2", percent=10)).rules.weights[0].target
@@ -65,9 +65,9 @@ class Routes:
     async def start(self, service: str, version: str, percent: float = 0, *, url: str | None = None) -> RouteState:
         """Gives a new version `percent` of the users. If the route is new, all users get it.
 
-        A running version keeps its share. A version that was replaced or rolled back starts again only if `percent` is
-        above 0. So each instance of a service may call this when it starts. `url`: address of the version for gateways,
-        if the route has URLs. Raises Conflict while another version has a share.
+        A running version keeps its percentage, and a version that was replaced or rolled back restarts only if
+        `percent` is above 0. Every instance of a service can therefore call this at startup. `url` is the version's
+        address for gateways, if the route uses URLs. Raises Conflict while another version is being rolled out.
         """
         check_version(version)
         check_share(percent)
@@ -84,18 +84,18 @@ class Routes:
         return await self._change(service, decide, f"{version} starts" + f" with {percent:g} %" * bool(percent))
 
     async def weight(self, service: str, percent: float) -> RouteState:
-        """Changes the share of the version that is being introduced. Raises Conflict if there is none."""
+        """Changes the percentage of users on the version being rolled out. Raises Conflict if there is none."""
         check_share(percent)
         return await self._change(service, lambda draft: draft.same(draft.weighted(percent)), f"{percent:g} %")
 
     async def promote(self, service: str) -> RouteState:
-        """Gives all users the version that is being introduced. Raises Conflict if there is none."""
+        """Routes all users to the version being rolled out. Raises Conflict if there is none."""
         return await self._change(service, lambda draft: draft.same(draft.promoted()), ALL)
 
     async def rollback(self, service: str) -> RouteState:
-        """Goes back to the version before, with its rules. Raises Conflict if that is not known.
+        """Restores the previous version and its rules. Raises Conflict if no previous version is known.
 
-        A release that is under way is aborted, so its spaces are rolled back with the route.
+        A release in progress is aborted, and its spaces are rolled back with the route.
         """
         try:
             return await self._change(service, lambda draft: draft.steps(*draft.gone_back()), "rolled back")
@@ -107,19 +107,19 @@ class Routes:
         return await self.get(service)
 
     async def take_back(self, service: str, reason: str = "rolled back") -> TakenBack:
-        """Takes back the newest release, under way or ended long ago: route and spaces become what they were before it.
+        """Rolls back the route and spaces of the latest release, whether it is in progress or finished.
 
-        Both happen in one step. Spaces that were made since stay. The state before this call is kept as snapshots.
-        Calling it again takes back the release before that. Raises Conflict if the route was changed since the release.
+        The rollback is atomic. Spaces created since the release are kept, and the replaced state is saved as snapshots.
+        Calling this again rolls back the preceding release. Raises Conflict if the route has changed since the release.
         """
         return await take_back(self._store, service, reason)
 
     async def pause(self, service: str, reason: str = "paused") -> RouteState:
-        """Keeps the current release at its present share. Its checks continue. Raises Conflict if none is under way."""
+        """Pauses the release at its current percentage; checks continue. Raises Conflict if none is in progress."""
         return await self._note(service, reason, reason)
 
     async def resume(self, service: str) -> RouteState:
-        """Continues a release that was paused or waits for approval. Raises Conflict if none is under way."""
+        """Resumes a release that is paused or awaiting approval. Raises Conflict if none is in progress."""
         return await self._note(service, None, "goes on")
 
     async def _note(self, service: str, paused: str | None, reason: str) -> RouteState:
@@ -144,7 +144,7 @@ class Routes:
         await self._change(service, decide, "deleted")
 
     async def draft(self, service: str) -> Draft:
-        """Reads the keys of a route, to change them on condition that they are still the same."""
+        """Reads a route's keys in preparation for a compare-and-swap update."""
         return _drafted(service, await self._store.kv.list(service_prefix(service)))
 
     async def _change(self, service: str, decide: Callable[[Draft], Sequence[KeyStep]], reason: str) -> RouteState:
@@ -174,7 +174,7 @@ def _drafted(service: str, found: Found) -> Draft:
 
 
 class SyncRoutes(Blocking):
-    """Blocking twin of `lastgood.Routes`: every method returns when the outcome is known.
+    """Blocking version of `lastgood.Routes`.
 
     >>> sync_store.routes.start("news", "v1").version
     'v1'
@@ -217,7 +217,7 @@ _EVENTS: Final = msgspec.msgpack.Decoder(list[_RolledBack]).decode
 
 
 class Route:
-    """Route of one service, with a copy of its present rules: `choose` asks no node. See `Store.route`.
+    """A service's route, with cached rules so that `choose` needs no network request. See `Store.route`.
 
     >>> started = await store.routes.start("chat", "v1")
     >>> route = await store.route("chat")
@@ -259,7 +259,7 @@ class Route:
         return self._router.rules
 
     def choose(self, user: Name | None = None, attrs: Mapping[str, Name] = _NO_ATTRS) -> Choice:
-        """Returns the version that this user gets, and the name of the rule that says so.
+        """Returns the version that serves this user and the name of the matching rule.
 
         If the service has a space for each user, a user gets the version that serves that space. `user` may also name a
         space.
@@ -335,7 +335,7 @@ class Route:
 
 
 class SyncRoute(Blocking):
-    """Blocking twin of `lastgood.Route`. `choose` asks no node, and may be called in any thread.
+    """Blocking version of `lastgood.Route`. `choose` makes no network request and is thread-safe.
 
     >>> started = sync_store.routes.start("maps", "v1")
     >>> route = sync_store.route("maps")

@@ -81,9 +81,9 @@ class _Releaser(Client, Updater, Protocol):
 
 
 class ReleaseStep(Struct, frozen=True):
-    """Progress of a release: the version's share, and the spaces that it serves. `paused` says why the release waits.
+    """Progress of a release: its percentage, the spaces it serves and, in `paused`, any reason for waiting.
 
-    `count`: number of these spaces. If there are more than 1,024, `spaces` does not name them.
+    `count` is the number of spaces. `spaces` lists them only if there are at most 1,024.
 
     >>> lastgood.ReleaseStep(10, ["room-7"], 12, count=1)
     ReleaseStep(percent=10, spaces=['room-7'], update=12, paused=None, count=1)
@@ -162,10 +162,10 @@ async def release(
 
 
 class TakenBack(Struct, frozen=True):
-    """Result of taking back a release.
+    """Result of rolling back a release.
 
-    `version`: what all users get now. `spaces`: how many had changed since the release, and were rolled back. `writes`:
-    how many changes that undid, if known. `undo`: label of the snapshots of the state before.
+    `version` now serves all users. `spaces` counts the spaces that had changed and were rolled back, and `writes`
+    counts their discarded changes, if known. `undo` is the label of the snapshots taken before the rollback.
     `one_sided` and `one_sided_complete` are as in `SpacesRolledBack`.
 
     >>> lastgood.TakenBack("game", "v1", spaces=3, writes=7, undo="@before-rollback-12")

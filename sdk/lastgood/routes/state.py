@@ -24,8 +24,8 @@ _encode: Final = msgspec.json.Encoder().encode
 class ReleaseState(Struct, frozen=True, omit_defaults=True):
     """Newest release of a service: its version, the id of its update, and its progress.
 
-    `then`: the shares that follow. `paused`: why the release waits. `ended`: all users get the version. `before`:
-    updates of the releases that led to the version before, newest last.
+    `then` lists the remaining percentages, and `paused` is the reason for waiting. `ended` means that the version
+    serves all users. `before` lists the updates of the releases that led to the previous version, oldest first.
 
     >>> lastgood.ReleaseState("v2", update=12, percent=10, then=(50, 100), paused="waits for approval")
     ReleaseState(version='v2', update=12, percent=10, then=(50, 100), paused='waits for approval', ...
@@ -44,7 +44,8 @@ class RouteState(Struct, frozen=True):
     """A route. `rules` are those of `version`, both None if the route does not exist. `index` is that of its newest
     change.
 
-    `spaces`: prefix of the spaces that move with the route. `release`: the newest release, unless it was rolled back.
+    `spaces` is the prefix of the spaces that move with the route. `release` is the latest release, unless it was rolled
+    back.
 
     >>> await store.routes.start("shop", "v1")
     RouteState(service='shop', version='v1', rules=Rules(default='v1', ...

@@ -1,10 +1,10 @@
-"""SQLite databases in a space: a bad migration is rolled back in milliseconds, and SQL can query every moment kept.
+"""SQLite databases stored in spaces, with rollback of bad migrations and SQL queries on any retained moment.
 
     db = lastgood.sqlite.connect("http://127.0.0.1:7801", "shop.db")
     with db.space.guard("migration-42", deadline_s=60):
         db.execute("alter table items add column stock")
 
-Needs apsw (`pip install 'lastgood[sqlite]'`), whose connections these are.
+Connections are apsw connections. Install apsw with `pip install 'lastgood[sqlite]'`.
 """
 
 try:

@@ -71,7 +71,7 @@ class Audience(Generic[Client]):
         return Resynced(self.epoch, len(self._epochs), len(self._behind))
 
     def join(self, client: Client, epoch: int | None = None) -> bool:
-        """Adds a client that has the state of `epoch` (by default the present one). Returns False if it is behind."""
+        """Adds a client that has the state of `epoch` (by default the current one). Returns False if it is behind."""
         self._epochs[client] = self.epoch if epoch is None else epoch
         return self._file(client)
 
@@ -116,8 +116,9 @@ class Audience(Generic[Client]):
             self._changed.set()
 
     async def settled(self, timeout_s: float | None = None) -> Resynced:
-        """Waits until no client is behind, or the time is over; `behind` of the result tells which. Includes clients
-        that fall behind meanwhile."""
+        """Waits until no client is behind, including any that fall behind during the wait. On timeout, the result's
+        `behind` reports the remaining clients.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 while self._behind:
