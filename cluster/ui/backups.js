@@ -22,13 +22,13 @@ export function Backups({ cluster }) {
   return html`<h1>Backups</h1>
     <${Waiting} value=${value} problem=${problem} />
     ${value?.backups.length > 0 && html`<div class="wide"><table>
-      <thead><tr><th>Spaces</th><th>All saved</th><th></th></tr></thead>
+      <thead><tr><th>Spaces</th><th>Last complete backup</th><th></th></tr></thead>
       <tbody>${value.backups.map((one) => html`<${Run} key=${one.prefix} ...${one} />`)}</tbody>
     </table></div>`}
-    ${value?.backups.length === 0 && html`<p>Since this node was started, it has heard of no complete backup.</p>`}
-    ${elsewhere.length > 0 && html`<p>A run tells one node. Ask the others too:${" "}
+    ${value?.backups.length === 0 && html`<p>No complete backup has been reported to this node since it started.</p>`}
+    ${elsewhere.length > 0 && html`<p>Each run reports to only one node. Check the others too:${" "}
       ${elsewhere.map((one) => html`<a href=${consoleOf(one, "backups")}>${one.id}</a> `)}</p>`}
-    ${moving.length > 0 && html`<h2 class="past">Under way, or failed</h2><${Streams} rows=${moving} />`}
+    ${moving.length > 0 && html`<h2 class="past">Running or failed</h2><${Streams} rows=${moving} />`}
     <p class="dim"><code>lastgood backup run s3://bucket/backups --prefix ""</code> saves all spaces and keys,${" "}
-      <code>lastgood backup list</code> shows what there is, and <code>lastgood backup restore</code> brings it back.</p>`;
+      <code>lastgood backup list</code> lists the backups, and <code>lastgood backup restore</code> restores them.</p>`;
 }

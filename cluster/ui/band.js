@@ -1,7 +1,7 @@
 // The changes of all spaces over the last hour. Who draws over a stretch of it sees them below.
 import { html, useState } from "./html.js";
 import { useNow } from "./store.js";
-import { many, time } from "./format.js";
+import { activityTitle, many, time } from "./format.js";
 import { useSamples } from "./metrics.js";
 import { Ticks, useLine, useWidth } from "./timeline.js";
 
@@ -32,7 +32,7 @@ export function Band({ rows, since, until, pick }) {
   });
   const began = samples.length > 0 ? x(samples[0].at) : 0;
   return html`
-    <div class="spans" role="group" aria-label="Time shown">${SPANS.map(([text, ms]) => html`
+    <div class="spans" role="group" aria-label="Time range">${SPANS.map(([text, ms]) => html`
       <button key=${text} type="button" aria-pressed=${ms === span} onClick=${() => setSpan(ms)}>${text}</button>`)}</div>
     <div class="timeline band" ref=${ref}>
       <svg width=${width} height=${HEIGHT} role="img" aria-label="Changes of all spaces over time" ...${handlers}>
@@ -42,7 +42,7 @@ export function Band({ rows, since, until, pick }) {
         <${Bars} samples=${samples} x=${x} />
         <line class="floor" x1="0" x2=${width} y1=${BASE} y2=${BASE} />
         ${rows.filter((one) => x(one.at) > 0).map((one) => html`
-          <circle class=${`is-${one.state}`} cx=${x(one.at)} cy="6" r="4"><title>${one.what}</title></circle>`)}
+          <circle class=${`is-${one.state}`} cx=${x(one.at)} cy="6" r="4"><title>${activityTitle(one)}</title></circle>`)}
         ${began > NOTED_PX && html`<text x="0" y=${BASE - 6}>This node was started at ${time(samples[0].at)}.</text>`}
         ${hover}
       </svg>

@@ -15,7 +15,7 @@ const ms = (at) => at ? Date.parse(at) : clock.now();
 const Name = ({ one }) => one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`;
 
 const Author = ({ one, onBack }) => html`<tr>
-  <th scope="row">${one.program ?? "not known"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
+  <th scope="row">${one.program ?? "unknown"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
   <td>${one.first ? time(one.first, clock.now()) : "?"} – ${one.last ? time(one.last, clock.now()) : "?"}</td>
   <td><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
@@ -40,11 +40,11 @@ function Found({ since, until, prefix }) {
       ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
-        <thead><tr><th>By</th><th class="number">How often</th><th>First and last</th><th>For example</th><th></th></tr></thead>
+        <thead><tr><th>By</th><th class="number">Changes</th><th>First and last</th><th>For example</th><th></th></tr></thead>
         <tbody>${authors.map((one) => html`<${Author} key=${`${one.program} ${one.by}`} one=${one} onBack=${setBy} />`)}</tbody>
       </table></div>
       <div class="wide"><table class="changed">
-        <thead><tr><th>Space</th><th class="number">How often</th><th>What differs</th></tr></thead>
+        <thead><tr><th>Space</th><th class="number">Changes</th><th>Differences</th></tr></thead>
         <tbody>${spaces.slice(0, SHOWN).map((one, place) => html`<${Space} key=${`${place} ${one.space}`} one=${one} />`)}</tbody>
       </table></div>
       ${changed > SHOWN && html`<p class="dim">and ${many(changed - SHOWN, "more space")}</p>`}`}
@@ -71,10 +71,10 @@ export function Changed({ since = "", until = "", prefix = "", rows, show }) {
   return html`<section class="changes-then" aria-label="Changes">
     <${Band} rows=${rows} since=${since && ms(since)} until=${since && ms(until)} pick=${pick} />
     <form class="buttons" onSubmit=${look}>
-      <span class="dim">Drag over the time when it went wrong, or name it:</span>
+      <span class="dim">Drag to select the period of the incident, or enter it:</span>
       ${field("since", clockText(since, clock.now()), "from", { required: true, placeholder: "10:15" })}
       ${field("until", clockText(until, clock.now()), "to", { placeholder: "now" })}
-      ${field("prefix", prefix, "names begin with", { placeholder: "all" })}
+      ${field("prefix", prefix, "name prefix", { placeholder: "all" })}
       <button>Show changes</button>
       ${since && html`<button type="button" onClick=${() => show({ since: "", until: "", prefix: "" })}>Close</button>`}
     </form>

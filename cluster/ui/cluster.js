@@ -29,7 +29,7 @@ export function warnings({ nodes, others: apart, archive_space: space, archive_s
       found.push(`${id}: the disk is full: ${disk.path} has ${size(disk.free_bytes)} free, and writes need ${
         size(disk.needed_bytes)}. Free space there, or delete spaces: \`space list --sort size\``);
     } else if (disk?.full_in_s && disk.full_in_s < SOON_S) {
-      found.push(`${id}: the disk is full in ${seconds(disk.full_in_s)} at the present rate`);
+      found.push(`${id}: the disk will be full in ${seconds(disk.full_in_s)} at the current rate`);
     }
     if (Math.abs(ahead ?? 0) >= CLOCK_S) {
       found.push(`${id}: the clock is ${seconds(Math.abs(ahead))} ${ahead > 0 ? "ahead of" : "behind"} the others`);
@@ -43,10 +43,10 @@ export function warnings({ nodes, others: apart, archive_space: space, archive_s
     found.push(`${space} has each second of the last ${seconds(kept)} only: it has a large share of the archive (archive_bytes)`);
   }
   for (const id of cluster.tokens_differ) {
-    found.push(`${id}: its token file is not that of the others: one that was taken out may still work`);
+    found.push(`${id}: its token file differs from those of the other nodes, so a revoked token may still work`);
   }
   const { refused_full: full, refused_busy: busy } = cluster;
-  if (full) found.push(`${full} requests refused within five minutes: too few disks have room`);
+  if (full) found.push(`${full} requests refused within five minutes: too few nodes have free disk space`);
   if (busy) found.push(`${busy} requests refused within five minutes: there were too many at once`);
   return found;
 }
@@ -56,7 +56,7 @@ export function health(cluster) {
   const { nodes, leader } = cluster, wrong = warnings(cluster).length;
   const voters = nodes.filter((one) => one.role !== "learner");
   const well = voters.filter(answers).length;
-  if (!leader || well <= voters.length / 2) return { kind: "bad", text: "no majority" };
+  if (!leader || well <= voters.length / 2) return { kind: "bad", text: "no quorum" };
   if (well < voters.length) return { kind: "warn", text: `${well} of ${voters.length} nodes` };
   const text = many(well, "node");
   return wrong ? { kind: "warn", text: `${text}, ${many(wrong, "warning")}` } : { kind: "good", text };
@@ -79,7 +79,7 @@ function Triangle({ cluster }) {
   if (!value) return html`<${Waiting} problem=${problem} />`;
   const { samples, snapshots, snapshots_failed: failed, snapshot_s: p99, memory_limit_bytes: limit } = value;
   const leader = others(cluster).find((one) => one.id === cluster.leader);
-  const timed = [p99 === null ? "none timed yet" : `p99 of ${count(snapshots)}: ${seconds(p99)}`, ...(failed ? [`${failed} failed`] : [])];
+  const timed = [p99 === null ? "no samples yet" : `p99 of ${count(snapshots)}: ${seconds(p99)}`, ...(failed ? [`${failed} failed`] : [])];
   const points = (name) => samples.map((one) => [Date.parse(one.at), one[name]]);
   return html`
     <div class="plots">
@@ -88,7 +88,7 @@ function Triangle({ cluster }) {
       <${Plot} title="Memory" top=${1} text=${size} note=${`of ${size(limit)}`} points=${points("memory_bytes")} />
     </div>
     ${leader && html`<p class="dim">
-      Memory is that of this node. Snapshots and rollbacks are timed by the leader: see${" "}
+      Memory usage is for this node. Snapshots and rollbacks are timed by the leader: see${" "}
       <a href=${consoleOf(leader)}>${leader.id}</a>.</p>`}`;
 }
 

@@ -38,8 +38,8 @@ function PageChanges({ space, at, lvc }) {
   const { value, problem } = useLoad(load, [space, at, lvc]);
   if (version && !may("write")) return null;
   const ranges = value?.ranges ?? [];
-  return html`<section aria-label="Difference to now">
-    <header><h3>Difference to now</h3></header>
+  return html`<section aria-label="Compared with now">
+    <header><h3>Compared with now</h3></header>
     <${Waiting} value=${value} problem=${problem} />
     ${value && html`<p>${ranges.length ? many(value.pages_changed, "page") : "The same as now"}
       ${value.bytes_changed ? `, in which ${many(value.bytes_changed, "byte")} differ` : ""}</p>`}
@@ -52,7 +52,7 @@ function PageChanges({ space, at, lvc }) {
 }
 
 function Bytes({ head, now, length }) {
-  const none = now ? html`Nothing is written yet. In Python: <code>await room.save(value)</code>` : "Nothing was written yet.";
+  const none = now ? html`This space is empty. In Python: <code>await room.save(value)</code>` : "This space was empty.";
   return html`<section aria-label="Bytes">
     <header><h3>${now ? "Bytes now" : "Bytes then"}</h3><span class="dim">${size(length)}</span></header>
     ${head.length ? html`<pre class="wide">${dump(head)}</pre>` : html`<p class="dim">${none}</p>`}

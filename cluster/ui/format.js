@@ -91,3 +91,7 @@ export function author({ by, program, address }) {
   const where = [program, address].filter(Boolean).join(", ");
   return by && where ? `${by} (${where})` : by || where;
 }
+
+/** The title of a history entry. The API keeps an older wording for rollbacks because released SDKs match it. */
+export const activityTitle = ({ what }) =>
+  what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ").replace(" deleted came back", " restored");

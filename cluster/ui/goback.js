@@ -61,19 +61,19 @@ export function GoBack({ info, moment, onClose, onDone }) {
   };
   return html`<${Dialog} title=${`Roll back to ${moment.name}?`} onClose=${onClose}>
     <form onSubmit=${go}>
-      ${moment.at && html`<p><b>${info.name}</b> becomes what it was at <${Moment} at=${moment.at} />.</p>`}
+      ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
       <${Trouble} problem=${dry.problem} />
       ${!dry.stale
         ? html`<${Changes} dry=${dry.value} info=${begun} />`
-        : !dry.problem && html`<p class="dim">Looking at what would change …</p>`}
+        : !dry.problem && html`<p class="dim">Loading preview …</p>`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open}
         placeholder="for the log and your colleagues" /></label>
       ${written && html`<${Outdated} />`}
-      <${Trouble} problem=${problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
+      <${Trouble} problem=${problem}>${problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" id="go" disabled=${dry.stale || busy}>
-          ${busy ? "Rolling back …" : problem?.open ? "Ask again" : "Roll back"}</button>
+          ${busy ? "Rolling back …" : problem?.open ? "Retry" : "Roll back"}</button>
       </footer>
     </form>
   <//>`;
@@ -93,5 +93,5 @@ const Changes = ({ dry, info }) => html`<ul class="facts" id="dry-run">
   <li>${Counted(dry, info)}</li>
   ${dry.undone > 0 && html`<li>${many(dry.undone, "later change")} would be undone.</li>`}
   ${dry.authors?.slice(0, NAMED).map((author) => html`<li>${many(author.count, "change")} by ${author.program ?? "others"}</li>`)}
-  <li>What is there now stays as a snapshot, so that you can undo the rollback.</li>
+  <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

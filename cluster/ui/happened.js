@@ -2,7 +2,7 @@
 import { html, useEffect, useState } from "./html.js";
 import { ask, follow, get, spacePath } from "./session.js";
 import { clock, useLoad, useNow } from "./store.js";
-import { ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
+import { activityTitle, ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
 import { Action, Cancel, Dialog, Outdated, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
@@ -10,15 +10,15 @@ import { Undone } from "./selective.js";
 import { useRollback, wouldTakeBack } from "./takeback.js";
 
 const SHOWN = 50, MOST = 1000;
-const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Trouble"]];
-const MARKS = { open: "under way", done: "done", back: "rolled back", trouble: "trouble" };
+const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
+const MARKS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
 const TELLING = /^(route|update|rollback|space|kv|member|node|leader)\./;
 
 const time = (at) => new Date(at).toLocaleTimeString("en-GB");
 
 /** Its first spaces, each at the moment that leads back. */
 const Spaces = ({ named, spaces, state }) => spaces > 0 && html`<span>
-  ${named[0]?.back && (state === "back" ? "what was there: " : "as it was before: ")}<${SpaceLinks} spaces=${named} />
+  ${named[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}<${SpaceLinks} spaces=${named} />
   ${spaces > named.length && (named.length ? `and ${count(spaces - named.length)} more` : many(spaces, "space"))}</span>`;
 
 /** Restores those that this row tells of: a name may have been deleted again since. Gives the names that are not kept. */
@@ -39,7 +39,7 @@ function BringBack({ one }) {
   const [missing, setMissing] = useState(null);
   if (one.spaces > one.named.length) return html`<code>lastgood space restore</code>`;
   const go = async () => setMissing(await run(() => bringBack(one)));
-  const told = missing?.length ? `Restored already, or not kept any more: ${missing.join(", ")}` : "They are restored.";
+  const told = missing?.length ? `Already restored or no longer retained: ${missing.join(", ")}` : "The spaces were restored.";
   return html`<div>${missing ? told : html`<${Action} disabled=${busy} onClick=${go}>Restore<//>`}
     <${Trouble} problem=${problem} /></div>`;
 }
@@ -56,7 +56,7 @@ function Row({ one, now, onBack }) {
     <time datetime=${one.at} title=${one.at}>${time(one.at)} <span class="dim">${ago(one.at, now)}</span></time>
     <span class=${`mark is-${one.state}`} role="img" aria-label=${MARKS[one.state] ?? one.state}></span>
     <div>
-      <h3>${one.what}</h3>
+      <h3>${activityTitle(one)}</h3>
       ${one.reason && html`<p class="reason">${one.reason}</p>`}
       <p class="facts dim">${facts}</p>
       ${one.steps.length > 0 && html`<details><summary>${many(one.steps.length, "step")}</summary>
@@ -78,23 +78,23 @@ function TakeBack({ one, onClose }) {
     const reason = new FormData(event.currentTarget).get("reason").trim() || "rolled back";
     if (await confirm(reason)) onClose();
   };
-  return html`<${Dialog} title=${`${verb} “${one.what}”?`} onClose=${onClose}>
+  return html`<${Dialog} title=${`${verb} “${activityTitle(one)}”?`} onClose=${onClose}>
     <form onSubmit=${go}>
       <ul class="facts">
-        <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${timeAndDay(one.began, clock.now())}.</li>
-        ${one.only ? html`<li>Only <b>${one.only}</b> is rolled back, and nothing else that was changed since.</li>`
+        <li>This covers <b>${many(one.spaces, "space")}</b>. Each changed space is restored to its state at ${timeAndDay(one.began, clock.now())}.</li>
+        ${one.only ? html`<li>Only <b>${one.only}</b> is rolled back. Other changes are kept.</li>`
           : found ? html`<${Undone} ...${found} />`
-          : html`<li>All that was written there since is undone.</li>`}
-        ${one.service && html`<li>Everybody meets the version of <b>${one.service}</b> that was there before.</li>`}
-        <li>What is there now stays as a snapshot of each space, so that you can undo this.</li>
+          : html`<li>All later writes to these spaces are rolled back.</li>`}
+        ${one.service && html`<li>All users are routed to the previous version of <b>${one.service}</b>.</li>`}
+        <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
       </ul>
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
       ${outdated && html`<${Outdated} />`}
-      <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
+      <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" disabled=${busy || !dry.value}>
-          ${busy ? "Rolling back …" : problem?.open ? "Ask again" : verb}</button>
+          ${busy ? "Rolling back …" : problem?.open ? "Retry" : verb}</button>
       </footer>
     </form>
   <//>`;
@@ -104,9 +104,9 @@ function TakeBack({ one, onClose }) {
 function Now({ cluster, open }) {
   const { kind, text } = health(cluster);
   const away = cluster.nodes.filter((one) => one.reachable === false || one.state === "down").map((one) => one.id);
-  const said = kind === "good" ? `The cluster is well: ${text} answer${cluster.nodes.length === 1 ? "s" : ""}`
+  const said = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
     : `Now: ${text}${away.length ? `, ${away.join(" and ")} can't be reached` : ""}`;
-  return html`<div class=${`now ${kind}`} role="status">${said}${open ? `, ${many(open, "update")} under way` : ""}.
+  return html`<div class=${`now ${kind}`} role="status">${said}${open ? `, ${many(open, "update")} in progress` : ""}.
     ${warnings(cluster).map((text) => html`<p key=${text}>${text}</p>`)}</div>`;
 }
 
@@ -146,15 +146,15 @@ export function Happened({ cluster, silent, underWay, show = "all", since, until
     <${Changed} since=${since} until=${until} prefix=${prefix} rows=${rows} show=${move} />
     <${Waiting} value=${value} problem=${problem} />
     ${value && !rows.some(({ kind }) => show !== "all" || kind !== "node") && html`<p class="dim">${show === "all"
-      ? html`Nobody has done anything yet. Releases, updates, rollbacks and lost nodes appear here. Begin with a${" "}
-        <a href="#/spaces">space</a>.` : `Nothing of that kind${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
+      ? html`No activity yet. Releases, updates, rollbacks and node failures appear here. Start by creating a${" "}
+        <a href="#/spaces">space</a>.` : `No matching activity${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
     <ol class="stream">${dated.flatMap(({ one, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
       <${Row} key=${`${one.began}${one.what}`} one=${one} now=${now}
         onBack=${can(one) ? setAsking : null} />`)}</ol>
     ${more && (value.length < MOST
       ? html`<button type="button" onClick=${() => setMost(Math.min(MOST, 2 * most))}>Earlier</button>`
-      : html`<p class="dim">Only the newest ${count(MOST)} entries are read.</p>`)}
+      : html`<p class="dim">Only the newest ${count(MOST)} entries are loaded.</p>`)}
     ${asking && html`<${TakeBack} one=${asking} onClose=${() => {
       setAsking(null);
       again();

@@ -56,9 +56,9 @@ function Key({ entry, again }) {
     <${Trouble} problem=${problem} />
     ${past.length > 0 && html`<h3 class="past">Before</h3><div class="wide"><table><tbody>${past.map((one) => html`<tr key=${one.index}>
       <td><${Moment} at=${one.at} /></td>
-      <td><code>${one.value === null ? "not there" : short(textOf(one.value))}</code></td>
+      <td><code>${one.value === null ? "absent" : short(textOf(one.value))}</code></td>
       <td>${one.value !== null && (sure === one
-        ? html`<div class="buttons"><${Sure} text="Write that again?" go="Write it" kind="main" busy=${busy}
+        ? html`<div class="buttons"><${Sure} text="Restore this value?" go="Restore" kind="main" busy=${busy}
             onNo=${() => setSure(null)} onGo=${go} /></div>`
         : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Roll back to this …<//>`)}</td>
     </tr>`)}</tbody></table></div>`}
@@ -78,12 +78,12 @@ export function Keys({ prefix = "", at: picked, go }) {
   return html`
     <header class="title">
       <h1>Keys</h1>
-      <${Search} text=${prefix} label="Begins with" onSearch=${(wanted) => go("keys", wanted ? { prefix: wanted } : {}, true)} />
+      <${Search} text=${prefix} label="Key prefix" onSearch=${(wanted) => go("keys", wanted ? { prefix: wanted } : {}, true)} />
       ${!stale && html`<span class="dim">${more && "at least "}${many(total, "key")}${
         total > entries.length && `, the first ${entries.length} are shown`}</span>`}
     </header>
     <${Waiting} value=${value} problem=${problem} />
-    ${!stale && !entries.length && html`<p class="dim">There are none. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
+    ${!stale && !entries.length && html`<p class="dim">No keys found. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
     ${!stale && entry && html`<${Key} key=${entry.key} entry=${entry} again=${again} />`}
     ${entries.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${stale}>
       <thead><tr><th>Key</th><th>Value</th></tr></thead>

@@ -4,7 +4,7 @@ import { clock } from "./store.js";
 import { author, many, size, time } from "./format.js";
 
 const SHOWN = 100;
-const REASONS = { requested: "", rollback: "left by a rollback" };  // else in the API's own words
+const REASONS = { requested: "", rollback: "taken before a rollback" };  // else in the API's own words
 
 /** What a row says: a name, more about it, and why. */
 const WORDS = {
@@ -22,7 +22,7 @@ const WORDS = {
   ],
   update: ({ one }) => [`update ${one.label}`, one.state, one.snapshot && `began with snapshot ${one.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
-  earliest: () => ["earlier states", "not each of them"],
+  earliest: () => ["earlier states", "sampled"],
   writes: ({ one, count, lvc }) => [
     count > 1 ? many(count, "write") : `version ${lvc}`,
     count > 1 ? `up to version ${lvc}` : one.at ? size(one.bytes) : "",
@@ -44,7 +44,7 @@ function Row({ row, link, current }) {
     ${why && html`<span class="why">${why}</span>`}`;
   return row.ref
     ? html`<li><a href=${link(row.ref)} title=${`${name} ${more}`} aria-current=${current}>${inside}</a></li>`
-    : html`<li><span class="gone" title="Its state is not kept any more">${inside}</span></li>`;
+    : html`<li><span class="gone" title="This state is no longer retained">${inside}</span></li>`;
 }
 
 /** `picked`: the moment that is shown, null for now. */

@@ -63,8 +63,8 @@ function SignIn({ why }) {
     <label>Token <input name="token" type="password" required autofocus autocomplete="off" /></label>
     ${why && html`<p class="trouble" role="alert">${why}</p>`}
     <button class="main">Open</button>
-    <p class="dim">It stays in this tab and is forgotten with it. With role <code>read</code> you can look, with${" "}
-      <code>write</code> roll back.</p>
+    <p class="dim">The token is kept only in this tab. Viewing requires the <code>read</code> role, and rolling back requires${" "}
+      <code>write</code>.</p>
   </form></main>`;
 }
 
@@ -75,7 +75,7 @@ function Bar({ view, state, updates, live }) {
     document.querySelector("main").focus();
   };
   return html`<header class="bar">
-    <a class="skip" href="#main" onClick=${skip}>To the content</a>
+    <a class="skip" href="#main" onClick=${skip}>Skip to content</a>
     <b>lastgood</b>
     <nav aria-label="Views">${VIEWS.map((one) => html`
       <a key=${one.path} href=${`#/${one.path}`} aria-current=${one === view ? "page" : undefined}>${one.title}
@@ -83,7 +83,7 @@ function Bar({ view, state, updates, live }) {
     <span class="space"></span>
     ${state && html`<a class=${`badge ${state.kind}`} href="#/cluster">${state.text}</a>`}
     <span class=${live ? "live" : "live off"} role="status">${live ? "live" : "connecting"}</span>
-    ${name && html`<span class="who dim">${name}, ${role}</span><button type="button" onClick=${leave}>Leave</button>`}
+    ${name && html`<span class="who dim">${name}, ${role}</span><button type="button" onClick=${leave}>Sign out</button>`}
   </header>`;
 }
 
@@ -101,14 +101,14 @@ function Console() {
   const here = ({ spaces, keys }) =>
     view.view === Updates || (view.view === Routes && keys?.startsWith("route/")) || spaces.some(({ space }) => space === name);
   const urgent = waiting.filter((one) => !here(one));
-  const state = problem ? { kind: "bad", text: "no answer" } : cluster && health(cluster);
+  const state = problem ? { kind: "bad", text: "no response" } : cluster && health(cluster);
   return html`<${Bar} view=${view} state=${state} updates=${waiting.length} live=${live && !problem} />
     <main tabindex="-1">
-      ${problem && html`<p class="trouble" role="alert">${problem.message}. What you see may be old. Other nodes:${" "}
+      ${problem && html`<p class="trouble" role="alert">${problem.message}. This page may be out of date. Other nodes:${" "}
         ${others(cluster).map((one) => html`<a href=${consoleOf(one)}>${one.id}</a> `)}</p>`}
-      ${!problem && state?.text === "no majority" && view.view !== Happened && html`<p class="trouble" role="alert">
-        No majority of the nodes answers. You see what this one knows, which may be old, and nothing can be changed.</p>`}
-      ${fleet && html`<p class="now warn">This is one cluster of a fleet. You see only its own spaces; the command line reaches all.</p>`}
+      ${!problem && state?.text === "no quorum" && view.view !== Happened && html`<p class="trouble" role="alert">
+        The cluster has no quorum. This page shows this node's local state, which may be stale, and changes are not possible.</p>`}
+      ${fleet && html`<p class="now warn">This is one cluster of a fleet. Only its own spaces are shown. Use the command line to access the whole fleet.</p>`}
       ${urgent.slice(0, URGENT).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
       ${urgent.length > URGENT && html`<p><a href="#/updates">and ${many(urgent.length - URGENT, "more open update")}</a></p>`}
       <${name ? view.one : view.view} key=${`${view.path}/${name}`} ...${query} cluster=${cluster} go=${go} name=${name}

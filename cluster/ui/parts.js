@@ -34,7 +34,7 @@ export const Search = ({ text, label, onSearch, onEnter, ...rest }) => html`
 
 /** Says that a rollback was not made, because its preview was no longer true. */
 export const Outdated = () => html`<p class="trouble" role="alert">
-  Nothing has happened yet: somebody has written meanwhile. What is written until you press again is undone too.</p>`;
+  Nothing was rolled back yet, because new writes arrived after the preview. If you confirm again, all writes up to that moment are rolled back.</p>`;
 
 /** Why changes are not for this token; undefined if they are. */
 export function useRefusal() {

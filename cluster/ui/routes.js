@@ -7,7 +7,7 @@ import { before, noted, promoted, readRoutes, weighted, wentBack } from "./rules
 import { loadUpdates, UpdateRow } from "./updates.js";
 
 const SHARES = [1, 10, 50, 100];
-const WHY = { conflict: ". Somebody else has changed the route.", open: ". It may have happened." };
+const WHY = { conflict: ". Another client has changed the route.", open: ". The change may have been applied." };
 
 /** The share of a version, and others that it may get: none at a slip of the hand. */
 const Share = ({ weight, busy, pick }) => html`<span class="number">${weight.percent} %</span>${" "}
@@ -18,7 +18,7 @@ const Share = ({ weight, busy, pick }) => html`<span class="number">${weight.per
 const Release = ({ release: { version, percent, then = [], paused }, busy, note }) => html`<p class="release">
   <b>${version}</b> has ${percent ?? 0} %${then.length > 0 && `, then ${then.join(" %, ")} %`}${" "}
   ${paused
-    ? html`· ${paused} <${Action} kind="main" disabled=${busy} onClick=${() => note(null)}>Go on<//>`
+    ? html`· ${paused} <${Action} kind="main" disabled=${busy} onClick=${() => note(null)}>Resume<//>`
     : html`<${Action} disabled=${busy} onClick=${() => note("paused")}>Pause<//>`}</p>`;
 
 /** `updates`: those over the route, newest first. */
@@ -48,12 +48,12 @@ function Route({ route, updates, again }) {
     setSure(null);
   };
   const promote = () => setSure({
-    text: `Give ${weights[0].target} to everybody?`, go: "Promote now", kind: "main",
+    text: `Route all users to ${weights[0].target}?`, go: "Promote now", kind: "main",
     reason: `everybody meets ${weights[0].target}`,
     steps: promoted(route),
   });
   const share = (weight) => (percent) => setSure({
-    text: `Give ${weight.target} to ${percent} % of the users?`, go: "Apply", kind: "main", reason: `${percent} %`,
+    text: `Route ${percent} % of users to ${weight.target}?`, go: "Apply", kind: "main", reason: `${percent} %`,
     steps: weighted(route, weight, percent),
   });
   const goBack = () => setSure({
@@ -92,8 +92,8 @@ function Route({ route, updates, again }) {
           <td>${rules.default}</td></tr>
       </tbody>
     </table></div>
-    ${spaces && !release && html`<p class="dim">Spaces move with this route. To roll back with their state, see${" "}
-      <a href="#/happened">what happened</a>; without it use <code>lastgood route rollback ${service}</code>.</p>`}
+    ${spaces && !release && html`<p class="dim">Spaces move with this route. To roll back both the route and the spaces, see${" "}
+      <a href="#/happened">what happened</a>. To roll back only the route, use <code>lastgood route rollback ${service}</code>.</p>`}
   </section>`;
 }
 
@@ -107,9 +107,9 @@ export function Routes() {
   return html`<h1>Routes</h1>
     <${Waiting} value=${value} problem=${problem} />
     ${value?.routes.length === 0 && html`<p class="dim">
-      No service has a route yet. Begin with the version that everybody meets now:${" "}
+      No service has a route yet. Start with the version that currently serves all users:${" "}
       <code>lastgood route start shop v1</code>. Then${" "}
-      <code>lastgood route start shop v2 --percent 10</code> gives a new one to some users.</p>`}
+      <code>lastgood route start shop v2 --percent 10</code> routes some users to a new version.</p>`}
     ${value?.routes.map((one) => html`<${Route} key=${one.service} route=${one} again=${again}
       updates=${value.updates.filter(({ keys }) => one.current.key.startsWith(keys))} />`)}`;
 }

@@ -24,8 +24,8 @@ function summary({ seen, changed, spaces, without = [] }, { where, only, to }) {
 export const Undone = ({ changed, writes, made, restored, deleted = [], notice }) => html`
   <li>${writes > 0
     ? html`<b>${many(writes, "change")}</b> since then would be undone, in ${many(changed, "space")}. That includes good changes.`
-    : changed > 0 ? html`Nobody has written there since. <b>${many(changed, "space")}</b> would change.` : "No space that was there has changed since."}</li>
-  ${made > 0 && html`<li><b>${many(made, "space")}</b> made since would be deleted: ${deleted.slice(0, NAMED).join(", ")}${
+    : changed > 0 ? html`There have been no writes since then. <b>${many(changed, "space")}</b> would change.` : "No space that existed then has changed."}</li>
+  ${made > 0 && html`<li><b>${many(made, "space")}</b> created since would be deleted: ${deleted.slice(0, NAMED).join(", ")}${
     made > NAMED && ", …"}</li>`}
   ${restored > 0 && html`<li>${many(restored, "space")} deleted since would be restored.</li>`}
   ${notice && html`<li class="warning">Note: ${notice}.</li>`}`;
@@ -35,7 +35,7 @@ const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;
 
 const Staying = ({ without }) => html`
   ${without.slice(0, NAMED).map((name) => html`<li class="warning">Not rolled back: ${name.includes(":") ? name : `${name}: it has no good state`}</li>`)}
-  ${without.length > NAMED && html`<li class="warning">and ${count(without.length - NAMED)} more that stay</li>`}`;
+  ${without.length > NAMED && html`<li class="warning">and ${count(without.length - NAMED)} more skipped</li>`}`;
 
 function DryRun({ found, asked }) {
   const { spaces, without = [], writers = [] } = found;
@@ -51,7 +51,7 @@ function DryRun({ found, asked }) {
       ${found.unknown_paths && html`<li class="warning">No state has a value to compare at ${found.unknown_paths.join(", ")}.</li>`}
       ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${time(found.to, clock.now())}</time>.</li>`}
       ${writers.length > 0 && html`<li class="warning">Still written to by ${writers.slice(0, NAMED).map(program).join("; ")}${
-        writers.length > NAMED && "; …"}. Stop the bad version first, or it spoils them again.</li>`}
+        writers.length > NAMED && "; …"}. Stop the faulty version first, or it will corrupt the data again.</li>`}
       <${Staying} without=${without} />
     </ul>
     ${spaces?.length > 0 && html`<ul class="mended">
@@ -64,9 +64,9 @@ function DryRun({ found, asked }) {
 }
 
 const told = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
-  made || restored ? `${many(changed, "space")} rolled back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
-  : !changed ? `Nothing was rolled back: ${without.length ? "what matches is named below"
-    : where ? "none of these spaces matches any more" : "it is as it was then"}.`
+  made || restored ? `${many(changed, "space")} rolled back. Newer spaces deleted: ${count(made)}. Restored: ${count(restored)}.`
+  : !changed ? `Nothing was rolled back: ${without.length ? "the matching spaces are listed below"
+    : where ? "none of these spaces matches any more" : "the state already matches that moment"}.`
   : !spaces ? `${many(changed, "space")} rolled back.`
   : only ? `${only} rolled back in ${many(changed, "space")}, no other field was touched.`
   : `${many(changed, "space")} rolled back, no other was touched.`;
@@ -101,7 +101,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
     return html`<${Dialog} title="Roll back" onClose=${onClose}>
       <p class="good" role="status" id="taken-back">${told(done, dry.asked)}</p>
       <ul class="facts"><${Staying} without=${[...new Set([done, found].flatMap(({ without = [] }) => without))]} /></ul>
-      ${done.undo && html`<p><a href="#/happened" onClick=${onClose}>What happened</a> has the undo.</p>`}
+      ${done.undo && html`<p>You can undo this from <a href="#/happened" onClick=${onClose}>What happened</a>.</p>`}
       <footer><button type="button" onClick=${onClose}>Close</button></footer>
     <//>`;
   }
@@ -110,9 +110,9 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
       <fieldset disabled=${busy || (dry && problem?.open)} onInput=${() => setDry(null)}>
         ${names ? html`<p>Of the <b>${many(names.length, "space")}</b> that you searched for:</p>`
           : html`<label>Spaces whose names begin with <input name="prefix" defaultValue=${prefix} autocomplete="off" placeholder="all spaces" /></label>`}
-        <label>Only where this is so <input name="where" value=${where} onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
+        <label>Only spaces that match this condition <input name="where" value=${where} onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
           autofocus autocomplete="off" spellcheck=${false} placeholder="gold < 0   or   players/*/gold < 0" /></label>
-        <label>Only this part of them <input name="only" autocomplete="off" spellcheck=${false} placeholder="gold: all else keeps what was changed since" /></label>
+        <label>Only this field or table <input name="only" autocomplete="off" spellcheck=${false} placeholder="gold (other fields keep their current values)" /></label>
         <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by} list=${list} autocomplete="off" />
           <datalist id=${list}>${authors.map((one) => html`<option value=${one.program ?? one.by} />`)}</datalist></label>
         <div class="back" role="group" aria-label="Roll back to">
@@ -126,13 +126,13 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
       ${dry && html`<${DryRun} asked=${dry.asked} found=${found} />
         <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>`}
       ${outdated && html`<${Outdated} />`}
-      <${Trouble} problem=${problem}>${dry && problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
+      <${Trouble} problem=${problem}>${dry && problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${Cancel} sent=${dry && (busy || problem?.open)} onClose=${onClose} />
         ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(found.changed || found.made || found.restored)}>
-            ${busy ? "Rolling back …" : problem?.open ? "Ask again"
+            ${busy ? "Rolling back …" : problem?.open ? "Retry"
               : outdated || found.made || found.restored ? "Roll back" : `Roll back in ${many(found.changed, "space")}`}</button>`
-          : html`<button class="main" key="look" disabled=${busy}>${busy ? "Looking …" : "Show what would change"}</button>`}
+          : html`<button class="main" key="look" disabled=${busy}>${busy ? "Loading preview …" : "Show what would change"}</button>`}
       </footer>
     </form>
   <//>`;

@@ -24,7 +24,7 @@ export class Problem extends Error {
   }
 }
 
-const unreachable = (method) => new Problem(method, { code: "unreachable", detail: `${location.host} does not answer` });
+const unreachable = (method) => new Problem(method, { code: "unreachable", detail: `${location.host} is not responding` });
 
 /** An idempotency key: a change that is sent again under it happens once. */
 export const drawKey = () =>
@@ -142,7 +142,7 @@ export async function open(token) {
   if (token !== undefined) sessionStorage.setItem(KEY, token);
   try {
     const who = await get("v1/token");
-    if (who.spaces) return session.set({ state: "asking", why: "The console needs a token without limits.", live: false });
+    if (who.spaces) return session.set({ state: "asking", why: "The console requires an unrestricted token.", live: false });
     await lookForFleet();
     session.set({ ...who, state: "open" });
   } catch (problem) {

@@ -18,7 +18,7 @@ export function TakeSnapshot({ space }) {
         <${Trouble} problem=${problem} />
         <footer>
           <button type="button" onClick=${() => setOpen(false)}>Cancel</button>
-          <button class="main" disabled=${busy}>Take it</button>
+          <button class="main" disabled=${busy}>Take snapshot</button>
         </footer>
       </form>
     <//>`}`;

@@ -73,8 +73,8 @@ export function Space({ name, at, go }) {
           <button type="button" aria-label="One version later" onClick=${() => step(1)} disabled=${!picked}>›</button>
           ${picked
             ? html`<${Picked} moment=${picked} onNow=${() => pick(null)} onBack=${() => setAsking(picked)} />`
-            : html`<h2>Now</h2><span class="dim">${gone?.other ? gone.message : gone ? "The moment that you picked is not kept any more."
-              : "Pick a moment above or in the list to compare it, and to roll back."}</span>`}
+            : html`<h2>Now</h2><span class="dim">${gone?.other ? gone.message : gone ? "The selected moment is no longer retained."
+              : "Select a moment on the timeline or in the list to compare it or roll back to it."}</span>`}
         </header>
         <${Content} key=${picked?.ref ?? "live"} space=${name} at=${picked?.ref ?? "live"} lvc=${info.lvc}
           length=${picked ? picked.bytes : info.size} />
@@ -122,7 +122,7 @@ function Line({ value: { info, known, turned }, listed, picked, closer, ...does 
   const spans = SPANS.filter(([, ms]) => ms < end - oldest);
   const all = !span.ms && !span.from;
   return html`
-    <div class="spans" role="group" aria-label="Time shown">
+    <div class="spans" role="group" aria-label="Time range">
       ${spans.map(([text, ms]) => html`
         <button key=${text} type="button" aria-pressed=${ms === span.ms}
           onClick=${() => zoom(end - ms, end, ms)}>${text}</button>`)}
@@ -137,7 +137,7 @@ function Picked({ moment, onNow, onBack }) {
   return html`<h2>${moment.name}</h2>
     ${moment.at && html`<${Moment} at=${moment.at} />`}
     <span class="space"></span>
-    ${!may("write") && html`<span class="dim">This token only reads.</span>`}
+    ${!may("write") && html`<span class="dim">This token is read-only.</span>`}
     <button type="button" onClick=${onNow}>Now</button>
     <${Action} kind="main" id="go-back" onClick=${onBack}>Roll back to here …<//>`;
 }
@@ -146,7 +146,7 @@ function Done({ info, answer, moment, onClose }) {
   const took = answer.took_ms ? ` in ${duration(answer.took_ms)}` : "";
   return html`<p class="good" role="status" id="done">
     Back at ${moment.name}: ${many(answer.undone ?? answer.from_lvc - answer.to_lvc, "change")} undone${took}.${" "}
-    What was there before is${" "}
+    The replaced state is${" "}
     <a href=${`#/spaces/${info.name}?at=${answer.left_snapshot}`}>snapshot ${answer.left_snapshot}</a>.${" "}
     <button type="button" onClick=${onClose} aria-label="Close">×</button></p>`;
 }

@@ -12,7 +12,7 @@ const Row = ({ one }) => html`<tr>
   <th scope="row"><a href=${`#/spaces/${encodeURIComponent(one.name)}`}>${one.name}</a>${" "}
     ${one.state !== "active" && html`<span class="badge warn">${one.state.replace("_", " ")}</span>`}</th>
   <td>${one.changed ? html`<${Moment} at=${one.changed} />`
-    : html`<span class="dim" title=${`made ${one.created}`}>${one.lvc ? "long ago" : "not yet"}</span>`}</td>
+    : html`<span class="dim" title=${`created ${one.created}`}>${one.lvc ? "long ago" : "not yet"}</span>`}</td>
   <td class="number">${size(one.size)}</td>
   <td class="number spare">${one.lvc}</td>
 </tr>`;
@@ -65,9 +65,9 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, go
   return html`
     <header class="title">
       <h1>Spaces</h1>
-      <${Search} text=${text} label="Part of a name" onSearch=${search} onEnter=${() => setEntered(true)} autofocus />
+      <${Search} text=${text} label="Search by name" onSearch=${search} onEnter=${() => setEntered(true)} autofocus />
       ${!stale && value.count > 0 && html`<span class="dim">${many(value.count, "space")}${
-        value.count > value.spaces.length && last > first && `, these are ${count(first + 1)} to ${count(last)}`}</span>
+        value.count > value.spaces.length && last > first && `, showing ${count(first + 1)} to ${count(last)}`}</span>
         <${Action} disabled=${busy} onClick=${async () => setAsking(await run(() => chosen(text)))}>Roll back …<//>`}
     </header>
     <${Waiting} value=${value} problem=${problem} />

@@ -30,17 +30,17 @@ export function StateThen({ space, at, lvc, length }) {
       </form>
     </header>
     <${Waiting} value=${value} problem=${problem} />
-    ${!asked && html`<p>The state has ${size(length)}. Name a field, or${" "}
+    ${!asked && html`<p>The state has ${size(length)}. Enter a field path, or${" "}
       <button type="button" onClick=${() => setWhole(true)}>show all</button></p>`}
     ${value?.path === path && html`<div class="tree"><${Tree} value=${value.state} key=${path} /></div>`}
   </section>`;
 }
 
-const side = (change, name, most) => name in change ? brief(change[name], most) : html`<span class="dim">not there</span>`;
+const side = (change, name, most) => name in change ? brief(change[name], most) : html`<span class="dim">absent</span>`;
 
 /** Fields that differ, in one line: `gold: 17 → -1`. */
 export const Fields = ({ changes, more }) => html`<span class="fields">${changes.map((one, place) => html`
-  <span key=${one.path}>${place > 0 && ", "}${(one.item_path ?? one.path).slice(1) || "all of it"}: ${side(one, "before", SHORT)} → <b>${side(one, "after", SHORT)}</b></span>`)}
+  <span key=${one.path}>${place > 0 && ", "}${(one.item_path ?? one.path).slice(1) || "entire state"}: ${side(one, "before", SHORT)} → <b>${side(one, "after", SHORT)}</b></span>`)}
   ${more && " …"}</span>`;
 
 /** Follows each write, unless the state is so long that this would keep the node busy. */
@@ -51,9 +51,9 @@ export function StateChanges({ space, at, lvc, length }) {
   const load = (signal) => get(spacePath(space, `/state/diff?${query}`), signal);
   const { value, problem } = useLoad(load, [space, at, isBehind ? askedLvc : lvc]);
   const found = value?.changes ?? [];
-  return html`<section aria-label="Difference to now">
+  return html`<section aria-label="Compared with now">
     <header>
-      <h3>Difference to ${other}</h3>
+      <h3>Compared with ${other}</h3>
       ${isBehind && html`<button type="button" onClick=${() => setAskedLvc(lvc)}>Compare with now</button>`}
       <span class="dim">${value?.more ? `the first ${CHANGES} fields` : found.length > 0 && many(found.length, "field")}</span>
     </header>

@@ -45,9 +45,9 @@ export function Transfers({ cluster }) {
   return html`<h1>Transfers</h1>
     <${Waiting} value=${value} problem=${problem} />
     ${rows?.length === 0 && html`<p class="dim">
-      This node has copied nothing in the last ten minutes. Nodes that join, <code>lastgood send</code> and${" "}
-      <code>lastgood backup run</code> show here.</p>`}
+      This node has had no transfers in the last ten minutes. Transfers for joining nodes, <code>lastgood send</code> and${" "}
+      <code>lastgood backup run</code> appear here.</p>`}
     ${rows?.length > 0 && html`<${Streams} rows=${rows} />`}
-    ${elsewhere.length > 0 && html`<p class="dim">Streams and finished copies of the other nodes:${" "}
+    ${elsewhere.length > 0 && html`<p class="dim">Streams and finished transfers on other nodes:${" "}
       ${elsewhere.map((one) => html`<a href=${consoleOf(one, "transfers")}>${one.id}</a> `)}</p>`}`;
 }

@@ -50,11 +50,11 @@ export function UpdateRow({ update }) {
     <div><b>${update.label}</b> <span class="dim">on</span> ${links(update, 3)}</div>
     <div class="countdown">
       <progress max=${whole} value=${Math.max(0, left)} aria-label="Time left"></progress>
-      <span>${left > 0 ? `${release ? "goes on by itself, or rolls back" : "rolls back"} in ${duration(left)}` : "rolls back now"}</span>
+      <span>${left > 0 ? `${release ? "continues automatically, or rolls back" : "rolls back"} in ${duration(left)}` : "rolls back now"}</span>
     </div>
     <div class="buttons">${ofFleet
-      ? html`<span>Over all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
-      : sure ? html`<${Sure} text=${`Roll all of it back to before ${update.label}?`} go="Roll back now" kind="danger" busy=${busy}
+      ? html`<span>Covers all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
+      : sure ? html`<${Sure} text=${`Roll back all changes since the start of ${update.label}?`} go="Roll back now" kind="danger" busy=${busy}
           onNo=${() => setSure(false)} onGo=${() => end("abort")} />`
       : html`<${Action} kind="danger" disabled=${busy} onClick=${() => setSure(true)}>${release ? "Roll back …" : "Abort …"}<//>
           ${!release && html`<${Action} kind="main" disabled=${busy} onClick=${() => end("confirm")}>Confirm<//>`}`}
@@ -82,7 +82,7 @@ export function Updates() {
       No update is open. Before a deploy run <code>lastgood update open SPACE --label v2 --deadline-s 60</code>:${" "}
       unless it is confirmed in time, the space is rolled back.</p>`}
     ${ended.length > 0 && html`<div class="wide"><table>
-      <thead><tr><th>Update</th><th>How it ended</th><th>Spaces</th><th>Opened</th><th class="number">Took</th></tr></thead>
+      <thead><tr><th>Update</th><th>Outcome</th><th>Spaces</th><th>Opened</th><th class="number">Duration</th></tr></thead>
       <tbody>${ended.map((one) => html`<${Ended} key=${one.id} update=${one} />`)}</tbody>
     </table></div>`}
     ${more && html`<p class="dim">Older updates that have ended are not shown.</p>`}`;

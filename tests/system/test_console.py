@@ -127,12 +127,12 @@ async def test_the_space_that_was_changed_last_is_found_by_a_click(page, endpoin
         await (await store.space("loft-59")).save("new")
         await sign_in(page, endpoint, "read", "/#/spaces")
         await page.type("input[type=search]", "oft-")
-        await page.until(shown("60 spaces, these are 1 to 50"))
+        await page.until(shown("60 spaces, showing 1 to 50"))
         await page.click("tbody a[href$='loft-00']")
         await page.until("document.querySelector('h1').innerText === 'loft-00'")
         await page.value("history.back()")
         await press_button(page, "Next")
-        await page.until(shown("these are 51 to 60"))
+        await page.until(shown("showing 51 to 60"))
         await press_button(page, "Last change")
         await page.until("document.querySelector('tbody tr a')?.innerText === 'loft-59'")
 
@@ -253,7 +253,7 @@ async def test_a_release_moves_its_route_alone_and_is_taken_back_by_clicks(page,
         await page.until("document.querySelector('section[aria-label=hall] a')?.innerText === 'hall-1'")
         await page.until("document.querySelector('section[aria-label=hall] td progress').value === 100")
         assert not await page.value("document.querySelector('section[aria-label=hall] [aria-label^=Share] button')")
-        for text in ("Pause", "Go on", "Pause", "Roll back …", "Roll back now"):
+        for text in ("Pause", "Resume", "Pause", "Roll back …", "Roll back now"):
             await press_button(page, text)
         with pytest.raises(lastgood.UpdateRolledBack):
             await release
@@ -284,9 +284,9 @@ async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_b
         await lose_answer(page)
         await page.click("dialog button.danger")
         await moved(store.routes, "barn", before.rules)
-        await press_button(page, "Ask again")
-        await page.until(shown("nobody leads It may have happened."))
-        await press_button(page, "Ask again")
+        await press_button(page, "Retry")
+        await page.until(shown("nobody leads The outcome is unknown."))
+        await press_button(page, "Retry")
         await page.until(shown(f"no cows {MARKUP}"))
         assert [await (await store.space(f"barn-{number}")).load() for number in range(3)] == [
             {"cows": number} for number in range(3)
@@ -310,9 +310,7 @@ async def test_whoever_took_back_too_much_undoes_it(page, endpoint):
         await sign_in(page, endpoint, "write")
         await page.until(shown("update fences was confirmed, and rolled back later"))
         await page.click(".happened button")  # of the newest, the rollback
-        await page.until(
-            "document.querySelector('dialog').innerText.includes('Nobody has written there since. 2 spaces would')"
-        )
+        await page.until("document.querySelector('dialog').innerText.includes('no writes since then. 2 spaces would')")
         await page.click("dialog button.danger")
         await page.until("!document.querySelector('dialog')")
         assert [await (await store.space(pen.name)).load() for pen in pens] == [{"pigs": 7}] * 2
@@ -342,7 +340,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
         await page.open(f"{endpoint}/")
         await page.type("input[name=token]", TOKENS["write"])
         await page.click("form button")
-        await page.until(shown("The cluster is well"))  # this line pushes the band down when it comes
+        await page.until(shown("The cluster is healthy"))  # this line pushes the band down when it comes
         await draw(page, ".band svg", 0.5, 1)
         await page.until(shown("game-server 2.3.1"))
         await page.type("input[name=prefix]", "pit-")
@@ -418,7 +416,7 @@ async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint)
         await store.space("ally-4", create=True)
         await page.click("#go")
         told = await page.until("document.querySelector('#taken-back').innerText")
-        assert told == "0 spaces rolled back. Deleted, as made since: 1. Restored: 0."
+        assert told == "0 spaces rolled back. Newer spaces deleted: 1. Restored: 0."
 
 
 @pytest.mark.slow
@@ -434,7 +432,7 @@ async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
         ".querySelector('button').click() ?? true"
     )
     await page.until(shown("shed was restored"))
-    await page.until(shown("They are restored."))
+    await page.until(shown("The spaces were restored."))
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         assert await (await store.space("shed")).load() == "first"
 
@@ -501,7 +499,7 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
         f" ? Promise.resolve({answer}) : ask(url, how) }}"
     )
     await page.until(shown("Now: 3 nodes, 9 warnings"))
-    assert await page.value(shown("n3: its token file is not that of the others"))
+    assert await page.value(shown("n3: its token file differs from those of the other nodes"))
     await page.value("location.hash = '#/cluster'")
     kept = "each change of the last 10 min, each second of the last 2 h (limited by busy), each minute of the last 7 d"
     await page.until(shown(kept))
@@ -516,7 +514,7 @@ async def test_a_key_goes_back_to_what_it_was(page, endpoint):
         await sign_in(page, endpoint, "write", "/#/keys")
         await page.click("a[href$='at=colour']")
         await page.until(shown(MARKUP))
-        for text in ("Roll back to this …", "Write it"):
+        for text in ("Roll back to this …", "Restore"):
             await press_button(page, text)
         async with asyncio.timeout(browser.WAIT_S):
             while (await store.kv.get("colour")).value != MARKUP.encode():
@@ -558,7 +556,7 @@ async def test_the_address_names_any_moment(page, endpoint):
     await page.value("location.hash = '#/spaces/lately?at=@good'")
     await page.until(shown(f"[{2**53 + 1}]"))
     await page.value("location.hash = '#/spaces/lately?at=@unknown'")
-    await page.until(shown("The moment that you picked is not kept"))
+    await page.until(shown("The selected moment is no longer retained"))
     assert await page.value("import('/ui/format.js').then(({ timeText }) => timeText('10:75', Date.now()))") == "10:75"
 
     await page.value("location.hash = '#/spaces'")
@@ -636,11 +634,11 @@ async def hold(page, part):
 async def test_a_node_that_hangs_is_not_called_well(page, tmp_path):
     with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
         await page.open(f"{cluster.endpoints[0]}/ui/")
-        await page.until(shown("The cluster is well"))
+        await page.until(shown("The cluster is healthy"))
         cluster.pause("n1")
         try:
-            await page.until(shown("does not answer. What you see may be old."))
-            assert not await page.value(shown("The cluster is well"))
+            await page.until(shown("is not responding. This page may be out of date."))
+            assert not await page.value(shown("The cluster is healthy"))
             assert await page.value("document.querySelector('.live').innerText") == "connecting"
             await page.click("a[href='#/cluster']")
             await page.until("document.querySelector('tbody .badge').innerText === 'unknown'")
@@ -684,7 +682,7 @@ async def test_a_rollback_of_everything_that_has_outgrown_its_preview_asks_again
         await page.until(shown("would be undone, in 1 space."))
         await rooms[1].save("new")
         await page.click("dialog button.danger")
-        await page.until(f"{shown('would be undone, in 2 spaces.')} && {shown('Nothing has happened yet')}")
+        await page.until(f"{shown('would be undone, in 2 spaces.')} && {shown('Nothing was rolled back yet')}")
         assert [await room.load() for room in rooms] == ["new", "new"]
         await rooms[1].save("newer")  # a busy writer can't keep the rollback off
         await page.click("dialog button.danger")
@@ -704,7 +702,7 @@ async def test_an_outdated_preview_of_one_space_cannot_be_confirmed(page, endpoi
         await hold(page, "state/diff")
         await room.save({"gold": 2, "bats": 3})
         await page.click("#go")
-        await page.until(shown("Nothing has happened yet"))
+        await page.until(shown("Nothing was rolled back yet"))
         assert await page.value(f"document.querySelector('#go').disabled && !{shown('1 field would change')}")
         await page.value("release()")
         await page.until(shown("2 fields would change"))
@@ -810,8 +808,8 @@ async def test_lists_longer_than_a_page_are_whole_or_called_cut(page, tmp_path):
                 await store.updates.open([room.name], label=f"v{number}", deadline_s=600)
         await page.open(f"{cluster.endpoints[0]}/ui/#/happened?show=back")
         await page.until(shown("and 198 more open updates"))
-        await page.until(shown("Nothing of that kind in the newest 50 entries."))
-        await page.until(shown("201 updates under way"))
+        await page.until(shown("No matching activity in the newest 50 entries."))
+        await page.until(shown("201 updates in progress"))
         many = "([one]) => Response.json(Array.from({ length: 1000 }, (_, id) => ({ ...one, id: id + 1 })))"
         await intercept(page, "/snapshots?", f"(await ask(url, how)).json().then({many})")
         await page.value("location.hash = '#/spaces/room-0'")
@@ -828,7 +826,7 @@ async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
     await page.until(shown("cave"))
     for node in running.ids[1:]:
         running.kill(node)
-    await page.until(shown("No majority of the nodes answers."))
+    await page.until(shown("The cluster has no quorum."))
     await page.click("a[href='#/spaces/cave']")
     await page.until(shown("bats 17"))
     await page.click("a[href='#/happened']")
