@@ -528,11 +528,11 @@ def guard(self: _GuardedHandle, label: str, deadline_s: float, holder_s: float =
 
     The cluster takes a snapshot, and the block has `deadline_s` to end.
 
-    - If it ends well, the update is confirmed. If the outcome of that is unknown, the client asks until it is known.
+    - If it succeeds, the update is confirmed. The client retries until it knows the outcome of the confirmation.
       UpdateRolledBack is raised if the deadline came first.
-    - If it raises (CancelledError included), the space is rolled back before the exception goes on.
+    - If it raises (CancelledError included), the space is rolled back before the exception propagates.
     - If it still waits for something at the deadline, it is cancelled, and UpdateRolledBack is raised; TimeoutError if
-      somebody has confirmed the update meanwhile.
+      another client has already confirmed the update.
     - If the program dies, the space is rolled back after `holder_s` (0.5 to 3600 s). A program that is only busy keeps
       its guard.
 

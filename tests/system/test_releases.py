@@ -571,7 +571,7 @@ def test_commands(running: LocalCluster, tmp_path) -> None:
         cli, ["route", "start", "mail", "v2", *where]
     )  # an instance may say so, a person wonders
     assert again.exit_code == 0 and "`lastgood route start mail v2 --percent 10` to route users to it" in again.stderr
-    assert "100 % of mail meet v2, 0 spaces moved" in run(
+    assert "100 % of mail routed to v2, 0 spaces moved" in run(
         "release", "mail", "v2", "--weights", "100", "--every", "10ms"
     )
     told = json.loads(run("watch", "--types", "route.changed", "--after", 0, "--count", 1, "--json"))
@@ -580,7 +580,7 @@ def test_commands(running: LocalCluster, tmp_path) -> None:
     testers = {"name": "testers", "match": {"attr": "group", "in": ["beta"]}, "target": "v2-beta"}
     run("kv", "put", "route/mail/v2/rules", json.dumps({"default": "v2", "cohorts": [testers]}))
     told = run("release", "mail", "v3", "--weights", "100", "--every", "10ms")
-    assert "everybody but cohort testers, which meets v2-beta, meets v3" in told
+    assert "all users but cohort testers, which uses v2-beta, are routed to v3" in told
     assert "mail" in run("route", "list")
     assert "deleted" in run("route", "delete", "mail") and "mail" not in run("route", "list")
 

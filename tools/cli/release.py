@@ -90,7 +90,7 @@ def release(
 
     def tell(step: lastgood.ReleaseStep) -> None:
         paused = f"; {step.paused}: lastgood route resume {service}" if step.paused else ""
-        said = f"{step.percent:g} % of {service} meet {version}, {step.count} spaces moved{paused}"
+        said = f"{step.percent:g} % of {service} routed to {version}, {step.count} spaces moved{paused}"
         client.out.line(step, said)
 
     looks = _check(check, prometheus)
@@ -103,8 +103,10 @@ def release(
     except KeyboardInterrupt:
         raise Failure(f"interrupted: {service} and its spaces roll back to before {version}") from None
     others = () if found.rules is None else [one for one in found.rules.cohorts if one.target != version]
-    but = ", ".join(f"cohort {one.name}, which meets {one.target}" for one in others)
-    client.out.line(done, f"everybody{f' but {but},' * bool(but)} meets {version}: update {done.id} is {done.state}")
+    but = ", ".join(f"cohort {one.name}, which uses {one.target}" for one in others)
+    client.out.line(
+        done, f"all users{f' but {but},' * bool(but)} are routed to {version}: update {done.id} is {done.state}"
+    )
 
 
 def _check(text: str | None, prometheus: str | None) -> Check | None:

@@ -87,7 +87,9 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
         return
     done = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
     writes = "" if done.writes is None else f", by {done.writes:,} change{'s' * (done.writes != 1)} in all"
-    said = f"everybody meets {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} rolled back{writes}"
+    said = (
+        f"all users are routed to {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} rolled back{writes}"
+    )
     if done.undo is not None:
         said += f"; what was there: lastgood rollback {done.undo}"
     client.out.line(done, said)

@@ -115,7 +115,7 @@ async def release(
     """Releases a new version of a service step by step, together with the spaces whose name starts with `prefix`.
 
     Without a prefix, the spaces that moved with the route before move again. Each share in `weights` (percent) lasts
-    for `every_s`, in which `check`, a function or a URL, is called again and again. If it raises or returns False, or
+    for `every_s`, in which `check`, a function or a URL, is called repeatedly. If it raises or returns False, or
     if this process dies or has no connection for `holder_s`, route and spaces are rolled back at once. `url`: address
     of the version for gateways. `tell` is called with each step. Raises UpdateRolledBack.
 
