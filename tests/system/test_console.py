@@ -833,4 +833,4 @@ async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
     await page.until(shown(f"node {running.ids[1]} can't be reached"))
     for node in running.ids[1:]:
         running.restart(node)
-    await page.until("document.querySelector('.now').innerText.match(/(well|Now): 3 nodes/)?.length")
+    await page.until("document.querySelector('.now').innerText.match(/(healthy|Now): 3 nodes/)?.length")
