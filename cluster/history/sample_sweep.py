@@ -55,7 +55,8 @@ class SampleSweep:
     async def run(self) -> None:
         async for gaps in self._sweep.pages(Kind.SAMPLES):
             done = []
-            for gap, offers in zip(gaps, await self._offers(gaps), strict=True):
+            inclusive = [gap._replace(high=gap.high + 1) for gap in gaps]  # the transferred state is not sampled here
+            for gap, offers in zip(gaps, await self._offers(inclusive), strict=True):
                 if offers.by_member:
                     done += [gap] if await self._fill(gap) else []
                 elif offers.is_conclusive:

@@ -10,7 +10,7 @@ import numpy as np
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import KILLS, LAGGARDS, SHORT, planted
 from lastgood_server.chaos.sim.cluster.scenario import AMPLE_BYTES, FILLED, SPANS_MS
-from lastgood_server.node.archive import run_lookup
+from lastgood_server.node.archive import run_copy, run_lookup
 from lastgood_server.node.archive.records import AUTHOR, Gatherer, Records
 from lastgood_server.node.archive.run_lookup import Between
 from lastgood_server.node.archive.runs import Recorded, Runs
@@ -92,3 +92,9 @@ def hold_forgotten(patches: Patches) -> None:
     """After a start, the undo log does not keep the segments that the archive has yet to read."""
     follow = UndoLog.follow
     patches.set(UndoLog, "follow", lambda self, position: follow(self, position or self.tail))
+
+
+@planted("archive", LAGGARDS, sizes={**YOUNG, **SHORT})
+def gaps_stay_empty(patches: Patches) -> None:
+    """Members offer nothing for the gaps of another."""
+    patches.set(run_copy, "parcel_for", lambda *args, **more: run_copy.Parcel([], []))

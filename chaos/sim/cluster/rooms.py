@@ -14,6 +14,7 @@ from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient, SimRequest, Wait
 from lastgood_server.chaos.sim.cluster.many import roll_back
 from lastgood_server.chaos.sim.cluster.past import PastTruth
+from lastgood_server.chaos.sim.cluster.purses import PADDING_BYTES, Purses
 from lastgood_server.chaos.sim.cluster.scenario import AMPLE_BYTES
 from lastgood_server.chaos.sim.cluster.truth import SpaceTruth
 from lastgood_server.chaos.sim.cluster.workload import Workload
@@ -28,18 +29,19 @@ KEPT: Final = "6 kept"
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
-# As docs/concepts.md promises: the state at each multiple of the first time is kept for the second time.
+# As docs/history.md promises: the state at each multiple of the first time is kept for the second time.
 PROMISED_MS: Final = ((1, DAY_MS), (MINUTE_MS, 7 * DAY_MS), (HOUR_MS, 30 * DAY_MS), (DAY_MS, 365 * DAY_MS))
 ROOM: Final = "room-"
 QUIET: Final = "quiet"  # is saved a few times at the start
 QUIET_BYTES: Final = 256  # a larger state would take half of what an average room does, and not count as quiet
-WORLDS: Final = {"world-large": (5_000, 9_000), "world-both": (0, 2_000, 5_000)}  # their sizes
+WORLDS: Final = {"world-large": (7_000, 9_000), "world-all": (0, 2_000, 5_000, 7_000)}  # their sizes
 PROGRAMS: Final = ("game", "shop", "cleanup")
 MIX: Final = {"save": 60, "read": 12, "list": 3, "count": 3, "go_back": 3, "all_go_back": 1}
 LEAPS: Final = 24
 CALM_SAVES: Final = 12  # of each of two rooms after the faults, which every node has to keep
 ARCHIVED_MIN: Final = 10  # old states that a run has to get from archives
 ASKED_MAX: Final = 40  # moments that one node is asked for at the end
+FILLED_S: Final = 15.0  # until all nodes have filled their gaps
 OPEN_S: Final = 2.5  # until a node that has started has opened its archive, and has noted its gaps
 
 
@@ -49,6 +51,7 @@ class RoomsWorkload(Workload):
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
         super().__init__(world, checker, rng)
         self.past = checker.truth.past = PastTruth(checker.truth)
+        self._purses = Purses(self)
         self._living = checker.truth.living
         self._rooms = [f"{ROOM}{self.number()}-" for _ in range(world.scenario.space_count)]
 
@@ -59,6 +62,8 @@ class RoomsWorkload(Workload):
         for _ in range(5):
             yield from self._write(client, QUIET, 40)
         self._go(self._leap())
+        for name in PADDING_BYTES:
+            self._go(self._purses.play(name, random.Random(self.rng.random())))
         for number in range(self.world.scenario.client_count):
             self._go(self._client(number))
 
@@ -130,7 +135,7 @@ class RoomsWorkload(Workload):
 
     # ---------------------------------------------------------------- reads
 
-    def _ask_node(self, node: SimNode, op: str, args: dict[str, Any]) -> Wait:
+    def ask_node(self, node: SimNode, op: str, args: dict[str, Any]) -> Wait:
         """Returns the body of a good answer. Failures of the node's own code are violations."""
         answer = yield SimRequest(node.name, op, args, 3.0)
         if answer is not None and answer.status == 500 and node.is_sound:
@@ -146,7 +151,7 @@ class RoomsWorkload(Workload):
         is_own = is_own and machine is not None and at_ms < machine.wall_ms  # it may lag behind
         moment = {"at": rfc3339(at_ms)} if by_time else {"at_lvc": lvc}
         args = {"space": space.name, "consistency": "stale" if is_own else "linearizable", **moment}
-        read = yield from self._ask_node(node, "getData", args)
+        read = yield from self.ask_node(node, "getData", args)
         if read is None:
             return False
         if by_time:
@@ -173,14 +178,15 @@ class RoomsWorkload(Workload):
 
     def _list(self, client: SimClient, space: SpaceTruth) -> Wait:
         node, args = self._any_node(client), {"before": client.rng.randint(1, space.lvc + 1), "limit": 20}
-        if rows := (yield from self._ask_node(node, "listVersions", {"space": space.name, **args})):
+        if rows := (yield from self.ask_node(node, "listVersions", {"space": space.name, **args})):
             self.past.listed(node.name, space, rows)
 
     def _count(self, client: SimClient, space: SpaceTruth) -> Wait:
         node, at_ms = self._any_node(client), self._some_time(client.rng, space)
         lvcs = range(self.past.lvc_at(space.uid, at_ms) + 1, space.lvc + 1)
         args = {"prefix": space.name, "since": rfc3339(at_ms), "limit": 1}
-        if (body := (yield from self._ask_node(node, "getChanges", args))) and not space.away:
+        body = yield from self.ask_node(node, "getChanges", args)
+        if body and not space.away and space.name not in body.get("incomplete", ()):
             self.past.counted(node.name, space, lvcs, body["authors"])
 
     # ---------------------------------------------------------------- at the end
@@ -198,8 +204,10 @@ class RoomsWorkload(Workload):
                 yield from self._write(client, name, 40)
         yield from client.open_session()  # an entry after the last change
         yield 0.3
+        has_all = yield from self._await_filled(nodes)
+        yield from self._purses.compare(nodes, has_all=has_all)
         for node in nodes:
-            promised = [*dict.fromkeys(self._promised(node))]
+            promised = [*dict.fromkeys(self._promised(node, has_all=has_all))]
             first = [(uid, at_ms) for uid, at_ms in promised if uid == self._living[QUIET].uid]
             for uid, at_ms in (*first, *self.rng.sample(promised, min(ASKED_MAX, len(promised)))):
                 space = self.checker.truth.spaces[uid]
@@ -213,7 +221,29 @@ class RoomsWorkload(Workload):
         if (count := self.checker.counts["archived"]) < ARCHIVED_MIN:
             self.checker.bad(KEPT, f"only {count} old states came from archives, a run needs {ARCHIVED_MIN}")
 
-    def _promised(self, node: SimNode) -> Iterator[tuple[int, int]]:
+    def _await_filled(self, nodes: list[SimNode]) -> Wait:
+        """Waits until the nodes have filled their gaps. Returns whether some member has seen every change itself, so
+        that all must have it now."""
+        stop_s = self.world.time_s + FILLED_S
+        settled = (
+            ("complete",) if len(nodes) == len(self.checker.roster.committed.incarnations) else ("complete", "waiting")
+        )
+        while True:
+            statuses = {node.name: node.runtime.filler.status() for node in nodes if node.runtime is not None}
+            if all(status.state in settled for status in statuses.values()):
+                break
+            if self.world.time_s > stop_s:
+                self.checker.bad(KEPT, f"gaps are not filled after {FILLED_S} s: {statuses}")
+                break
+            yield 0.25
+        is_ample = self.world.scenario.archive_bytes >= AMPLE_BYTES
+        has_all = is_ample and any(node.is_sound and not node.installed_ms for node in nodes)
+        self.checker.counts["filled"] += has_all and any(node.installed_ms for node in nodes)
+        if has_all and any(status.lost_gaps for status in statuses.values()):
+            self.checker.bad(KEPT, f"gaps were given up although a member has everything: {statuses}")
+        return has_all
+
+    def _promised(self, node: SimNode, *, has_all: bool) -> Iterator[tuple[int, int]]:
         """Yields uid and time of small states of living spaces: those that the node says it has, and those that it has
         to have, which in a full archive are only those of the quiet space. Crashes are no excuse."""
         if node.runtime is None or node.runtime.archivist is None or node.rotten:
@@ -225,6 +255,7 @@ class RoomsWorkload(Workload):
             versions = self.past.versions[space.uid]
             # A node may not know since when a copied state has been current.
             own_ms = next((made.at_ms - 1 for made in versions if made.at_ms > node.installed_ms), now_ms)
+            own_ms = 0 if has_all else own_ms
             if node.is_sound and (is_ample or space.name == QUIET):
                 reaches += [(unit_ms, max(own_ms, now_ms - kept_ms)) for unit_ms, kept_ms in PROMISED_MS]
             for made in versions[1:] if self.past.is_small(space.uid) and not space.away else ():

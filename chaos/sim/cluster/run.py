@@ -13,24 +13,28 @@ from lastgood_server.chaos.sim.cluster.judge import incomplete, judge_history, j
 from lastgood_server.chaos.sim.cluster.members import Operator
 from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, SHORT
+from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, LAGGARDS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
-from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_archive, draw_history
 from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_process
+from lastgood_server.chaos.sim.cluster.scenario import MEDIUM_BYTES, Scenario, draw, draw_archive, draw_history
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.consensus.replica import ReplicaConfig
-from lastgood_server.node.archive import runs, store, worker
+from lastgood_server.cluster.history import complete
+from lastgood_server.cluster.storage import archivist, recorder
+from lastgood_server.node.archive import drafts, records, run_copy, run_lookup, runs, store, worker
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces
+from lastgood_server.node.undo import record
 
 STEP_S = 0.25
 LOOK_S = 0.05  # while something is waited for: time without load or faults finds little, and costs as much
 OPEN_S = 6.0  # for the first leader
 INSTALLS_SHARE = 0.2  # of the seeds are about installs that are hit
-KILLS_SHARE = 0.4  # of the runs with an archive have no faults that excuse a gap in it
+LAGGARDS_SHARE = 0.4  # of the runs with an archive force snapshot transfers
+KILLS_SHARE = 0.3  # of the runs with an archive have no faults that excuse a gap in it
 EARLY_SHARE = 0.15  # of the histories have faults while the cluster is founded
 RESTART_SHARE = 0.25  # of the histories end with the restart of all, as every other run does
 LOAD_ON_S = (0.3, 1.0)  # load goes on after the heal: at least so long, and until no node is missing, but no longer
@@ -71,6 +75,8 @@ def run_seed(
         draw_installs = random.Random(f"installs/{seed}/{nodes}").random()
         if plant is None and archive and draw_installs < KILLS_SHARE:
             aim = KILLS
+        elif plant is None and archive and nodes > 1 and draw_installs < KILLS_SHARE + LAGGARDS_SHARE:
+            scenario, aim = replace(scenario, journal_bytes_max=SHORT["journal_bytes_max"]), LAGGARDS
         elif plant is None and not (history or archive) and draw_installs < INSTALLS_SHARE:
             scenario, aim = replace(scenario, **SHORT), INSTALLS
         checker = Checker()
@@ -100,8 +106,13 @@ def _size_appends(patches: Patches, scenario: Scenario) -> None:
 def _size_archive(patches: Patches, world: World) -> None:
     """Lets a small archive work like a large one. It hides its failures, so each one is a violation here."""
     patches.set(worker, "LEAST_BYTES", 160 << 10)
+    for module in (archivist, recorder):
+        patches.set(module, "LEAST_BYTES", worker.LEAST_BYTES)
     for module in (runs, store):
         patches.set(module, "BATCH_BYTES", 4 << 10)
+    for module in (record, records, drafts, run_lookup, complete):
+        patches.set(module, "MEDIUM_BYTES", MEDIUM_BYTES)
+    patches.set(run_copy, "PARCEL_BYTES", 16 << 10)
     lose = worker.Archive.lose
 
     def watched(archive: worker.Archive, loss: worker.Loss) -> None:

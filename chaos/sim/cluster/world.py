@@ -171,7 +171,7 @@ class LogLines:
         self._world = world
 
     def write(self, line: str) -> int:
-        if "archive.failed" in line:  # the node goes on
+        if "archive.failed" in line or "history.failed" in line:  # the node goes on
             self._world.bad("unhandled", f"{self._world.timeline.running}: {line.rstrip()}")
         if self._world.loud:
             self._world.trace(f"{self._world.timeline.running}: {line.rstrip()[:400]}")
