@@ -1,7 +1,8 @@
 """`python -m benchmarks [NAME …]`: runs benchmarks one after the other; `… rooms` the main job beside etcd,
 `… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
 very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
-rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms."""
+rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
+of an archive to a new member."""
 
 from __future__ import annotations
 
@@ -31,6 +32,7 @@ SUITES = (
 ASKED_FOR = (
     "rooms",
     "past",
+    "history_copy",
     "backups",
     "repair",
     "transfer",

@@ -83,6 +83,7 @@ class History:
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
                 holes, oldest_lvc = _common(holes, other.holes), min(oldest_lvc, other.oldest_lvc)
+                is_final &= other.is_final or self._archivist is not None  # without an archive, only the others know
         return Missing(*holes[0], is_final, is_final and holes[0][1] <= oldest_lvc) if holes else None
 
     async def require(self, space: PinnedVersion, low: int, high: int, *, is_local: bool = False) -> None:

@@ -163,11 +163,14 @@ class Archive:
             return gaps
 
         for gap in self.samples.do(work, []):
-            if gap.until_ms - gap.since_ms > APART_MS_MAX[-1]:
-                self.changes.do(partial(_list, gaps=[gap], kinds=[Kind.SAMPLES]), None)
-                self._commit()
-            else:  # a few seconds are not worth the anchor that filling them may cost
-                self.give_up(gap, Kind.SAMPLES)
+            self.note_unsampled(gap)
+
+    def note_unsampled(self, gap: Gap) -> None:
+        if gap.until_ms - gap.since_ms > APART_MS_MAX[-1]:
+            self.changes.do(partial(_list, gaps=[gap], kinds=[Kind.SAMPLES]), None)
+            self._commit()
+        else:  # a few seconds are not worth the anchor that filling them may cost
+            self.give_up(gap, Kind.SAMPLES)
 
     def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
         """Lists changes that were missed after the last period and before that time."""

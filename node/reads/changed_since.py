@@ -11,6 +11,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from lastgood_server.node.log.commands import CLOCKS_MS, PastMoment
+from lastgood_server.node.log.levels import DELETION_HISTORY
 from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.rollback.resolve import none
@@ -58,7 +59,8 @@ def since(
     then, there = BulkSnapshot(seq=0, prefix=prefix, counter=counter, index=0, now_ms=0, wall_ms=at_ms), or_none
     changed, unsure = dict[str, None](), list[tuple[str, int, int]]()
     place = registry.clock.when(at_ms)
-    now_ms = registry.now_ms + 1
+    # A space may still be deleted in this millisecond. Below that level, apply cannot tell it from one that already is.
+    now_ms = registry.now_ms + (registry.level < DELETION_HISTORY)
     for when, uid, name in (yield from deleted_since(registry, prefix, then.has, at_ms)):
         space = registry.by_uid.get(uid)
         if space is None or space.gone is None:  # purged or restored meanwhile

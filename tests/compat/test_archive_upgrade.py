@@ -17,6 +17,7 @@ import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import change, downgrades, environ_of, lead, releases_since, today
 from tests.system.contract_client import get_json, send
+from tests.system.histories import SHORT_JOURNAL, Rooms, history_of, outrun_the_journal
 from tests.waiting import PATIENT, until
 
 RELEASE: Final = "0.5.0"  # the last one that sampled all states
@@ -196,3 +197,39 @@ def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Pat
             change(cluster, "n1")
             game.play(3)
             assert game.read("n1", later_s=0) == {moment: moment.lvc for moment in game.moments("n1")}
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_gap_of_0_6_is_filled_during_a_rolling_upgrade_and_read_after_a_downgrade(tmp_path: Path) -> None:
+    settings = PATIENT | SHORT_JOURNAL | {"level_max": downgrades()["0.6.0"][0]}
+    created = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of("0.6.0"))
+    with created.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints, timeout_s=60) as store:
+        rooms, third = Rooms(store), old.node("n3")
+        lead(old, "n1")
+        rooms.save(10, 20, 30)
+        assert rooms.missing_on(third) == []
+        old.stop(["n3"])
+        for gold in (100, 500, -1, -1):
+            rooms.save(gold)
+            rooms.moment(pause_s=1.1)
+        outrun_the_journal(store)
+        change(old, "n3")
+        rooms.save(-1, -1, -1)
+        assert rooms.missing_on(third)
+
+        change(new, "n3")
+        until(lambda: get_json(f"{third.http}/v1/spaces/room-5/state?at=lvc:5&path=/gold") == 500)
+        search = {"prefix": "room-", "where": "gold < 0", "dry_run": True}
+        planned = get_json(f"{third.http}/v1/rollbacks", search, "POST")
+        assert not planned["spaces"] and len(planned["without"]) == 3, "members of 0.6.0 cannot fill the gap"
+        change(new, "n2")
+        lead(new, "n2")
+        until(lambda: history_of(third).get("state") == "complete", "n3 does not fill its gap", timeout_s=90)
+        assert rooms.missing_on(third) == []
+
+        for cluster in (old, new):
+            change(cluster, "n3")
+            rooms.save(-1, -1)
+            assert rooms.missing_on(third) == []
+            assert [row["lvc"] for row in get_json(f"{third.http}/v1/rollbacks", search, "POST")["spaces"]] == [5] * 3

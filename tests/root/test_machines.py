@@ -70,3 +70,9 @@ def test_every_scenario_holds(name, run):
 @pytest.mark.slow
 def test_the_nemesis_holds_on_five_nodes(run):
     holds(*run("nemesis", 60, seed=7, nodes=5))
+
+
+@pytest.mark.slow
+@pytest.mark.promise(of="history")
+def test_archive_has_every_change_after_a_power_cut_of_all_nodes(inside):
+    inside("tests.root.archive_power", "every_change_survives", "disks")

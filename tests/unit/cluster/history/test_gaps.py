@@ -213,3 +213,18 @@ async def test_members_converge_after_random_outages(cluster_of, monkeypatch, se
     assert await members.fill() == COMPLETE
     for member in members.all:
         await assert_has_each_minute(members, member, until_ms)
+
+
+@pytest.mark.parametrize("undo_bytes", [0, 1 << 20])
+async def test_member_that_replays_a_long_log_fetches_the_samples_that_it_had_no_time_to_take(cluster_of, undo_bytes):
+    members = cluster_of(WORLD, count=2, undo_bytes=undo_bytes)
+    late = members.all[1]
+    late.is_up = False  # it applies the entries, but its sampler gets no turn
+    await members.play(6, seconds=50)
+    late.is_up, until_ms = True, members.wall_ms
+    assert await members.fill() == ["complete"] * 2
+    for _ in range(5):
+        members.change(Tx("world", [(0, members.rng.randbytes(300_000))]))  # empties the undo window
+    await members.wait(70)
+    await members.wait(2 * DAY_S)
+    await assert_has_each_minute(members, late, until_ms)

@@ -558,3 +558,13 @@ async def test_a_search_loads_no_more_states_than_its_share_of_memory(rooms, mon
     await leader.ask(where="gold < 0", only="gold")
     assert [leader.load(name)["gold"] for name in names] == [17] * 6
     assert min(held) > 100_000 and 200_000 < max(held) <= 250_000
+
+
+async def test_space_deleted_in_the_millisecond_in_which_the_rollback_is_planned_is_restored(rooms) -> None:
+    leader = rooms(["a1", "a2"])
+    leader.save("a2", {"gold": 5})
+    then, leader.now_ms = shown(leader.wall_ms + 500), leader.now_ms + 2_000
+    leader.save("a1", {"gold": -1})
+    leader.between = lambda: len(leader.submitted) == 1 and leader.one(DeleteSpaceOp("a2"))
+    assert (await leader.ask(at=then)).restored == 1
+    assert leader.load("a2") == {"gold": 5}

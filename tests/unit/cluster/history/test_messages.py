@@ -1,0 +1,48 @@
+"""The format of requests for history stays readable for members of other releases."""
+
+from pathlib import Path
+
+import msgspec
+import zstandard
+
+from lastgood_server.cluster.history import messages
+from lastgood_server.node.archive.blocks import Encoded
+from lastgood_server.node.archive.gaps import Gap
+from lastgood_server.node.archive.run_copy import Parcel
+from lastgood_server.node.archive.sample_copy import Offer
+from lastgood_server.node.archive.step import Authored, Back
+from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.worker import Coverage
+from lastgood_server.node.log.results import VersionRow
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "history-messages.bin"
+GAPS = [Gap(7, 2, 9, 1_000, 2_000)]
+PARCEL = Parcel([(Encoded(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)])
+EXCHANGES = [
+    (messages.GetCoverage(7, 2, 9), Coverage([(3, 5)], True, 1)),
+    (messages.GetAuthors(7, 2, 9), {4: Authored(7, 3, 9, 1_000, 2_000)}),
+    (messages.GetVersions(7, 9, 2, -1), [VersionRow(9, 1, "write", "tx", 5, 10, 2_000, author=4)]),
+    (messages.GetSteps(7, 9, -1, 16), [Back(9, 2_000, "tx", 8, 3, [(0, b"old")], 4)]),
+    (messages.GetRuns(50, GAPS, 0, 3_000), (PARCEL, True)),
+    (
+        messages.GetSamples(50, GAPS, 0, True),
+        [(Offer(Place(8, 1, 2), 0, True, [(b"body", b"sums")]), True), (None, False)],
+    ),
+    (messages.GetSample(7, 8), messages.SampleFacts(1, 300_000, 77, [0])),
+    (messages.GetPages(7, 8, 0, [b"d" * 16]), {0: b"page"}),
+]
+
+
+def encoded_exchanges() -> bytes:
+    """Compressed bytes depend on the library's version, so the responses are included before compression."""
+    return b"".join(
+        msgspec.msgpack.encode(messages.ReadHistory(version=messages.VERSION, query=query))
+        + zstandard.decompress(messages.encode(response))
+        for query, response in EXCHANGES
+    )
+
+
+def test_messages_match_the_golden_file():
+    assert encoded_exchanges() == GOLDEN.read_bytes()
+    for query, response in EXCHANGES:
+        assert messages.decode(query, messages.encode(response)) == response
