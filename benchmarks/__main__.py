@@ -32,6 +32,7 @@ SUITES = (
 ASKED_FOR = (
     "rooms",
     "past",
+    "archive_sizes",
     "history_copy",
     "backups",
     "repair",

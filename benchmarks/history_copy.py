@@ -13,6 +13,7 @@ import uvloop
 
 import lastgood
 from benchmarks.harness import MIB, Report, local_cluster, machine, options, resident_mib
+from lastgood_server.cluster.config import load_config
 from lastgood_server.tools.local import LocalCluster, LocalNode
 from lastgood_server.tools.probe import fetch
 
@@ -60,7 +61,9 @@ async def copy(cluster: LocalCluster, new: LocalNode, nbytes: int, report: Repor
     async with lastgood.connect([node.http for node in old], timeout_s=120) as store:
         load = asyncio.create_task(keep_saving(store, saves := [0]))
         began_s, peaks_mib, was_cut = time.monotonic(), dict.fromkeys(cluster.ids, 0.0), False
-        await store.add_member(new.id, raft=new.raft, bulk=new.bulk, http=new.http)
+        peers = load_config(str(cluster.folder / old[0].id / "node.toml"), {}).peers
+        proxy = next(peer for peer in peers if peer.id == new.id)  # its own addresses would bypass the partition
+        await store.add_member(new.id, raft=proxy.raft, bulk=proxy.bulk, http=proxy.http)
         while not was_cut or await asyncio.to_thread(metric, new, "history_incomplete"):
             await asyncio.sleep(0.25)
             peaks_mib = {node.id: max(peaks_mib[node.id], resident_mib(node)) for node in cluster.nodes}

@@ -25,12 +25,14 @@ from lastgood_server.node.undo.record import MEDIUM_BYTES
 
 class Missing(NamedTuple):
     """Changes after `low`, up to `high`, that no reachable member has. `is_final`: no other member has them either.
-    `is_beginning`: in addition there is nothing older, so the history of the space simply begins at `high`."""
+    `is_beginning`: in addition there is nothing older, so the history of the space simply begins at `high`.
+    `has_expired`: it begins there because of the retention limits, not because of a loss."""
 
     low: int
     high: int
     is_final: bool
     is_beginning: bool
+    has_expired: bool
 
     @property
     def reason(self) -> str:
@@ -79,12 +81,15 @@ class History:
 
     async def missing(self, uid: int, low: int, high: int, *, is_local: bool = False) -> Missing | None:
         """Returns the newest range between two versions that no reachable member has."""
-        holes, is_final, oldest_lvc = await self.own_coverage(uid, low, high)
+        holes, is_final, oldest_lvc, is_lost = await self.own_coverage(uid, low, high)
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
                 holes, oldest_lvc = _common(holes, other.holes), min(oldest_lvc, other.oldest_lvc)
                 is_final &= other.is_final or self._archivist is not None  # without an archive, only the others know
-        return Missing(*holes[0], is_final, is_final and holes[0][1] <= oldest_lvc) if holes else None
+        if not holes:
+            return None
+        is_beginning = is_final and holes[0][1] <= oldest_lvc
+        return Missing(*holes[0], is_final, is_beginning, is_beginning and not is_lost)
 
     async def require(self, space: PinnedVersion, low: int, high: int, *, is_local: bool = False) -> None:
         """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""

@@ -66,11 +66,13 @@ class Loss(NamedTuple):
 
 class Coverage(NamedTuple):
     """What a node lacks of a range of versions, newest first. `is_final`: it does not expect to fetch any of that.
-    `oldest_lvc`: where its history of the space begins, FOREVER_MS if it has none."""
+    `oldest_lvc`: where its history of the space begins, FOREVER_MS if it has none. `is_lost`: some of it is missing
+    although it has not expired."""
 
     holes: list[tuple[int, int]]
     is_final: bool
     oldest_lvc: int = FOREVER_MS
+    is_lost: bool = False
 
 
 class Archive:
@@ -223,14 +225,16 @@ class Archive:
             holes, oldest = [hole[1:3] for hole in runs.holes(uid, low, high)], runs.run(uid, "true ORDER BY lvc")
             is_listed = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
             is_final = is_listed and not runs.gaps.overlap(Kind.CHANGES, span)
-            return Coverage(holes, is_final, FOREVER_MS if oldest is None else oldest.lvc)
+            return Coverage(
+                holes, is_final, FOREVER_MS if oldest is None else oldest.lvc, runs.gaps.overlap(Kind.LOST, span)
+            )
 
         def with_samples(samples: Samples) -> Coverage:
             """Before the first run, samples are the history: releases before 0.6.0 recorded nothing else."""
             start, stop = own.holes[-1]
             if not (own.is_final or samples.recorded_ms) or not (upto := lookup.sampled_upto(samples, uid, stop)):
                 return own
-            return Coverage(own.holes[:-1] + [(max(start, upto), stop)] * (upto < stop), own.is_final, 0)
+            return own._replace(holes=own.holes[:-1] + [(max(start, upto), stop)] * (upto < stop), oldest_lvc=0)
 
         own: Coverage = self.changes.do(look, unknown)
         is_before_runs = own is not unknown and own.holes and own.holes[-1][1] <= own.oldest_lvc

@@ -300,6 +300,9 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
 
     done = _run(client, work, "searching for matching spaces", dry_run=dry_run)
     client.out.document(done, lambda: _tell_chosen(client.out, done, how))
+    if done.incomplete:
+        click.echo(f"spaces skipped because their history has a gap: {done.incomplete:,}", err=True)
+        raise click.exceptions.Exit(1)
 
 
 def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, Any]) -> None:

@@ -16,8 +16,8 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, LAGGARDS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
-from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_process
 from lastgood_server.chaos.sim.cluster.scenario import MEDIUM_BYTES, Scenario, draw, draw_archive, draw_history
+from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_process
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World

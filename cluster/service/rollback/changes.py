@@ -201,10 +201,10 @@ class ChangeReads:
         )
 
     async def _missing(self, key: str, low: int, high: int) -> Missing | None:
-        """Returns a gap between two versions. A node without an archive is not expected to have older changes."""
+        """Returns a gap between two versions."""
         uid = self._machine.of_versions.uid_of(key)
         missing = None if uid is None else await self._reads.history.missing(uid, low, high)
-        return None if missing is None or (missing.is_beginning and self._archivist is None) else missing
+        return None if missing is None or missing.has_expired else missing
 
     async def _examples(self, authors: dict[Author, _Author]) -> dict[Author, ChangedSpace]:
         """Finds for each author a change in which fields differ."""
@@ -245,7 +245,7 @@ class ChangeReads:
                 raise
             if lvc is None:
                 after_lvc = refused.answer.body.get("after_lvc") if is_problem(refused.answer.body) else None
-                if after_lvc and (missing := await self._missing(key, 0, after_lvc)) and not missing.is_final:
+                if after_lvc and (missing := await self._missing(key, 0, after_lvc)):
                     raise MissingHistory(key, missing) from None
                 raise
             return lvc

@@ -79,6 +79,7 @@ class Plan:
         self.selection = Selection(reads, ask, machine=machine)
         self.rows: dict[int, Row] = {}
         self.stays: dict[str, str] = {}
+        self.incomplete: set[str] = set()  # those of `stays` whose history has a gap
         self.seen = 0
         self.authors: set[Author] = set()
         self.unknown_paths: list[str] = []
@@ -222,6 +223,14 @@ class Plan:
             return
         elif await self._is_by_author(now, 0):
             self.stays[now.space] = why if isinstance(why, str) else why.value
+            if not isinstance(why, Spared):
+                await self._note_gap(now, 0)
+
+    async def _note_gap(self, now: PinnedVersion, lvc: int) -> None:
+        """Notes whether a skipped space has a gap in its history after that version."""
+        missing = await self._reads.history.missing(now.uid, lvc, now.lvc)
+        if missing is not None and not missing.has_expired:
+            self.incomplete.add(now.space)
 
     async def _after(self, then: PinnedVersion) -> bytes | None:
         """Returns the content that a rollback made of `then`, or the first one after it that is kept."""
@@ -321,6 +330,7 @@ class Plan:
         members, end = listed(without), ""
         if past.missing is not None and past.oldest > past.horizon:
             end = past.missing.reason
+            self.incomplete.add(past.pinned.space)
         elif past.then is None and past.shortcut is None and past.oldest > 1:
             end = (ROLLBACKS_UNKNOWN if past.oldest <= past.horizon else NOT_KEPT).format(past.oldest)
         return f"{members} ({end or NO_GOOD})" if members else end
@@ -338,6 +348,7 @@ class Plan:
             self._by_author.add(now.uid)
         elif UNKNOWN_AUTHOR in authors:
             self.stays[now.space] = BY_UNKNOWN
+            await self._note_gap(now, lvc)
         return now.uid in self._by_author
 
 

@@ -461,6 +461,7 @@ class SpacesRolledBack(Struct, frozen=True):
     spaces: The first 10,000 spaces that were rolled back.
     without: Selected spaces that were skipped, each with the reason or the fields that have no good value. Beyond
         10,000 spaces, the last item gives the number omitted.
+    incomplete: Number of spaces in `without` whose history has a gap that no reachable member can fill.
     authors: Authors of the changes counted in `writes`, most active first. Absent if there are none.
     at_most: True if `writes` is an upper bound because some changes could not be examined. Absent otherwise.
     only: Path that was rolled back, even if an undo request did not specify it. Absent for entire states.
@@ -506,6 +507,7 @@ class SpacesRolledBack(Struct, frozen=True):
     only: str | UnsetType = UNSET
     one_sided: list[OneSided] | UnsetType = UNSET
     one_sided_complete: bool | UnsetType = UNSET
+    incomplete: int | UnsetType = UNSET
 
 
 @operation(

@@ -1067,7 +1067,7 @@ def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> Spac
     """Returns one answer for all clusters."""
     parts = list(found.values())
     sums: dict[str, Any] = {}
-    for name in ("changed", "writes", "made", "restored", "earlier", "seen"):
+    for name in ("changed", "writes", "made", "restored", "earlier", "seen", "incomplete"):
         numbers = [getattr(one, name) for one in parts if getattr(one, name) is not UNSET]
         sums[name] = sum(numbers) if numbers else UNSET
     for name in ("deleted", "spaces", "without", "writers", "one_sided"):
