@@ -344,7 +344,7 @@ def test_golden_messages() -> None:
     frames = np.frombuffer(bytes(range(256)) * (8 * PAGE // 256), dtype=np.uint8).reshape(8, PAGE)
     fd = wire.make_table(table, wire.page_sums(frames, table))
     said: list[Any] = [wire.Ask(1, None), wire.Ask(1, "good"), wire.Grant(7, "good", 99, PAGE, 8, 100)]
-    said.append(wire.LeaseRefusal("lease_refused", "which is the limit"))
+    said.append(wire.LeaseRefusal("lease_refused", "no more"))
     messages = [wire.encode(one) for one in said]
     lines = [len(message).to_bytes(2, "big") + message for message in messages]
     assert b"".join(lines) + os.pread(fd, 1000, 0) == (GOLDEN / "arena-lease.bin").read_bytes()

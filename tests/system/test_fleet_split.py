@@ -146,7 +146,7 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
         assert await has(b"v2  ") and sorted([one.name async for one in store.deleted_spaces()]) == GONE
         assert (await store.kv.get("motd")).value == b"hello" and await members["b"].kv.get("motd") is None
         told = await run("history", "--limit", "100")
-        assert [told.count(what) for what in ("update v1 was", "9 spaces below 'room-' went back", f"{undo}")] == [
+        assert [told.count(what) for what in ("update v1 was", "9 spaces below 'room-' rolled back", f"{undo}")] == [
             1
         ] * 3
         assert [len(one.spaces) for one in await store.updates.list() if one.label == "v1"] == [9]
