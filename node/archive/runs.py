@@ -203,7 +203,9 @@ class Runs(Database):
                 break
             holes += [Gap(uid, run.last, high, since_ms, until_ms)] if run.last < high else []
             high, until_ms, since_ms = run.lvc, run.since_ms, 0
-        holes += [Gap(uid, low, high, since_ms, until_ms)] if low < high else []
+        # A fork begins at the version of its source. The first run of a space has no time for the state before it.
+        if low < high and (since_ms or (first := self.run(uid, "true ORDER BY lvc")) is None or first.since_ms):
+            holes.append(Gap(uid, low, high, since_ms, until_ms))
         return [hole for hole in holes if not is_same_state(hole.low, hole.high)]
 
     def newest(self, uid: int) -> Newest | None:

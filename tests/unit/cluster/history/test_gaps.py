@@ -10,7 +10,7 @@ from lastgood_server.cluster.answer import Answer, rfc3339
 from lastgood_server.cluster.history import messages
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.node.archive import run_copy, sample_copy
-from lastgood_server.node.log.commands import DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import (
     COMPLETE,
     DAY_S,
@@ -228,3 +228,20 @@ async def test_member_that_replays_a_long_log_fetches_the_samples_that_it_had_no
     await members.wait(70)
     await members.wait(2 * DAY_S)
     await assert_has_each_minute(members, late, until_ms)
+
+
+@pytest.mark.parametrize("changes", [0, 4])
+async def test_versions_before_the_creation_of_a_fork_are_not_a_gap(cluster_of, changes):
+    members = cluster_of({"small": 900}, count=2)
+    await members.play(2)
+    members.apply(TakeSnapshotsOp(["small"], label="base"))
+    members.apply(CreateSpaceOp("fork", policy={"undo_bytes": 0}, from_space="small", from_snapshot="@base"))
+    for _ in range(changes):
+        members.apply(Tx("fork", [(0, members.rng.randbytes(9))]))
+    await members.all[1].replace()
+    assert await members.fill() == ["complete"] * 2
+    for member in members.all:
+        fork = member.rig.machine.space("fork")
+        assert fork.lvc == 5 + changes and not member.filler.status().lost_gaps
+        assert await member.reads.history.missing(fork.uid, 0, fork.lvc) is None
+        assert await member.reads.history.missing(fork.uid, 4, 5) is None
