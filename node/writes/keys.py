@@ -10,6 +10,7 @@ from lastgood.api.fleet import is_map
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp, UndoKvOp
 from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION, PROTECTED_SYSTEM_KEYS, ROUTE_ROLLBACK_FENCING
+from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.log.results import KeptKeys, KvDone, KvFound, KvRolledBack, KvRow, Refusal, Result, UpdateInfo
 from lastgood_server.node.snapshots.take import EntryTime
 from lastgood_server.node.state.registry import Registry
@@ -313,19 +314,33 @@ def before_change(registry: Registry, prefix: str, index: int) -> Iterator[OldRo
 
 
 def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
-    """Returns the index of the last change before that time. Refuses times before everything known about the cluster,
-    which would look like a time without keys."""
+    """Returns an index at which the keys below a prefix were as at that time, or a refusal if that cannot be proved.
+    Also refuses times before everything known about the cluster, which would look like a time without keys."""
     book, then = registry.kv, registry.clock.when(at_ms)
     index = book.log[0].index - 1 if book.log else book.meta.newest
+    is_retained = len(book.log) == book.meta.log_seq
     for number, change in enumerate(reversed(book.log), 1):
-        if then.had(change.index, change.at_ms):
-            index = change.index
+        # The index of a change exceeds that of its log entry after entries with several changes, so it can only prove
+        # that the change had happened, never that it had not.
+        if change.at_ms <= at_ms or then.had(change.index, change.at_ms):
+            index, is_retained = change.index, True
             break
         if number % LOOKED_AT_A_SLICE == 0:
             yield None
+    if not is_retained:
+        # The times of dropped changes are unknown. Use the last log entry that had certainly been applied: `past`
+        # refuses it if a dropped change below the prefix may have come later.
+        earlier = (event.index for event in reversed(registry.events.other_ring) if event.at_ms <= at_ms)
+        index = min(index, max(next(earlier, 1), (then.first >> POSITION_BITS) - 1))
     found: OldRows | Refusal | None = None
     for found in past(registry, prefix, index):  # noqa: B007 - the last one is the answer
         yield None
+    if isinstance(found, Refusal) and not is_retained:
+        detail = (
+            f"the values of the keys below {prefix!r} at {shown(at_ms)} are no longer retained; the oldest retained "
+            f"change of any key was made at {shown(book.log[0].at_ms)}"
+        )
+        found = Refusal(found.code, detail, found.extra)
     since_ms = registry.known_since_ms()
     if found and not isinstance(found, Refusal) and at_ms < since_ms:
         found = Refusal(

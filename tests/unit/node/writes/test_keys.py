@@ -303,3 +303,41 @@ def test_a_rollback_is_told_of_and_can_be_undone() -> None:
     rig.one(RollbackKvOp("a/", first.index))  # between two slices
     told = [(change.key, row.value) for change, row in list(slices)[-1]]
     assert told == [("a/2", b"2"), ("a/2", None), ("a/2", b"2")]
+
+
+def values_at(rig: Rig, prefix: str, now_ms: int) -> dict[str, bytes] | None:
+    """Returns what a rollback to that time would restore, or None if it is refused."""
+    *_, index = kv_changes.keys_then(rig.machine.registry, prefix, now_ms + rig.ahead_ms)
+    if isinstance(index, Refusal):
+        assert index.code == "outside_window"
+        return None
+    *_, rows = kv_changes.past(rig.machine.registry, prefix, index)
+    restored = values(rig, prefix) | {key: row and row.value for key, row in rows.items()}
+    return {key: value for key, value in restored.items() if value is not None}
+
+
+def test_time_before_the_retained_changes_works_only_for_known_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kv, "LOG_MAX", 4)
+    rig = Rig()
+    rig.one(RAISED)
+    rig.one(KvOp([put(key, b"good") for key in ("changed", "deleted", "recent", "same")]))
+    rig.now_ms = 5_000
+    for step in (put("changed"), KvStep("delete", "deleted"), put("new"), *map(put, "1234"), put("recent")):
+        rig.one(KvOp([step]))
+    assert [values_at(rig, key, 3_000) for key in ("changed", "deleted", "new", "")] == [None] * 4
+    assert [values_at(rig, key, 3_000) for key in ("recent", "same")] == [{"recent": b"good"}, {"same": b"good"}]
+
+
+@pytest.mark.parametrize("retained", [7, 1_000])
+@pytest.mark.parametrize("seed", range(10))
+def test_rollback_to_a_time_is_exact_or_refused(monkeypatch: pytest.MonkeyPatch, seed: int, retained: int) -> None:
+    """Entries with several changes make the indexes of keys run ahead of the log."""
+    monkeypatch.setattr(kv, "LOG_MAX", retained)
+    rig, random, expected = Rig(), Random(seed), {}
+    for _ in range(20):
+        rig.now_ms += random.choice((1, 300, 2_000))
+        keys = random.choices("abcd", (1, 2, 4, 20), k=random.randint(1, 1 + seed % 3))
+        rig.apply(*(KvOp([random.choice((put(key, random.randbytes(4)), KvStep("delete", key)))]) for key in keys))
+        expected |= {(key, rig.now_ms): values(rig, key) for key in "abcd"}
+    for (key, now_ms), then in expected.items():
+        assert values_at(rig, key, now_ms) in ([then, None] if retained == 7 else [then])
