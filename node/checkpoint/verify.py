@@ -66,6 +66,7 @@ class VerifyReport(ScrubReport):
     spaces: int = 0
     snapshots: int = 0
     roots: int = 0
+    archive_bytes: int = 0  # set by the caller, from node/archive/offline.py
 
 
 def verify(disk: Disk, folder: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:

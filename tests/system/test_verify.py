@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import sqlite3
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -72,3 +75,47 @@ def test_what_is_no_node_is_wrong_usage(tmp_path: Path) -> None:
     done = verify(tmp_path)
     assert done.exit_code == 2
     assert "neither" in done.stderr
+
+
+@pytest.mark.slow
+def test_archive_is_verified_without_being_modified(started) -> None:
+    cluster = started()
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        world = store.space("world", create=True)
+        for _ in range(4):
+            world.write(0, os.urandom(300_000))
+            time.sleep(1.1)  # large states are sampled once per second
+    cluster.stop()
+    data = Path(cluster.node("n1").data)
+
+    def damaged_files() -> set[str]:
+        before = {path: path.read_bytes() for path in data.glob("*.sqlite*")}
+        result = verify(data, "--json")
+        assert {path: path.read_bytes() for path in data.glob("*.sqlite*")} == before
+        names = {Path(damage["path"]).name for damage in json.loads(result.stdout)["nodes"][0]["damages"]}
+        assert result.exit_code == bool(names)
+        return names
+
+    assert not damaged_files()
+    for name, statement in (
+        ("changes.sqlite", "UPDATE block SET images = substr(images, 1, length(images) - 1)"),
+        ("changes.sqlite", "UPDATE run SET first_ms = first_ms + 1"),
+        ("changes.sqlite", "DELETE FROM block"),
+        ("archive.sqlite", "UPDATE step SET body = x'00'"),
+        ("archive.sqlite", "PRAGMA user_version = 99"),
+    ):
+        path, log = data / name, data / f"{name}-wal"
+        with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            intact = path.read_bytes()
+            assert connection.execute(statement).rowcount
+            logged = log.read_bytes()
+        assert damaged_files() == {name}
+        path.write_bytes(intact)
+        log.write_bytes(logged)  # as after a crash
+        assert damaged_files() == {name}
+        log.unlink()
+        assert not damaged_files()
+    flip(data / "changes.sqlite", 0)
+    os.truncate(data / "archive.sqlite", 8192)
+    assert damaged_files() == {"changes.sqlite", "archive.sqlite"}

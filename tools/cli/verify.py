@@ -17,6 +17,7 @@ import lastgood
 from lastgood import requests
 from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
 from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.checkpoint.verify import verify as verify_folder
 from lastgood_server.tools.cli.client import (
@@ -35,7 +36,7 @@ from lastgood_server.wal.disk import RealDisk
 
 FACTS: Final = (
     "checkpoint_index journal_segments journal_frames journal_bytes undo_records undo_bytes rows spaces snapshots "
-    "roots leaves pages page_bytes"
+    "roots leaves pages page_bytes archive_bytes"
 )
 _MARKS: Final = ("identity", "journal")  # exist only in a node's data directory
 
@@ -101,9 +102,13 @@ def _check(data: Path) -> VerifyReport:
         raise Failure(f"{data} can't be checked: {plain(error)}") from None
     try:
         with _progress(data) as progress:
-            return verify_folder(RealDisk(), str(data), progress=progress)
-    except Corrupt as error:  # the damage keeps the rest from being read
-        return VerifyReport(damages=[error])
+            try:
+                report = verify_folder(RealDisk(), str(data), progress=progress)
+            except Corrupt as error:  # the damage keeps the rest of the state from being read
+                report = VerifyReport(damages=[error])
+            report.archive_bytes, damages = verify_archive(data)
+            report.damages += damages
+            return report
     except OSError as error:
         raise Failure(f"{data} can't be read: {error}") from None
     finally:
@@ -136,7 +141,7 @@ def _document(data: Path, report: VerifyReport) -> dict[str, Any]:
 
 
 def _show(out: Output, data: Path, report: VerifyReport) -> None:
-    read = report.journal_bytes + report.undo_bytes + report.page_bytes
+    read = report.journal_bytes + report.undo_bytes + report.page_bytes + report.archive_bytes
     out.say(f"{data}: {verdict(report.damages)}; {size_text(read)} read")
     out.show(report, FACTS)
     if report.torn is not None:

@@ -1,0 +1,89 @@
+"""Verifies the archive of a stopped node. `Archive` cannot do that, because it migrates and repairs what it opens."""
+
+from __future__ import annotations
+
+import sqlite3
+from array import array
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import zstandard
+
+from lastgood_server.node.archive import runs, store
+from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
+from lastgood_server.node.archive.deltas import BrokenDelta, decode
+from lastgood_server.node.archive.file import CORRUPT_CODES, UNDECODABLE
+from lastgood_server.node.archive.run import facts_of
+from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
+from lastgood_server.wal.checks import Corrupt
+
+DAMAGES_MAX: Final = 100  # reported for each file
+
+
+def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
+    """Returns the size of the archive's files and their damage. Raises OSError if one cannot be read."""
+    nbytes, damages = 0, list[Corrupt]()
+    for path in filter(Path.exists, (directory / CHANGES_FILE, directory / SAMPLES_FILE)):
+        nbytes += path.stat().st_size
+        try:
+            with _read_only(path) as connection:
+                faults = [*islice(_check_file(path.name, connection), DAMAGES_MAX)]
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF not in CORRUPT_CODES:
+                raise OSError(f"{path.name}: {error}") from error
+            faults = [f"a corrupt file: {error}"]
+        damages += [Corrupt(str(path), 0, "an intact archive", fault) for fault in faults]
+    return nbytes, damages
+
+
+@contextmanager
+def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
+    """After a crash, the newest commits are in the write-ahead log. SQLite needs a temporary index file to read it."""
+    path = path.resolve()
+    index = Path(f"{path}-shm")
+    has_log, had_index = Path(f"{path}-wal").exists() and path.stat().st_size > 0, index.exists()
+    try:
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro&immutable={int(not has_log)}", uri=True)) as connection:
+            yield connection
+    finally:
+        if has_log and not had_index:
+            index.unlink(missing_ok=True)
+
+
+def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:
+    known_version, check = (runs.FORMAT, _check_changes) if name == CHANGES_FILE else (store.FORMAT, _check_samples)
+    faults = connection.execute("PRAGMA integrity_check").fetchall()
+    yield from (f"a corrupt file: {fault}" for (fault,) in faults if fault != "ok")
+    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    if version == known_version:
+        yield from check(connection)
+    elif version or connection.execute("SELECT 1 FROM sqlite_master").fetchone():
+        yield f"format {version} instead of {known_version}"
+
+
+def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
+    decompressor = zstandard.ZstdDecompressor()
+    for key, *parts in connection.execute("SELECT id, heads, ids, ranges, images FROM block"):
+        try:
+            Block(Encoded(*parts), decompressor, key).check()
+        except (DamagedBlock, *UNDECODABLE) as error:
+            yield f"corrupt block {key}: {error}"
+    for row in connection.execute("SELECT * FROM run"):
+        if not facts_of(row):
+            yield f"a wrong checksum in a row of the space with uid {row[0]}"
+    for (key,) in connection.execute("SELECT block FROM run WHERE block > 0 EXCEPT SELECT id FROM block"):
+        yield f"a reference to the missing block {key}"
+
+
+def _check_samples(connection: sqlite3.Connection) -> Iterator[str]:
+    decompressor = zstandard.ZstdDecompressor()
+    # Files from older releases may not have both tables.
+    for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE name IN ('step', 'piece')").fetchall():
+        for uid, body in connection.execute(f"SELECT uid, CAST(body AS BLOB) FROM {table}"):
+            try:
+                decode(decompressor.decompress(body), array("Q"))
+            except (BrokenDelta, TypeError, MemoryError, *UNDECODABLE) as error:
+                yield f"a corrupt sample of the space with uid {uid}: {error}"
