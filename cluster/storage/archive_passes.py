@@ -41,9 +41,11 @@ class ArchivePasses:
         state_of: Callable[[int, int], Awaitable[StateRef | None]],
         wall_ms: Callable[[], int],
         age_ms_max: int | None,
+        drop_cached_states: Callable[[], None],
     ) -> None:
         self._machine, self._archive, self._thread = machine, archive, thread
         self._state_of, self._wall_ms, self.age_ms_max = state_of, wall_ms, age_ms_max
+        self._drop_cached_states = drop_cached_states
         self._erased_ms = 0
         self._scrubbed_ms = wall_ms() - DAY_MS + HOUR_MS  # the first scrub begins an hour after the start
 
@@ -75,6 +77,7 @@ class ArchivePasses:
                     partial(archive.samples.do, partial(_anchor_at_head, head=head, state=state), None)
                 )
         await thread.do_steps(inspection.erase(archive, before_ms, bytes_max))
+        self._drop_cached_states()  # an erased state would otherwise stay readable for as long as it is being read
         for file in archive.files:
             await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
 
