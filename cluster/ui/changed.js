@@ -35,7 +35,12 @@ function Found({ since, until, prefix }) {
   const { value, problem, again } = useLoad((signal) => get(`v1/changes?${query}`, signal), [`${query}`]);
   if (!value || problem) return html`<${Waiting} value=${value} problem=${problem} />`;
   const { authors, spaces, changed, seen, deleted } = value;
+  const incomplete = Object.entries(value.incomplete ?? {});
   return html`
+    ${incomplete.slice(0, SHOWN).map(([space, reason]) => html`
+      <p class="trouble" key=${space}>The result for ${space} is incomplete: ${reason}</p>`)}
+    ${incomplete.length > SHOWN && html`
+      <p class="trouble">The result is also incomplete for at least ${many(incomplete.length - SHOWN, "more space")}.</p>`}
     <p><b>${many(value.count, "change")}</b> in ${count(changed)} of ${many(seen, "space")}${deleted > 0 && `, ${count(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`

@@ -16,15 +16,35 @@ export function useCluster() {
 
 const SOON_S = 86_400, CLOCK_S = 5;  // a disk that is full by then, a clock that is so far from the others
 
+const REASONS = {
+  archive_full: "the archive is full (archive_bytes)",
+  disk_full: "the disk was nearly full",
+  write_rate: "data was overwritten faster than it could be archived",
+  gap: "the archive has a gap",
+  max_age: "older history is erased (archive_age_ms_max)",
+  upgrade: "an earlier release did not record it",
+  unavailable: "the archive is unavailable",
+};
+const reason = ({ archive_reasons: codes }, resolution) => REASONS[codes?.[resolution]] ?? codes?.[resolution];
+
+const whyIncomplete = (history) => history && {
+  copying: `it is being copied from other members (${size(history.copied_bytes)} received)`,
+  waiting: `waiting for ${history.waiting_for.join(", ") || "other members"}`,
+  full: "there is not enough disk space to copy the rest",
+  unavailable: `the archive is unavailable (${history.error})`,
+}[history.state];
+
 const answers = (node) => node.reachable !== false && node.state !== "down";
 
 /** What needs attention though all nodes may answer: `lastgood status` says the same. */
 export function warnings({ nodes, others: apart, archive_space: space, archive_s: kept, ...cluster }) {
   const found = [];
-  for (const { id, state, reachable, disk, clock_ahead_s: ahead, unanswered = [] } of nodes) {
+  for (const { id, state, reachable, disk, history, clock_ahead_s: ahead, unanswered = [] } of nodes) {
     if (state === "down" && reachable) found.push(`${id}: it runs, but is not ready`);
     found.push(...unanswered.map((fault) => `${id}: ${fault}`));
     if (unanswered.length) found.push(`${id}: if an address is wrong, correct it with \`lastgood members update ${id}\``);
+    if (whyIncomplete(history)) found.push(`${id}: history is incomplete: ${whyIncomplete(history)}`);
+    if (history?.lost_gaps) found.push(`${id}: gaps in history that no member can fill: ${history.lost_gaps}`);
     if (disk?.full) {
       found.push(`${id}: the disk is full: ${disk.path} has ${size(disk.free_bytes)} free, and writes need ${
         size(disk.needed_bytes)}. Free space there, or delete spaces: \`space list --sort size\``);
@@ -40,7 +60,8 @@ export function warnings({ nodes, others: apart, archive_space: space, archive_s
       ids.join(", ")}): only one can stay, see docs/recovery.md#two-clusters-run`);
   }
   if (space) {
-    found.push(`${space} has each second of the last ${seconds(kept)} only: it has a large share of the archive (archive_bytes)`);
+    found.push(`${space} has each second of the last ${seconds(kept)} only: ${
+      reason(cluster, "seconds") ?? "it has a large share of the archive (archive_bytes)"}`);
   }
   for (const id of cluster.tokens_differ) {
     found.push(`${id}: its token file differs from those of the other nodes, so a revoked token may still work`);
@@ -100,6 +121,7 @@ function Node({ node, silent }) {
     <td>${node.role ?? "–"}</td>
     <td><span class=${`badge ${kind}`}>${state ?? "unknown"}</span></td>
     <td class="number">${node.lag_entries === null ? "–" : count(node.lag_entries)} <span class="dim">entries</span></td>
+    <td>${(!silent && node.history?.state) || "–"}</td>
     <td>${node.version ?? "–"}</td>
     <td><a href=${consoleOf(node)}>${node.http}</a></td>
   </tr>`;
@@ -108,11 +130,12 @@ function Node({ node, silent }) {
 /** How far back the leader's archive has all spaces. Nodes before 0.6.0 report only the seconds. */
 function Kept({ cluster }) {
   const rows = [
-    ["each change", cluster.archive_changes_s, cluster.archive_changes_space],
-    ["each second", cluster.archive_s, cluster.archive_space],
-    ["each minute", cluster.archive_minutes_s, cluster.archive_minutes_space],
+    ["each change", cluster.archive_changes_s, cluster.archive_changes_space, reason(cluster, "changes")],
+    ["each second", cluster.archive_s, cluster.archive_space, reason(cluster, "seconds")],
+    ["each minute", cluster.archive_minutes_s, cluster.archive_minutes_space, reason(cluster, "minutes")],
   ].filter(([, kept]) => Number.isFinite(kept));
-  const text = ([what, kept, space]) => `${what} of the last ${seconds(kept)}${space ? ` (limited by ${space})` : ""}`;
+  const text = ([what, kept, space, why]) =>
+    `${what} of the last ${seconds(kept)}${space ? ` (limited by ${space})` : ""}${why ? ` because ${why}` : ""}`;
   return rows.length > 0 && html`<p>All spaces have ${rows.map(text).join(", ")}.</p>`;
 }
 
@@ -126,8 +149,8 @@ export function Cluster({ cluster, silent }) {
     ${cluster && html`
       ${warnings(cluster).map((text) => html`<p class="now warn" key=${text}>${text}</p>`)}
       <div class="wide"><table>
-        <thead><tr><th>Node</th><th>Role</th><th>State</th><th class="number">Behind</th><th>Release</th>
-          <th>Console</th></tr></thead>
+        <thead><tr><th>Node</th><th>Role</th><th>State</th><th class="number">Behind</th><th>History</th>
+          <th>Release</th><th>Console</th></tr></thead>
         <tbody>${cluster.nodes.map((one) => html`<${Node} key=${one.id} node=${one} silent=${silent} />`)}</tbody>
       </table></div>
       <${Kept} cluster=${cluster} />

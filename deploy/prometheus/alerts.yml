@@ -188,8 +188,18 @@ groups:
         annotations:
           summary: "{{ $labels.job }} retains only {{ $value | humanizeDuration }} of history at the required resolution"
           description: >-
-            Run lastgood status to see the current retention and whether a single space limits it. Increase
-            archive_bytes, or reduce the write volume of that space. See docs/history.md#retention
+            Run lastgood status to see the current retention and the reason for it. If the archive is full, increase
+            archive_bytes or reduce the write volume. See docs/history.md#retention
+      # A large archive can take hours to copy, so a node that is still receiving history does not count.
+      - alert: LastgoodHistoryIncomplete
+        expr: lastgood_history_incomplete == 1 unless increase(lastgood_history_received_bytes_total[5m]) > 2 ^ 20
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks history and is not making progress in copying it"
+          description: >-
+            Run lastgood status to see the reason. Do not replace other members or their volumes until the history is
+            complete. See docs/troubleshooting.md#history-is-incomplete
       - alert: LastgoodHistoryLost
         expr: increase(lastgood_archive_losses_total[1h]) > 0
         labels: {severity: warning}

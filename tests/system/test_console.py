@@ -467,6 +467,8 @@ async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_pa
 async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     full = lastgood.DiskStatus("/data", 3 << 30, 90 << 30, 5 << 30, full=True)
     soon = replace(full, full=False, full_in_s=3 * 3600)
+    copying = lastgood.HistoryStatus("copying", copied_bytes=3 << 20)
+    waiting = lastgood.HistoryStatus("waiting", lost_gaps=2, waiting_for=["n2"])
     cluster = lastgood.ClusterStatus(
         "game",
         "n1",
@@ -474,14 +476,19 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
         7,
         7,
         [
-            lastgood.NodeStatus("n1", role="leader", reachable=True, state="ready", disk=full, clock_ahead_s=40),
+            lastgood.NodeStatus(
+                "n1", role="leader", reachable=True, state="ready", disk=full, clock_ahead_s=40, history=copying
+            ),
             lastgood.NodeStatus("n2", role="follower", reachable=True, state="ready", disk=soon, clock_ahead_s=-7.0),
-            lastgood.NodeStatus("n3", role="follower", reachable=True, state="ready", clock_ahead_s=4.9),
+            lastgood.NodeStatus(
+                "n3", role="follower", reachable=True, state="ready", clock_ahead_s=4.9, history=waiting
+            ),
         ],
         refused_full=3,
         refused_busy=4,
         archive_s=7200,
         archive_space="busy",
+        archive_reasons={"seconds": "disk_full"},
         archive_changes_s=600,
         archive_minutes_s=7 * 86_400,
         tokens_differ=["n3"],
@@ -492,17 +499,33 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     status = msgspec.json.encode(cluster).decode()
     said = await page.value(f"import('/ui/cluster.js').then(({{ warnings }}) => warnings({status}))")
     assert said == list(_warnings(cluster, NO_TRUST))
-    assert len(said) == 9
+    assert len(said) == 12
     answer = f"new Response({json.dumps(status)})"
     await page.value(
         "{ const ask = fetch; fetch = (url, how) => `${url}`.endsWith('v1/cluster')"
         f" ? Promise.resolve({answer}) : ask(url, how) }}"
     )
-    await page.until(shown("Now: 3 nodes, 9 warnings"))
+    await page.until(shown("Now: 3 nodes, 12 warnings"))
     assert await page.value(shown("n3: its token file differs from those of the other nodes"))
     await page.value("location.hash = '#/cluster'")
-    kept = "each change of the last 10 min, each second of the last 2 h (limited by busy), each minute of the last 7 d"
+    kept = "each change of the last 10 min, each second of the last 2 h (limited by busy)"
+    kept += " because the disk was nearly full, each minute of the last 7 d"
     await page.until(shown(kept))
+    assert await page.value("[...document.querySelectorAll('td')].some(cell => cell.innerText === 'copying')")
+
+
+@pytest.mark.slow
+async def test_changes_report_spaces_with_incomplete_history(page, endpoint):
+    await sign_in(page, endpoint, "read")
+    await page.until("!!document.querySelector('input[name=since]')")
+    changes = msgspec.json.encode(lastgood.answers.Changes(0, 0, 1, [], [], incomplete={"room-1": "a gap"})).decode()
+    await page.value(
+        "{ const ask = fetch; fetch = (url, how) => `${url}`.includes('v1/changes?')"
+        f" ? Promise.resolve(new Response({json.dumps(changes)})) : ask(url, how) }}"
+    )
+    await page.type("input[name=since]", "00:00")
+    await press_button(page, "Show changes")
+    await page.until(shown("The result for room-1 is incomplete: a gap"))
 
 
 @pytest.mark.slow

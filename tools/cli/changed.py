@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 import click
 
 from lastgood.api.states import ChangedBy, ChangedSpace, Changes
-from lastgood_server.tools.cli.client import Client, client_options
-from lastgood_server.tools.cli.output import Output, moment
+from lastgood_server.tools.cli.client import REFUSED, Client, client_options
+from lastgood_server.tools.cli.output import Output, moment, warn
 from lastgood_server.tools.cli.refs import TIME
 from lastgood_server.tools.cli.state import change_text, tell_other_authors
 
@@ -26,7 +26,10 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
 )
 @client_options
 def changed(client: Client, prefix: str, since: str, until: str | None, by: str | None, limit: int) -> None:
-    """Show the spaces changed or deleted during a period, with authors, times and sample differences."""
+    """Show the spaces changed or deleted during a period, with authors, times and sample differences.
+
+    If the history of a space has a gap in this period, the space is reported and the exit status is 1.
+    """
     found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
 
     def human() -> None:
@@ -50,6 +53,12 @@ def changed(client: Client, prefix: str, since: str, until: str | None, by: str 
             _tell_moments(out, found)
 
     client.out.document(found, human)
+    if found.incomplete:
+        for space, reason in [*found.incomplete.items()][:limit]:
+            warn(f"the result for {space} is incomplete: {reason}")
+        if len(found.incomplete) > limit:
+            warn(f"the result is also incomplete for at least {len(found.incomplete) - limit:,} more; see --limit")
+        raise SystemExit(REFUSED)
 
 
 def _row(one: ChangedBy) -> tuple[str | int | None, ...]:

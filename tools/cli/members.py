@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -13,6 +14,8 @@ import lastgood
 from lastgood.connection.calls import if_there
 from lastgood_server.cluster.config import ID
 from lastgood_server.tools.cli.client import Client, Failure, client_options
+from lastgood_server.tools.cli.history_copy import CopyProgress, is_copying, state_of, why_incomplete
+from lastgood_server.tools.cli.output import warn
 from lastgood_server.tools.cli.refs import Duration, Word, when
 
 LOOK_S: Final = 0.1
@@ -69,13 +72,20 @@ def show_member(client: Client, member_id: str) -> None:
 )
 @click.option("--http", required=True, metavar="URL", type=URL, help="URL of the member's HTTP API.")
 @click.option(
-    "--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait for the member to become a voter."
+    "--wait",
+    "wait_s",
+    type=Duration(),
+    default=0.0,
+    help="How long to wait for the member to become a voter and copy the history.",
 )
 @client_options
 def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s: float) -> None:
     """Add a member. Once started, the node receives a snapshot transfer and then becomes a voter.
 
     To replace a node that lost its disk, remove the member first, then add it again with an empty data directory.
+
+    --wait waits for the history only while the copy is progressing. If the member is a voter but its history is still
+    incomplete, the command prints a warning and exits with 0.
     """
 
     async def work(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
@@ -88,6 +98,8 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
             if found is None:
                 raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
             member = found
+        if wait_s and member.role == "voter":
+            await _wait_for_history(store, member_id, deadline - time.monotonic())
         return member, already
 
     member, already = client.run(work)
@@ -103,6 +115,19 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     elif member.incarnation is None:
         state = "is added as a learner; start its node, then it joins"
     client.out.line(member, f"{member.id} {state}")
+
+
+async def _wait_for_history(store: lastgood.Store, member_id: str, wait_s: float) -> None:
+    """Waits while a member copies history, and warns if it has not finished. Never fails: the member already votes."""
+    progress, nodes = CopyProgress(), [lastgood.NodeStatus(member_id, reachable=False)]
+    with suppress(TimeoutError, lastgood.LastgoodError):
+        async with asyncio.timeout(wait_s):
+            while progress.continues(nodes := [node for node in (await store.cluster()).nodes if node.id == member_id]):
+                await asyncio.sleep(LOOK_S)
+    for node in nodes:
+        if not node.reachable or state_of(node) not in (None, "complete", "disabled"):
+            problem = why_incomplete(node) or f"{member_id}: history is not yet known to be complete"
+            warn(f"{problem}; check `lastgood status` before you replace another member")
 
 
 @members.command(
@@ -130,11 +155,55 @@ def update(client: Client, member_id: str, raft: str | None, bulk: str | None, h
 
 @members.command(epilog="\b\nExample:\n  lastgood members remove n2")
 @click.argument("member_id", metavar="ID", type=MEMBER)
+@click.option("--force", is_flag=True, help="Do not wait for history to be copied, even if some may be lost.")
 @client_options
-def remove(client: Client, member_id: str) -> None:
-    """Remove a member, whether or not it is running. A running node stays idle until you stop it."""
-    client.run(lambda store: store.remove_member(member_id))
+def remove(client: Client, member_id: str, force: bool) -> None:
+    """Remove a member, whether or not it is running. A running node stays idle until you stop it.
+
+    If a running member may hold the only copy of some history, the command waits until another member has copied it.
+    If the copy stops progressing, the command exits with 1 and the member is not removed.
+    """
+
+    async def work(store: lastgood.Store) -> bool:
+        """Returns whether history may have been lost."""
+        progress, has_waited = CopyProgress(), False
+        while True:
+            nodes = (await store.cluster()).nodes
+            try:
+                await store.remove_member(member_id)  # first without `force`, which older leaders reject
+            except lastgood.Conflict as refused:
+                if "history_needed_by" not in refused.extra:
+                    raise
+                if force:
+                    await store.remove_member(member_id, force=True)
+                    return True
+                if not has_waited:
+                    click.echo(f"waiting for another member to copy the history of {member_id} …", err=True)
+                elif not progress.continues(node for node in nodes if node.id != member_id):
+                    raise
+                has_waited = True
+                await asyncio.sleep(LOOK_S)
+            else:
+                return _may_lose_history(nodes, member_id)
+
+    if client.run(work):
+        warn(
+            f"no remaining member is known to have the full history, so history that only {member_id} had may be "
+            "lost; keep its data directory if you still have it"
+        )
     client.out.line({"removed": member_id}, f"{member_id} is removed")
+
+
+def _may_lose_history(nodes: list[lastgood.NodeStatus], member_id: str) -> bool:
+    """Judges a removal that the leader has accepted, by the status from just before it."""
+    removed = next((node for node in nodes if node.id == member_id), None)
+    others = [node for node in nodes if node is not removed and node.state != "down"]
+    if removed is None or removed.role == "learner" or state_of(removed) == "disabled":
+        return False
+    if removed.history is not None and removed.state != "down" and any(map(is_copying, others)):
+        return False  # the leader has waited for that copy
+    has_archives = any(state_of(node) not in (None, "disabled") for node in nodes)
+    return has_archives and "complete" not in map(state_of, others)
 
 
 @click.group(epilog="\b\nExample:\n  lastgood leader show")

@@ -146,6 +146,11 @@ class Output:
         return progress_bar(what) if sys.stderr.isatty() else nullcontext()
 
 
+def warn(text: str) -> None:
+    """Prints a warning on stderr, where it does not disturb scripts that read the result."""
+    click.echo(readable(f"warning: {text}"), err=True)
+
+
 def notice(document: Any) -> None:
     """Prints on stderr the `notice` of an answer, and the clients that have written to the state lately."""
     text = document.get("notice") if isinstance(document, dict) else getattr(document, "notice", None)

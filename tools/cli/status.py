@@ -16,6 +16,7 @@ import msgspec
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, failure, first
 from lastgood_server.tools.cli.edge import Job
+from lastgood_server.tools.cli.history_copy import state_of, why_incomplete
 from lastgood_server.tools.cli.members import LOOK_S, MEMBER
 from lastgood_server.tools.cli.output import (
     author,
@@ -26,6 +27,7 @@ from lastgood_server.tools.cli.output import (
     shell_word,
     size_text,
     span_text,
+    warn,
 )
 from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration
 from lastgood_server.tools.localfiles import Secrets
@@ -33,7 +35,16 @@ from lastgood_server.tools.probe import why_not_ready
 
 SOON_S: Final = 86_400  # warn if a disk will be full by then
 CLOCK_S: Final = 5
-KEPT: Final = "all_spaces_have for_the_last limited_by"
+KEPT: Final = "all_spaces_have for_the_last limited_by reason"
+REASONS: Final = {
+    "archive_full": "the archive is full (archive_bytes)",
+    "disk_full": "the disk was nearly full",
+    "write_rate": "data was overwritten faster than it could be archived",
+    "gap": "the archive has a gap",
+    "max_age": "older history is erased (archive_age_ms_max)",
+    "upgrade": "an earlier release did not record it",
+    "unavailable": "the archive is unavailable",
+}
 
 
 @click.command(epilog="\b\nExample:\n  lastgood status --endpoints 127.0.0.1:7801,127.0.0.1:7802")
@@ -42,8 +53,9 @@ def status(client: Client) -> None:
     """Show the leader, node and disk status, history retention, and any problems that need attention.
 
     FREE is the free space on the node's disk. FULL IN is the time until the disk is full, at the rate of the last ten
-    minutes. RESTART is "yes" if the other nodes can commit writes without this one. The last table describes the
-    leader's archive; LIMITED BY shows a space that has less history than the others.
+    minutes. RESTART is "yes" if the other nodes can commit writes without this one. HISTORY is "complete" if the node
+    has all the history that the other members have. The last table describes the leader's archive; LIMITED BY shows a
+    space that has less history than the others, and REASON explains why retention is shorter than the maximum.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
@@ -68,7 +80,7 @@ def status(client: Client) -> None:
     def human() -> None:
         members = "cluster=cluster_id leader term committed=commit_index applied=applied_index level=cluster_version"
         client.out.show(cluster, members)
-        members = "node=id role state reachable free full_in restart lag=lag_entries http version level"
+        members = "node=id role state reachable free full_in restart lag=lag_entries http version level history"
         client.out.show([_row(node) for node in cluster.nodes], members)
         if kept := _kept(cluster):
             client.out.show(kept, KEPT)
@@ -89,7 +101,9 @@ def _show_fleet(
 
     def human() -> None:
         rows = [{"cluster": name, **_row(node)} for name, one in clusters.items() for node in one.nodes]
-        client.out.show(rows, "cluster node=id role state reachable free full_in restart lag=lag_entries http version")
+        client.out.show(
+            rows, "cluster node=id role state reachable free full_in restart lag=lag_entries http version history"
+        )
         if kept := [{"cluster": name, **row} for name, one in clusters.items() for row in _kept(one)]:
             client.out.show(kept, f"cluster {KEPT}")
         for name, one in clusters.items():
@@ -118,6 +132,7 @@ def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
     return {
         **msgspec.structs.asdict(node),
         "state": state,
+        "history": state_of(node),
         "free": disk and size_text(disk.free_bytes),
         "full_in": disk and disk.full_in_s and span_text(disk.full_in_s),
         "restart": None if node.safe_to_restart is None else "yes" if node.safe_to_restart else "no",
@@ -127,15 +142,25 @@ def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
 def _kept(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
     """Rows that tell how far back all spaces can go. Nodes before 0.6.0 report only the seconds."""
     rows = (
-        ("each change", cluster.archive_changes_s, cluster.archive_changes_space),
-        ("each second", cluster.archive_s, cluster.archive_space),
-        ("each minute", cluster.archive_minutes_s, cluster.archive_minutes_space),
+        ("each change", "changes", cluster.archive_changes_s, cluster.archive_changes_space),
+        ("each second", "seconds", cluster.archive_s, cluster.archive_space),
+        ("each minute", "minutes", cluster.archive_minutes_s, cluster.archive_minutes_space),
     )
     return [
-        {"all_spaces_have": what, "for_the_last": span_text(seconds), "limited_by": space}
-        for what, seconds, space in rows
+        {
+            "all_spaces_have": what,
+            "for_the_last": span_text(seconds),
+            "limited_by": space,
+            "reason": _reason(cluster, resolution),
+        }
+        for what, resolution, seconds, space in rows
         if seconds is not None
     ]
+
+
+def _reason(cluster: lastgood.ClusterStatus, resolution: str) -> str | None:
+    code = cluster.archive_reasons.get(resolution)
+    return code and REASONS.get(code, code)
 
 
 def _copy_text(copy: lastgood.Transfer) -> str:
@@ -163,6 +188,10 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
         if node.copy is not None:
             yield f"{node.id}: {_copy_text(node.copy)}"
+        if incomplete := why_incomplete(node):
+            yield incomplete
+        if node.history is not None and node.history.lost_gaps:
+            yield f"{node.id}: gaps in history that no member can fill: {node.history.lost_gaps}"
         if disk is not None and disk.full:
             left = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
             yield f"{node.id}: the disk is full: {left}. Free space there, or delete spaces: `space list --sort size`"
@@ -178,10 +207,8 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             "docs/recovery.md#two-clusters-run"
         )
     if cluster.archive_space is not None and cluster.archive_s is not None:
-        yield (
-            f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: it has a "
-            "large share of the archive (archive_bytes)"
-        )
+        reason = _reason(cluster, "seconds") or "it has a large share of the archive (archive_bytes)"
+        yield f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: {reason}"
     for node_id in cluster.tokens_refused:
         yield f"{node_id}: has refused its token file and still uses the previous tokens; see its log"
     for node_id in sorted({*cluster.tokens_differ} - {*cluster.tokens_refused}):
@@ -201,6 +228,8 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
 
     --wait fails immediately with fewer than three voters, because a restart is then never safe. Orchestrators can use
     GET /v1/cluster/members/NODE/safe-to-restart, which returns 200 or 409.
+
+    A warning is printed if no other running member has the full history. It does not affect the exit status.
     """
 
     async def ask(store: lastgood.Store) -> lastgood.SafeRestart:
@@ -217,6 +246,8 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
             await asyncio.sleep(LOOK_S)
 
     found = client.run(ask)
+    if found.warning:
+        warn(found.warning)
     client.out.document(found, lambda: client.out.say(f"{node} can be restarted"))
 
 

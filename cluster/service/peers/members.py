@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from lastgood import answers, requests
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.config import ConfigError, NodeConfig, Peer, check_peer
@@ -39,6 +42,7 @@ RETRY_S: Final = 0.02
 HANDOVER_S: Final = 1.0  # longest pause of writes for a handover
 SUCCESSOR_S: Final = 2.0  # further time until this node knows the new leader
 SUCCESSOR_POLL_S: Final = 0.005
+HISTORY_S: Final = 1.5  # a removal waits this long for a short copy of history, or a late report of its end
 
 
 class MemberChanges:
@@ -92,15 +96,34 @@ class MemberChanges:
         if await self._was_done(ident):
             reply(Answer(204, None, replayed=True))
             return
+        if not args.force:
+            await self._require_history_elsewhere(args.id)
         outcome = await self._submit(lambda done: self._replica.remove_member(args.id, done, conditions.authored(args)))
         if isinstance(outcome, Declined) and outcome.code == "leads":
+            reporting = self._roster.histories()
             await self._hand_over(None)
+            if self._replica.leader not in reporting:  # an older release rejects `force`, and does not need it
+                args = replace(args, force=False)
             self._forwarder.call(self._replica.leader or "", "removeMember", args, reply)
         elif isinstance(outcome, EntryCommitted):
             log.info("member.removed", id=args.id)
             reply(Answer(204, None))
         else:
             raise _problem_of(outcome)
+
+    async def _require_history_elsewhere(self, member_id: str) -> None:
+        """Raises ProblemError while other members may need history that only this one has."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + HISTORY_S
+        while needed_by := self._roster.history_needed_by(member_id):
+            if loop.time() >= deadline:
+                detail = (
+                    f"{member_id} may hold the only copy of some history, and copying to {', '.join(needed_by)} is "
+                    "still in progress; retry when `lastgood status` shows complete history on another member, or "
+                    "accept the loss with --force (force=true)"
+                )
+                raise ProblemError("conflict", detail, history_needed_by=needed_by)
+            await asyncio.sleep(RETRY_S)
 
     async def _was_done(self, ident: ops.Ident | None) -> bool:
         """True if the request with this identity was done before. Raises ProblemError if this node can't know, or the
@@ -141,7 +164,7 @@ class MemberChanges:
         risk = self._roster.restart_risk(args.id)
         if risk is not None:
             raise ProblemError("conflict", risk)
-        reply(Answer(200, answers.SafeRestart(args.id)))
+        reply(Answer(200, answers.SafeRestart(args.id, self._roster.history_warning(args.id) or UNSET)))
 
     # ------------------------------------------------------------ leadership
 

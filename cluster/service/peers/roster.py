@@ -1,4 +1,4 @@
-"""The members as this node sees them: their roles and addresses, and whether one can restart without harm."""
+"""The members as this node sees them: their roles and addresses, and whether one can restart or leave safely."""
 
 from __future__ import annotations
 
@@ -67,6 +67,42 @@ class Roster:
         reasons = "".join(f"; {name} {why}" for name, why in unfit.items() if why is not None)
         reasons += "".join(f"; {one} and {other} have no connection to each other" for one, other in apart)
         return f"without {member_id} only {most} of {voters} voters can store writes, which is not a quorum{reasons}"
+
+    def histories(self) -> dict[str, answers.HistoryStatus]:
+        """The history status of the live members that report one, which releases before 0.7.0 do not. Leader only."""
+        peers = [peer for peer in self._replica.peers() if peer.reachable and peer.counts]
+        histories = {}
+        for name, is_installing in [(self._config.id, False), *((peer.id, peer.installing) for peer in peers)]:
+            if (history := self._reachability.history_of(name)) is not None:
+                is_outdated = is_installing and history.state == "complete"  # the snapshot transfer will leave a gap
+                histories[name] = answers.HistoryStatus("checking") if is_outdated else history
+        return histories
+
+    def _without_full_history(self, member_id: str) -> dict[str, answers.HistoryStatus]:
+        """The other live members, if that one is a live voter that may hold the only copy of some history."""
+        others, member = self.histories(), self.member_of(member_id)
+        own = others.pop(member_id, None)
+        if member is None or member.role == "learner" or own is None or own.state == "disabled":
+            return {}
+        return {} if any(history.state == "complete" for history in others.values()) else others
+
+    def history_needed_by(self, member_id: str) -> list[str]:
+        """The members that may still have to fetch history that only that member has. Leader only."""
+        return sorted(
+            name
+            for name, history in self._without_full_history(member_id).items()
+            if history.state in ("checking", "copying") or member_id in history.waiting_for
+        )
+
+    def history_warning(self, member_id: str) -> str | None:
+        """Warns if some history may be unavailable while that member is stopped. Leader only."""
+        if not (others := self._without_full_history(member_id)):
+            return None
+        states = ", ".join(f"{name}: {history.state}" for name, history in sorted(others.items()))
+        return (
+            f"no other running member is known to have the full history ({states}); some history may be unavailable "
+            f"while {member_id} is stopped, and lost if its data directory is deleted"
+        )
 
 
 def _unfitness(peer: PeerStatus, last_index: int) -> str | None:

@@ -275,20 +275,28 @@ class UpdateMember(Accountable, kw_only=True):
 class RemoveMember(Accountable, kw_only=True):
     """Removes a member. If it is the leader, it transfers leadership first.
 
+    Returns 409 if the member is running and may hold the only copy of history that other members are still fetching.
+    The error then lists those members in `history_needed_by`.
+
     id: ID of the member.
+    force: Remove the member even if history may be lost. Requires release 0.7.0.
     """
 
     id: MemberId
+    force: bool = False
 
 
 class SafeRestart(Struct, frozen=True):
     """A node that is safe to restart because the other nodes can commit writes without it.
+
+    warning: Present if no other running member is known to have the full history.
 
     >>> (await store.safe_to_restart("n1")).id
     'n1'
     """
 
     id: str
+    warning: str | UnsetType = UNSET
 
 
 @operation(

@@ -474,7 +474,9 @@ class Fleet:
         authors = sorted(merged.values(), key=lambda one: one.count, reverse=True)
         count, changed, seen = (sum(getattr(part, name) for part in some) for name in ("count", "changed", "seen"))
         others = sorted({name for part in some for name in part.other_authors or ()})[:1_000] or UNSET
-        return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some), others)
+        incomplete = dict(sorted(gap for part in some for gap in (part.incomplete or {}).items())[:1_000]) or UNSET
+        deleted = sum(part.deleted for part in some)
+        return Changes(count, changed, seen, spaces[:1_000], authors, deleted, others, incomplete)
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
         found = await self.all(lambda one: history.parts_of(one.stream, args, partial(self._shown, one)))

@@ -46,6 +46,7 @@ HEALTHY = {
     "lastgood_tls_certificate_expires_seconds": f"{30 * 86400}+0xN",
     "lastgood_backup_finished_seconds": OFF,
 }
+INCOMPLETE, RECEIVED = "lastgood_history_incomplete", "lastgood_history_received_bytes_total"
 NODES = ("n1", "n2", "n3")
 GONE = dict.fromkeys(HEALTHY, "1+0x9 stale") | {"up": "1+0x9 0+0xN"}
 CHANGES, SECONDS, MINUTES = KEPT = [f"lastgood_archive_{what}seconds" for what in ("changes_", "", "minutes_")]
@@ -100,6 +101,9 @@ CASES = {
     "a new node": ({"n3": dict.fromkeys(KEPT, "0+STEPxN")}, 16, ""),
     "upgraded from 0.5.0": ({node: {CHANGES: "0+STEPxN"} for node in NODES}, 30, ""),
     "a gap in the archive": ({"n3": {"lastgood_archive_losses_total": "0+0x9 1+0xN"}}, 16, "HistoryLost"),
+    "history is being copied": ({"n3": {INCOMPLETE: ON, RECEIVED: "0+9000000xN"}}, 30, ""),
+    "history is requested in vain": ({"n3": {INCOMPLETE: ON, RECEIVED: "0+500xN"}}, 16, "HistoryIncomplete"),
+    "history is checked after a restart": ({"n3": {INCOMPLETE: "0+0x13 1+0xN", RECEIVED: OFF}}, 16, ""),
     "no archive": ({node: dict.fromkeys([*KEPT, "lastgood_archive_bytes"], OFF) for node in NODES}, 75, ""),
     "no room on one disk": ({"n3": {"lastgood_disk_full": "0+0x9 1+0xN"}}, 12, "DiskFull"),
     "refused writes": ({"n1": {"lastgood_refused_full_total": "0+0x9 1+0xN"}}, 10, "WritesRefused"),

@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
-from lastgood import requests
+from lastgood import HistoryStatus, requests
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.consensus.replica import LeaderUnknown
 from lastgood_server.cluster.consensus.seams import Declined
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.peers.members import MemberChanges
+from lastgood_server.cluster.service.peers.roster import Roster
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, TxDone
 from lastgood_server.node.reads.cluster import ClusterReader
@@ -59,3 +60,38 @@ async def test_a_seat_that_was_given_to_a_write_removes_nobody_and_does_not_say_
     with pytest.raises(ProblemError) as refused:
         await built(MemberChanges, host).remove_member(asked, lambda answer: pytest.fail("it was answered"))
     assert refused.value.answer.status == 409
+
+
+@pytest.mark.parametrize(
+    ("states", "needed_by", "warns"),
+    [
+        ("copying checking complete", ["n1", "n2"], True),
+        ("copying complete complete", [], False),
+        ("copying dead complete", ["n1"], True),
+        ("full installing complete", ["n2"], True),
+        ("copying copying dead", [], False),
+        ("copying copying old", [], False),
+        ("copying copying disabled", [], False),
+        ("copying copying learner", [], False),
+        ("full disabled complete", [], True),
+        ("unavailable old complete", [], True),
+        ("waiting:n2 dead complete", [], True),
+        ("waiting:n3 full unavailable", ["n1"], True),
+    ],
+)
+def test_removal_of_n3_is_refused_only_while_its_history_is_needed(states: str, needed_by: list, warns: bool) -> None:
+    by_id = dict(zip(("n1", "n2", "n3"), states.split(), strict=True))
+
+    def history_of(name: str) -> HistoryStatus | None:
+        state, *waiting_for = by_id[name].split(":")
+        state = "complete" if state in ("dead", "installing", "learner") else state  # its last report
+        return None if state == "old" else HistoryStatus(state, waiting_for=waiting_for)
+
+    peers = [
+        SimpleNamespace(id=name, reachable=by_id[name] != "dead", counts=True, installing=by_id[name] == "installing")
+        for name in ("n2", "n3")
+    ]
+    replica, reachability = SimpleNamespace(peers=lambda: peers), SimpleNamespace(history_of=history_of)
+    roster = built(Roster, SimpleNamespace(config=SimpleNamespace(id="n1"), replica=replica, reachability=reachability))
+    roster.member_of = lambda name: SimpleNamespace(role="learner" if by_id[name] == "learner" else "voter")
+    assert (roster.history_needed_by("n3"), roster.history_warning("n3") is not None) == (needed_by, warns)

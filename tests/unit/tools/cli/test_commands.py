@@ -353,10 +353,10 @@ def test_status_says_how_far_back_all_spaces_can_go(run: Run, cluster: FakeClust
     cluster.facts = {"archive_changes_s": 0, "archive_changes_space": "world", "archive_s": 7200}
     cluster.facts["archive_minutes_s"] = 7 * 86_400
     assert [" ".join(line.split()) for line in run("status").text.splitlines()[-4:]] == [
-        "ALL SPACES HAVE FOR THE LAST LIMITED BY",
-        "each change 0 s world",
-        "each second 2 h -",
-        "each minute 7 d -",
+        "ALL SPACES HAVE FOR THE LAST LIMITED BY REASON",
+        "each change 0 s world -",
+        "each second 2 h - -",
+        "each minute 7 d - -",
     ]
 
 

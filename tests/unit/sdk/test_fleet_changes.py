@@ -1,0 +1,21 @@
+"""Merging the changes that the clusters of a fleet report."""
+
+from types import SimpleNamespace
+
+from msgspec import UNSET
+
+from lastgood import requests
+from lastgood.answers import Changes
+from lastgood.fleet.clusters import Fleet
+
+
+async def merged(*incomplete):
+    async def ask_all(_):
+        return dict(enumerate(Changes(0, 0, 1, [], [], incomplete=spaces) for spaces in incomplete))
+
+    return (await Fleet._changes(SimpleNamespace(all=ask_all), requests.GetChanges(since="1m ago"))).incomplete
+
+
+async def test_incomplete_spaces_of_all_clusters_are_reported():
+    assert await merged({"b": "gap"}, UNSET, {"a": "unreachable"}) == {"a": "unreachable", "b": "gap"}
+    assert await merged(UNSET, UNSET) is UNSET

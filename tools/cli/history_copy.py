@@ -1,0 +1,51 @@
+"""Describes and follows the copying of history between members, for `lastgood status` and `lastgood members`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Final
+
+import lastgood
+from lastgood_server.tools.cli.output import size_text
+
+STALL_S: Final = 30.0  # a copy that has not advanced for this long is not waited for
+
+
+def state_of(node: lastgood.NodeStatus) -> str | None:
+    return None if node.history is None else node.history.state
+
+
+def is_copying(node: lastgood.NodeStatus) -> bool:
+    return node.state != "down" and state_of(node) in ("checking", "copying")
+
+
+def why_incomplete(node: lastgood.NodeStatus) -> str | None:
+    """Describes a node that is known to lack history. cluster/ui/cluster.js uses the same words."""
+    if (history := node.history) is None:
+        return None
+    reason = {
+        "copying": f"it is being copied from other members ({size_text(history.copied_bytes)} received)",
+        "waiting": f"waiting for {', '.join(history.waiting_for) or 'other members'}",
+        "full": "there is not enough disk space to copy the rest",
+        "unavailable": f"the archive is unavailable ({history.error})",
+    }.get(history.state)
+    return reason and f"{node.id}: history is incomplete: {reason}"
+
+
+class CopyProgress:
+    """Decides from successive status reports whether a copy is worth waiting for."""
+
+    def __init__(self) -> None:
+        self._counters: object = None
+        self._advanced_s = 0.0
+
+    def continues(self, nodes: Iterable[lastgood.NodeStatus]) -> bool:
+        counters = [
+            (node.id, node.history.gaps, node.history.copied_bytes, node.copy and node.copy.done_bytes)
+            for node in nodes
+            if node.history is not None and is_copying(node)
+        ]
+        if counters != self._counters:
+            self._counters, self._advanced_s = counters, time.monotonic()
+        return bool(counters) and time.monotonic() - self._advanced_s < STALL_S
