@@ -124,6 +124,8 @@ def is_tag_list(text: str) -> bool:
 
 def parse_live(header: str) -> list[tuple[int, int, int]]:
     """Parses live tags as (uid, epoch, lvc). Leaves out others, which no live state can match."""
+    if exact := _LIVE.fullmatch(header):  # nearly every save
+        return [(int(exact[1]), int(exact[2]), int(exact[3]))]
     found = [_LIVE.fullmatch(tag) for tag in _versions(header)]
     return [(int(match[1]), int(match[2]), int(match[3])) for match in found if match]
 

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from hashlib import sha256
+from time import thread_time
 from typing import Any, Final
 
 import msgspec
 
 from lastgood.answers import SaveResult, StatesSaved
 from lastgood.requests import PostStates, PutState
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.answer import Answer, Dispatch, ProblemError, Reply, problem
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.fleet import FleetView
 from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.ranges import is_tag_list, live_etag
-from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.saved.decoding import Share
 from lastgood_server.cluster.service.saved.saving import Saves, single_save
 
@@ -25,15 +26,19 @@ from lastgood_server.cluster.service.saved.saving import Saves, single_save
 # follower's connection to it, and both these saves and other requests would be rejected.
 IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 SAVE_BYTES_MIN: Final = IN_FLIGHT_BYTES_MAX // 512
+GROUP_BYTES_MAX: Final = IN_FLIGHT_BYTES_MAX // 2  # one group is prepared while the previous one is replicated
 
 
 class Batches:
     """Event loop only."""
 
-    def __init__(self, saves: Saves, reads: Reads, fleet: FleetView, *, replica: Replica) -> None:
-        self._saves, self._reads, self._fleet, self._replica = saves, reads, fleet, replica
+    def __init__(
+        self, saves: Saves, barrier: Barrier, fleet: FleetView, dispatch: Dispatch, *, replica: Replica
+    ) -> None:
+        self._saves, self._barrier, self._fleet = saves, barrier, fleet
+        self._dispatch, self._replica = dispatch, replica
         self._in_flight = Share(IN_FLIGHT_BYTES_MAX)
-        self._loop_budget = LoopBudget(clock_s=lambda: replica.now())
+        self._loop_budget = LoopBudget(processor_s=thread_time)
 
     def post_states(self, request: PostStates, reply: Reply) -> Coroutine[Any, Any, None] | None:
         if request.is_batch:
@@ -42,8 +47,9 @@ class Batches:
         return None
 
     async def _save_each(self, request: PostStates, reply: Reply) -> None:
-        if not self._replica.accepting_writes:
-            await self._reads.caught_up()  # without a leader, fail once instead of once per save
+        # Without a leader, fail once instead of once per save.
+        if not self._replica.accepting_writes and (error := await self._barrier.passed("linearizable")) is not None:
+            raise ProblemError.of(error)
         results, complete = dict[str, SaveResult](), asyncio.Event()
 
         def finished(space: str, held_bytes: int, response: Answer) -> None:
@@ -52,34 +58,74 @@ class Batches:
             if len(results) == len(request.saves):
                 complete.set()
 
-        for element in request.saves:
-            await self._loop_budget.wait()
-            save = single_save(request, element)
-            if request.idempotency_key is not None:
-                save.idempotency_key = sha256(f"{request.idempotency_key} {save.space}".encode()).hexdigest()
-            held_bytes = max(len(save.data), SAVE_BYTES_MIN)
+        for group in _groups(request):
             try:
-                self._check(save)
-                await self._in_flight.take(held_bytes)
-            except ProblemError as error:
-                finished(save.space, 0, error.answer)
+                await self._in_flight.take(sum(map(_weight_bytes, group)))
+            except ProblemError as overloaded:
+                for save in group:
+                    finished(save.space, 0, overloaded.answer)
             else:
-                self._saves.put_state(save, partial(finished, save.space, held_bytes))
+                await asyncio.shield(self._start_group(group, finished))  # its bytes must be given back
         if request.saves:
             await complete.wait()
         rows = [results[space] for space in request.spaces]
         reply(Answer(200, StatesSaved(failed=sum(row.status != 200 for row in rows), saved=rows)))
 
-    def _check(self, save: PutState) -> None:
-        """Performs the checks that the HTTP layer performs for a single save. Raises ProblemError."""
+    async def _start_group(self, saves: list[PutState], finished: Callable[[str, int, Answer], None]) -> None:
+        """Prepares the saves over several iterations of the event loop, but submits them in one, so that they share a
+        log entry. Those that are not ready by then are submitted individually."""
+        ready, is_collecting = list[tuple[str, Any, Reply]](), True
+
+        def dispatch(op: str, tx: Any, reply: Reply) -> None:
+            if is_collecting:
+                ready.append((op, tx, reply))
+            else:
+                self._dispatch(op, tx, reply)
+
+        for save in saves:
+            if self._loop_budget.spent():
+                await self._loop_budget.wait()
+            if not self._barrier.is_free():
+                await self._barrier.passed("stale")  # cheaper than letting each save wait for itself
+            reply = partial(finished, save.space, _weight_bytes(save))
+            if (error := self._check(save)) is None:
+                self._saves.put_state(save, reply, dispatch)
+            else:
+                reply(error)
+        is_collecting = False
+        for transaction in ready:
+            self._dispatch(*transaction)
+        ready.clear()
+
+    def _check(self, save: PutState) -> Answer | None:
+        """Performs the checks that the HTTP layer performs for a single save."""
         if save.if_match is not None and not is_tag_list(save.if_match):
             detail = f"invalid if_match {save.if_match[:80]!r}: expected * or an ETag including its double quotes"
-            raise ProblemError("bad_request", detail)
+            return problem("bad_request", detail)
         if self._fleet.is_misplaced(save.space) and (place := self._fleet.place) is not None:
             home = place.map.home(save.space)
             nodes = place.map.clusters[home].split(",")
             detail = f"space {save.space!r} is in cluster {home} of the fleet: {', '.join(nodes)}"
-            raise ProblemError("wrong_cluster", detail, cluster=home, nodes=nodes)
+            return problem("wrong_cluster", detail, cluster=home, nodes=nodes)
+        return None
+
+
+def _weight_bytes(save: PutState) -> int:
+    return max(len(save.data), SAVE_BYTES_MIN)
+
+
+def _groups(request: PostStates) -> Iterator[list[PutState]]:
+    group, group_bytes = list[PutState](), 0
+    for element in request.saves:
+        save = single_save(request, element)
+        if request.idempotency_key is not None:
+            save.idempotency_key = sha256(f"{request.idempotency_key} {save.space}".encode()).hexdigest()
+        if group and group_bytes + _weight_bytes(save) > GROUP_BYTES_MAX:
+            yield group
+            group, group_bytes = [], 0
+        group.append(save)
+        group_bytes += _weight_bytes(save)
+    yield group
 
 
 def _result(space: str, response: Answer) -> SaveResult:

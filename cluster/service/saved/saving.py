@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from itertools import starmap
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -35,6 +36,7 @@ from lastgood_server.cluster.service.writing.levels import LevelCheck
 from lastgood_server.node.log.levels import ATOMIC_SAVES
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import Repairable, RottenPage
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 PLACED_BYTES_MAX: Final = 512 << 10  # the largest JSON state whose ranges are computed on the event loop
@@ -77,18 +79,19 @@ class Saves:
         self._dispatch, self._start, self._error_response = dispatch, start, partial(error_response, "putState")
         self._levels, self._versions, self._replica = levels, machine.of_versions, replica
 
-    def put_state(self, save: PutState, reply: Reply) -> None:
-        Runner(self._save_one(save), reply, self._error_response).resume(None)
+    def put_state(self, save: PutState, reply: Reply, dispatch: Dispatch | None = None) -> None:
+        """A batch passes its own `dispatch`, which submits many transactions together."""
+        Runner(self._save_one(save, dispatch or self._dispatch), reply, self._error_response).resume(None)
 
     def save_atomically(self, request: PostStates, reply: Reply) -> None:
         Runner(self._save_all(request), reply, self._error_response).resume(None)
 
-    def _save_one(self, save: PutState) -> Steps[Answer]:
+    def _save_one(self, save: PutState, dispatch: Dispatch) -> Steps[Answer]:
         save = yield from self._validate(save)
         try:
             for attempt in range(1, ATTEMPTS_MAX + 1):
                 (ranges,) = yield from self._changed_ranges([save], attempt)
-                response: Answer = yield self._submit(self._transaction(save, ranges))
+                response: Answer = yield partial(_submit, dispatch, self._transaction(save, ranges))
                 if ranges.size > AT_ONCE_BYTES_MAX:
                     _free_gradually([save.data, ranges])
                 if response.status != 409 or ranges.base is None or not _is_overtaken(save, response):
@@ -104,7 +107,8 @@ class Saves:
             saves += [(yield from self._validate(single_save(request, save)))]
         try:
             all_ranges = yield from self._changed_ranges(saves, 1)
-            response: Answer = yield self._submit(self._joint_transaction(request, saves, all_ranges))
+            tx = self._joint_transaction(request, saves, all_ranges)
+            response: Answer = yield partial(_submit, self._dispatch, tx)
         except ProblemError as error:
             response = error.answer
         return response if response.status == 200 else (yield from self._recognize_retry(request, saves, response))
@@ -124,14 +128,17 @@ class Saves:
     # ------------------------------------------------------------ 2. compute the changed ranges
 
     def _changed_ranges(self, saves: Sequence[PutState], attempt: int) -> Steps[list[Ranges]]:
-        while self._gate.holds("putState", saves[0]):
-            yield lambda resume, fail: self._gate.wait(partial(resume, None), fail)
-        if attempt == 1 and self._replica.accepting_writes:
-            # The leader needs no ReadIndex round, because the commit proves that it still was the leader. Anything
-            # that can fail before the commit has to be based on a linearizable read.
-            planned: list[Any] = yield self._read("stale", lambda: [self._on_loop(save, attempt) for save in saves])
-            if all(planned):
-                return planned
+        # The leader needs no ReadIndex round, because the commit proves that it still was the leader. Anything that can
+        # fail before the commit has to be based on a linearizable read.
+        if attempt == 1 and (self._gate.is_clear() or (yield from self._leads_after_gate(saves[0]))):
+            if not self._barrier.is_free():
+                yield self._read("stale", lambda: None)
+            try:
+                planned: list[Any] = [self._on_loop(save, attempt) for save in saves]
+                if all(planned):
+                    return planned
+            except (RottenPage, Repairable):
+                pass  # the read below waits for the repair
         planned = yield self._read(
             "linearizable", lambda: [self._on_loop(save, attempt) or self._pin(save, attempt) for save in saves]
         )
@@ -139,6 +146,11 @@ class Saves:
             if not isinstance(planned[position], Ranges):
                 planned[position] = yield from self._in_task(self._ranges_in_sandbox(save, *planned[position]))
         return planned
+
+    def _leads_after_gate(self, save: PutState) -> Steps[bool]:
+        while self._gate.holds("putState", save):
+            yield lambda resume, fail: self._gate.wait(partial(resume, None), fail)
+        return self._replica.accepting_writes
 
     def _on_loop(self, save: PutState, attempt: int) -> Ranges | None:
         """Returns None if the sandbox is needed or the space does not exist."""
@@ -199,9 +211,6 @@ class Saves:
             made_from=self._repeats.digest_of(request),
         )  # fmt: skip
 
-    def _submit(self, tx: PostTx | PostJointTx) -> Wait:
-        return lambda resume, fail: self._dispatch(tx.operation.id, tx, resume)
-
     # ------------------------------------------------------------ 4. recognize a retry
 
     def _recognize_retry(self, request: PutState | PostStates, saves: list[PutState], error: Answer) -> Steps[Answer]:
@@ -250,14 +259,19 @@ def single_save(request: PostStates, save: StateSave) -> PutState:
 
 
 def _ranges(save: PutState, base: StoredState | None, size: int, writes: list[tuple[int, bytes]]) -> Ranges:
-    pieces = [
-        Write(offset + start, data[start : start + RANGE_BYTES])
-        for offset, data in writes
-        for start in range(0, len(data), RANGE_BYTES)
-    ]
+    if size > RANGE_BYTES:
+        writes = [
+            (offset + start, data[start : start + RANGE_BYTES])
+            for offset, data in writes
+            for start in range(0, len(data), RANGE_BYTES)
+        ]
     # The condition includes the epoch, because a later space with the same name can reach the same LVC.
     condition = None if base is None else If(lvc=base.lvc, epoch=base.epoch if save.epoch is None else None)
-    return Ranges(pieces, size, condition)
+    return Ranges([*starmap(Write, writes)], size, condition)
+
+
+def _submit(dispatch: Dispatch, tx: PostTx | PostJointTx, resume: Reply, fail: Reply) -> None:
+    dispatch(tx.operation.id, tx, resume)
 
 
 def _is_overtaken(save: PutState, response: Answer) -> bool:
