@@ -23,7 +23,17 @@ from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
 from lastgood_server.node.pages.heap import U32, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
-from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Row, Summary, lasting_at, policy_at, unpack
+from lastgood_server.node.state.packed import (
+    AnyImage,
+    Brief,
+    Packed,
+    Row,
+    Summary,
+    lasting_at,
+    policy_at,
+    stamp_of,
+    unpack,
+)
 from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight
@@ -197,6 +207,13 @@ class Spaces:
             return space
         packed = self.packed(uid)
         return None if packed is None else packed.row
+
+    def changed_ms(self, uid: int) -> int | None:
+        """Returns the wall time of the last change, without pending bulk operations. The space stays packed."""
+        if (space := self.objects.get(uid)) is not None:
+            return None if space.changed is None else space.changed[1]
+        stamp = None if (packed := self.packed(uid)) is None else stamp_of(packed.raw, packed.row)
+        return None if stamp is None else stamp[1]
 
     def name_of(self, uid: int) -> str:
         """Returns the name of an existing space."""

@@ -40,7 +40,7 @@ CHUNK_BYTES_MAX: Final = 512 << 10
 ROW_BYTES: Final = 320  # upper bound for a row without its state
 
 
-class _Candidate(msgspec.Struct):
+class _Candidate(msgspec.Struct, gc=False):
     """A scanned space. `matches` is None if it has no readable state or the condition does not apply to it. `json` is
     None until the state has been rendered, and empty if the state lacks the path."""
 
