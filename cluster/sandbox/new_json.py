@@ -100,7 +100,7 @@ def _wrong(json: bytes, error: ValueError) -> ValueError:
     if isinstance(error, msgspec.ValidationError):
         where = _field(json, lambda token, _: _is_out_of_range(token[0]))
         return ValueError(f"a number is out of range{where}: at most 1.8e308, or an integer of {DIGITS_MAX} digits")
-    words, at = "it ends too early", len(json)
+    words, at = "unexpected end of input", len(json)
     if (told := _AT_BYTE(str(error))) is not None:
         words, at = told[1], int(told[2])
     elif isinstance(error, UnicodeDecodeError):

@@ -97,7 +97,7 @@ def _merged_table(
     if then is None:
         return job.content if table is None else tables.without_table(job.content, table.name)
     if table is not None and table != then:
-        raise StateRefusal("unsupported_media_type", f"table {then.name!r} had other columns then")
+        raise StateRefusal("unsupported_media_type", f"table {then.name!r} had different columns at that moment")
     if table is None or job.after is None or reader.table(job.after, table.name) != table:
         return tables.with_table(job.content, older, then)
     now, done, before = (table.flat(_rows(reader, table.name, one)) for one in (job.content, job.after, older))
@@ -138,7 +138,7 @@ def _fill(
         if there is None or (then is ABSENT and (now is ABSENT or not removes or only.names[-1] is None)):
             continue
         if here is None:
-            raise ValueError("what that part was in is not there now: name that instead")
+            raise ValueError("the parent of that part no longer exists; roll back the parent instead")
         holder, key = here[0], there[1] if now is ABSENT else here[1]  # a key that comes back keeps its type
         value = then if done is ABSENT else _reverted(now, only.find(done, binding), then)
         if value is ABSENT and isinstance(holder, list):  # the items behind it would move
@@ -172,7 +172,7 @@ class _LeftOut:
 
     @property
     def text(self) -> str:
-        kinds = (("gone since, and * brings back none", self._gone), ("no id of its own", self._unclear))
+        kinds = (("deleted since; * does not restore members", self._gone), ("no unique id", self._unclear))
         return "; ".join(f"{listed(paths)} ({why})" for why, paths in kinds if paths)
 
     def walk(self, now: Any, old: Any, names: Names, group: Binding, at: str) -> None:
@@ -224,7 +224,7 @@ def _reverted(now: Any, done: Any, then: Any) -> Any:
     if is_same(now, done) or is_same(now, then) or not isinstance(now, dict):
         return then
     if done is ABSENT:
-        raise ValueError("a member or row that the rollback removed was made anew, and would be lost")
+        raise ValueError("a member or row that the rollback removed has been recreated and would be lost")
     if not isinstance(done, dict) or not isinstance(then, dict):
         return then
     found = {key: _reverted(*(one.get(key, ABSENT) for one in (now, done, then))) for key in now | then}

@@ -51,7 +51,7 @@ class Pages(apsw.VFS):
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
         if not flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
-            raise apsw.CantOpenError("only the database itself is opened")
+            raise apsw.CantOpenError("a query cannot open other files")
         flags[1] = apsw.SQLITE_OPEN_READONLY
         return self._file
 
@@ -73,9 +73,11 @@ def answer(task: Query, fetch: Callable[[int, int], bytes]) -> bytes:
     except apsw.NoMemError as error:
         raise MemoryError from error
     except apsw.AuthError as error:
-        raise StateRefusal("bad_request", f"a query only reads this database: {error}") from error
+        raise StateRefusal("bad_request", f"a query can only read this database: {error}") from error
     except (apsw.NotADBError, apsw.CorruptError) as error:
-        raise StateRefusal("unsupported_media_type", f"the space holds no whole SQLite database: {error}") from error
+        raise StateRefusal(
+            "unsupported_media_type", f"the space does not contain a valid SQLite database: {error}"
+        ) from error
     except (apsw.Error, TypeError) as error:
         raise StateRefusal("bad_request", str(error)) from error
     finally:
@@ -119,7 +121,7 @@ def _read(db: apsw.Connection, task: Query) -> tuple[list[str], list[Any], bool]
         if size > ANSWER_BYTES_MAX and rows:
             return columns, rows, True
         if size > ANSWER_BYTES_MAX:
-            raise StateRefusal("too_large", f"the first row has {size} bytes, an answer at most {ANSWER_BYTES_MAX}")
+            raise StateRefusal("too_large", f"the first row has {size} bytes (the limit is {ANSWER_BYTES_MAX})")
         rows.append(encoded)
     return columns, rows, False
 
@@ -193,7 +195,7 @@ class Records:
         except apsw.NoMemError as error:
             raise MemoryError from error
         except apsw.Error as error:
-            raise StateRefusal("unsupported_media_type", f"that can't be read from the database: {error}") from error
+            raise StateRefusal("unsupported_media_type", f"cannot read that path from the database: {error}") from error
 
     def _found(self) -> Any:
         table, *rest = self._names or [""]
@@ -203,7 +205,9 @@ class Records:
         key = [name for name, place in sorted(columns, key=lambda column: column[1]) if place] or ["rowid"]
         if not len(key) <= len(rest) <= len(key) + 1:
             form = "/".join([table, *(name.upper() for name in key)])
-            raise StateRefusal("bad_request", f"a row of table {table!r} is named {form}, a value of it {form}/COLUMN")
+            raise StateRefusal(
+                "bad_request", f"specify a row of table {table!r} as {form}, or a value as {form}/COLUMN"
+            )
         spelled = {name.lower(): name for name, _ in columns}
         wanted = [spelled.get(name.lower(), name) for name in rest[len(key) :]]
         if wanted and wanted[0] not in (names := [name for name, _ in columns]):
@@ -226,8 +230,8 @@ class Records:
         tables = [table for (table,) in self._rows("select name from pragma_table_list where type = 'table'", [])]
         known = [table for table in tables if not table.startswith("sqlite_")]
         named = ", ".join(known[:TABLES_NAMED]) + (" …" if len(known) > TABLES_NAMED else "")
-        missing = f"there is no table {name!r}" if name else "a row is named TABLE/KEY"
-        return f"{missing}: the database has {named or 'none'}. Of one that it had name a moment, too (SPACE@MOMENT)"
+        missing = f"there is no table {name!r}" if name else "specify a row as TABLE/KEY"
+        return f"{missing}: the database has {named or 'none'}. For a dropped table, add a moment (SPACE@MOMENT)"
 
 
 def quoted(name: str) -> str:

@@ -107,7 +107,7 @@ def _changed(content: bytes, name: str, change: Callable[[apsw.Connection], None
         _index_again(db, name)
         for table, _, parent, _ in _orphans(db) - orphans:
             raise StateRefusal(
-                "unsupported_media_type", f"rows of {table} would refer to rows of {parent} that are not there"
+                "unsupported_media_type", f"rows of {table} would refer to rows of {parent} that do not exist"
             )
         new = db.serialize("main")
     return new[:18] + content[FORMATS] + new[20:]

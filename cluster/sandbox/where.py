@@ -136,7 +136,7 @@ class Comparison(NamedTuple):
                 return COMPARE[self.sign](float(found), value)
         found = _plain(found)
         if self.word is not None and self._names_field(self.word, found, state, binding):
-            raise ConditionError(f'where: {value} is a field, and a field is only compared with a value (17, "text")')
+            raise ConditionError(f'where: {value} is a field, but fields can only be compared with values (17, "text")')
         if self.sign in ("==", "=", "!=", "<>"):
             if _spells(found, value) or _spells(value, found):  # quotation marks were forgotten, or are too many
                 return None
@@ -218,7 +218,7 @@ def is_query(text: str) -> bool:
 def parse(text: str) -> Condition:
     """Parses a condition. Raises ConditionError."""
     if len(text) > CHARS_MAX:
-        raise ConditionError(f"a condition of {len(text)} characters, at most {CHARS_MAX}")
+        raise ConditionError(f"the condition has {len(text)} characters (the limit is {CHARS_MAX})")
     parser = _Parser(text)
     term = parser.either()
     if parser.kind:
@@ -228,7 +228,7 @@ def parse(text: str) -> Condition:
     for path in paths:
         if path.lists != longest[: len(path.lists)]:
             told = " and ".join(map(_lists_text, (longest, path.lists)))
-            raise ConditionError(f"condition {text!r:.80}: each * is the same member everywhere, not of {told}")
+            raise ConditionError(f"condition {text!r:.80}: every * must refer to the same collection, but got {told}")
     return Condition(term, longest, tuple(parser.comparisons))
 
 
@@ -273,7 +273,7 @@ class _Parser:
             self._depth += 1
             if self._depth > DEPTH_MAX:
                 raise ConditionError(
-                    f"a condition in more than {DEPTH_MAX} parentheses, at character {self._start + 1}"
+                    f"parentheses are nested more than {DEPTH_MAX} levels deep at character {self._start + 1}"
                 )
             self._next()
             term = self.either()

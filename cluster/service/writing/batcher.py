@@ -38,7 +38,7 @@ class Overloaded(Exception):
     """Raised if the queue is full. The operation was not queued."""
 
     def __init__(self, queued_operations: int, queued_bytes: int, bound: str) -> None:
-        super().__init__(f"{queued_operations} operations with {queued_bytes} bytes are queued, the bound is {bound}")
+        super().__init__(f"{queued_operations} operations with {queued_bytes} bytes are queued; the limit is {bound}")
 
 
 @dataclass(frozen=True)

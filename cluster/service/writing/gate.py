@@ -69,7 +69,7 @@ class Gate:
     def wait(self, again: Callable[[], object], reply: Reply) -> None:
         """Calls `again` when the state is current, or replies with the reason why it is not."""
         if len(self._waiting) >= WAITING_MAX:
-            reply(problem("rate_limited", f"{WAITING_MAX} requests wait for the new leader, that is the limit"))
+            reply(problem("rate_limited", f"too many requests are waiting for the new leader (limit: {WAITING_MAX})"))
             return
         self._waiting.append((again, reply))
         if len(self._waiting) == 1:

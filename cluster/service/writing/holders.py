@@ -109,6 +109,7 @@ class Holders:
         for update, holder in held.items():
             if (now_s - self._heard_s[update]) * 1000 > holder.lost_ms:
                 self._heard_s[update] = now_s  # tried again if the abort fails
+                # Released SDKs match this wording.
                 self._abort(update, f"its holder {holder.id} was not heard of for {holder.lost_ms / 1000:g} s")
         ended = [one for one in self._questions if one.update not in held]
         self._questions = [one for one in self._questions if one.update in held]
@@ -249,9 +250,11 @@ class Holding:
         def look() -> None:
             info = unwrap(self._machine.of_updates.one(args.id, space))
             if info.state != OPEN:
-                raise ProblemError("conflict", f"update {info.id} is {info.state}, nobody can hold it any more")
+                raise ProblemError("conflict", f"update {info.id} is {info.state} and can no longer be held")
             if info.holder is UNSET:
-                raise ProblemError("conflict", f"update {info.id} was opened without a holder: its deadline ends it")
+                raise ProblemError(
+                    "conflict", f"update {info.id} was opened without a holder, so it needs no heartbeats"
+                )
             about = None if space is None else about_of(self._machine, unwrap(self._machine.space(space)))
             answer = Answer(200, update_answer(info, space), about=about)
             self._holders.hear(f"update {info.id}", [info.id], lambda: reply(answer), self._replica.now())
@@ -276,6 +279,6 @@ class Holding:
             if leads:
                 self.settled_space(args, reply, update)
             else:
-                reply(problem("no_leader", "the leadership moved before the holder of the space's update was heard of"))
+                reply(problem("no_leader", "the leader changed while waiting for the holder of the update; retry"))
 
         self._barrier.run("linearizable", look, reply)

@@ -15,7 +15,7 @@ from lastgood_server.node.log.levels import SAFE_BULK_PRUNING
 from lastgood_server.node.log.results import Outcome, Refusal
 from lastgood_server.node.machine import StateMachine
 
-CROWDED: Final = Refusal("rate_limited", "other snapshots, updates or rollbacks of many spaces are on their way")
+CROWDED: Final = Refusal("rate_limited", "other snapshots, updates or rollbacks of many spaces are in progress")
 
 
 class KnownFailures:

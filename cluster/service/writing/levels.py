@@ -32,4 +32,4 @@ class LevelCheck:
         members = (peer.id for peer in self._replica.peers())
         if lacking := self._replica.config.levels.lacking(level, self._config.id, members):
             return Refusal("conflict", f"{needs}: {', '.join(lacking)}")
-        return Refusal("no_leader", f"{needs}: it is raised when all members are there")
+        return Refusal("no_leader", f"{needs}: it will be raised once all members are connected")

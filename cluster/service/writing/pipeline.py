@@ -65,9 +65,9 @@ class Room(Protocol):
     def refusal(self, raw: bytes) -> Refusal: ...
 
 
-NOT_LEADER = Refusal("no_leader", "this node is not the leader any more; nothing was submitted")
-UNKNOWN = Refusal("unknown_outcome", "the leader was lost while the entry was on its way; retry with the same key")
-SEQ_REUSED = Refusal("idempotency_conflict", "another request was made under this seq of the session")
+NOT_LEADER = Refusal("no_leader", "this node is no longer the leader; nothing was submitted")
+UNKNOWN = Refusal("unknown_outcome", "the leader was lost while the write was in flight; retry with the same key")
+SEQ_REUSED = Refusal("idempotency_conflict", "this seq of the session was already used for a different request")
 TRANSACTIONS: Final = frozenset({ops.Tx})
 # Type of the result of each operation.
 RESULTS: Final[dict[type, type]] = {
@@ -227,7 +227,7 @@ class WritePipeline:
         if len(raw) > COMMAND_BYTES_MAX:
             # Only metadata can cause this, because data are bounded.
             self._refuse_culprit(
-                batch, Refusal("too_large", f"the command has {len(raw)} bytes, at most {COMMAND_BYTES_MAX}")
+                batch, Refusal("too_large", f"the command has {len(raw)} bytes (the limit is {COMMAND_BYTES_MAX})")
             )
             return
         try:
@@ -237,7 +237,7 @@ class WritePipeline:
             if not TRANSACTIONS.issuperset(map(type, batch.operations)):
                 decode_command(raw)
         except BadCommand as error:
-            self._refuse_culprit(batch, Refusal("internal", f"the request can't be said in a command: {error}"))
+            self._refuse_culprit(batch, Refusal("internal", f"cannot encode the request as a log entry: {error}"))
             return
         would_fail = self._room.stuck or (self._room.others_are_full and any(map(takes_room, batch.operations)))
         if would_fail or not self._room.can_accept(raw):
@@ -310,4 +310,4 @@ def _refusal(proposal: ProposalResult) -> Refusal:
         return UNKNOWN
     if isinstance(proposal, NotLeader):
         return NOT_LEADER
-    return Refusal("rate_limited", f"consensus takes no more at the moment: {getattr(proposal, 'reason', proposal)}")
+    return Refusal("rate_limited", f"the Raft log cannot accept writes now: {getattr(proposal, 'reason', proposal)}")

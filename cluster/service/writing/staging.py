@@ -70,7 +70,7 @@ class StageSender:
         if self._replica.leader == leader:
             self._forwarder.call(leader, op, args, reply)
         else:
-            reply(problem("no_leader", f"{leader} leads no more, and the parts were staged there; nothing was changed"))
+            reply(problem("no_leader", f"{leader} lost the leadership during the transaction; nothing was changed"))
 
     async def _send(self, leader: str, stage: str, number: int, writes: list[tuple[int, memoryview]]) -> Refusal | None:
         part = PassedPart(
@@ -224,7 +224,7 @@ class StageQueue:
         self._running.pop(stage, None)
         given_up = self._queue.pop(stage, None)
         if given_up is not None:
-            self._refuse(given_up, "the transaction was given up")
+            self._refuse(given_up, "the transaction was abandoned")
         self._drop(stage)
         self._start_next()
 
@@ -237,7 +237,7 @@ class StageQueue:
             if not leads or now_s - staging.since_s > self._wait_s_max:
                 del self._queue[stage]
                 waited_s = now_s - staging.since_s
-                self._refuse(staging, f"other large transactions were before this one for {waited_s:.1f} s")
+                self._refuse(staging, f"timed out waiting for other large transactions after {waited_s:.1f} s")
         if not leads:
             self._running.clear()
             return

@@ -162,7 +162,7 @@ class Leasing:
 
         def answer(taken: bool | None) -> None:
             if taken is None:
-                reply(problem("no_leader", "the leadership moved while somebody waited for the lease to write"))
+                reply(problem("no_leader", "the leader changed while waiting for the write lease; retry"))
                 return
             # An entry that this leader has proposed since then is committed: so a majority has confirmed it since then.
             confirmed = replica.role == "leader" and replica.term == term and replica.applied_index > last_index
@@ -180,4 +180,4 @@ class Leasing:
         elif args.state == "writing":
             answer(leases.extend(args.space, args.holder, now_s))
         elif not leases.ask(args.space, args.holder, args.waited_s, args.wait_s, answer, now_s):
-            reply(problem("rate_limited", f"{PLACES_MAX} wait to write to space {args.space!r}, that is the limit"))
+            reply(problem("rate_limited", f"too many writers wait for space {args.space!r} (limit: {PLACES_MAX})"))

@@ -127,7 +127,7 @@ class Writes:
         return Answer(201 if done.created else 200, found, about=about_of(self._machine, found))
 
     def patch_space(self, args: requests.PatchSpace, reply: Reply) -> None:
-        self._levels.need(UPDATE_HOLDERS, "a change of a policy")
+        self._levels.need(UPDATE_HOLDERS, "changing a policy")
         if args.policy.conditional is not None:
             self._levels.need(CONDITIONAL_POLICY, "policy.conditional")
         operation = operation_of(ops.SetPolicyOp, args, policy=conditions.policy_members(args.policy))
@@ -138,16 +138,16 @@ class Writes:
         if etag is None:
             operation = operation_of(ops.DeleteSpaceOp, args)
         else:
-            self._levels.need(CONDITIONAL_DELETE, "a delete with a condition")
+            self._levels.need(CONDITIONAL_DELETE, "a conditional delete")
             operation = operation_of(ops.DeleteUnchangedOp, args, etag=etag)
         self._submit(operation, lambda done: Answer(204, None), reply)
 
     def delete_copy(self, args: requests.DeleteCopy, reply: Reply) -> None:
-        self._levels.need(FLEET_OPERATIONS, "to split a cluster")
+        self._levels.need(FLEET_OPERATIONS, "splitting a cluster")
         self._submit(operation_of(ops.DeleteCopyOp, args), lambda done: Answer(204, None), reply)
 
     def restore_space(self, args: requests.RestoreSpace, reply: Reply) -> None:
-        self._levels.need(BULK_OPERATIONS, "to bring a space back")
+        self._levels.need(BULK_OPERATIONS, "restoring a space")
         self._submit(operation_of(ops.RestoreSpaceOp, args), self._space_answer, reply)
 
     def take_over(self, args: requests.TakeOver, reply: Reply) -> None:
@@ -186,7 +186,7 @@ class Writes:
     def _guard_ended(self, space: str, owned: Answer, reply: Reply, outcome: Outcome) -> None:
         now, body = self._machine.space(space), owned.body
         if isinstance(outcome, Refusal) and outcome.code != "conflict":  # conflict: it has ended by itself
-            reply(problem("unknown_outcome", f"the former owner's guard may be open: {outcome.detail}; ask again"))
+            reply(problem("unknown_outcome", f"the former owner's guard may be open: {outcome.detail}; retry"))
         elif isinstance(now, Refusal) or not isinstance(body, answers.Owned):
             reply(owned)
         else:
@@ -297,14 +297,14 @@ class Writes:
     open_updates = open_update
 
     def extend_update(self, args: requests.ExtendUpdate, reply: Reply) -> None:
-        self._levels.need(GROWING_UPDATES, "an update that grows")
+        self._levels.need(GROWING_UPDATES, "extending an update")
         if not self.replayed(args):
             check_route_has_rules(self._machine.of_keys, args.steps)
         rest = {"deadline_ms": round(args.deadline_s * 1000), "steps": conditions.steps(args.steps)}
         if args.prefix is msgspec.UNSET:
             self._update(operation_of(ops.ExtendUpdateOp, args, update=args.id, **rest), 200, args, reply)
             return
-        self._levels.need(BULK_OPERATIONS, "an update that grows by a share")
+        self._levels.need(BULK_OPERATIONS, "extending an update by a percentage")
         parts = round(args.percent * PARTS / 100)
         self._update(operation_of(ops.GrowUpdateOp, args, update=args.id, parts=parts, **rest), 200, args, reply)
 

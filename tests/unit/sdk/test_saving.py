@@ -286,7 +286,7 @@ async def test_a_new_handle_can_not_either(room: lastgood.Space, over: str) -> N
                 new = await room.store.space(room.name)
                 with pytest.raises(lastgood.StaleEpoch):
                     await (new.save({"gold": -1}) if attempt == "save" else new.write(0, b"bad"))
-                with pytest.raises(lastgood.StaleEpoch, match=r"the block of update 1 \('v2'\) still goes on"):
+                with pytest.raises(lastgood.StaleEpoch, match=r"the block of update 1 \('v2'\) is still running"):
                     await new.resync()  # as who writes bytes does, and an arena
     last = await room.store.space(room.name)
     with pytest.raises(lastgood.StaleEpoch):

@@ -53,7 +53,7 @@ def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
         (b'{"ann": {"x": "\\ud83d", "says": "a\nb"}}', "malformed in ann/says "),
         (b'{"ann": {"says": "\xe9"}}', r"malformed in ann/says \(byte 18\): it is not UTF-8"),
         (b'{"ann": {"gold": 1, }}', "malformed in ann "),
-        (b'{"a": [{}, "b,:["], "ann": {"says": "hi', "malformed in ann/says .*ends too early"),
+        (b'{"a": [{}, "b,:["], "ann": {"says": "hi', "malformed in ann/says .*unexpected end of input"),
         (b"[1] x", r"malformed \(byte"),
         (b'{"a": "1e309", "ann": [0.5, -1E+0309]}', "out of range in ann/1: "),
         (b'{"ann": %b.0}' % (b"9" * 310), "out of range in ann: "),

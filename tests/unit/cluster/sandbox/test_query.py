@@ -71,13 +71,13 @@ async def test_rows_of_a_query(ask: Ask) -> None:
 
 
 REFUSED: Final = {
-    "update items set price = 0": "only reads",
-    "create temp table a(x)": "only reads",
-    "attach '/etc/passwd' as a": "only reads",
-    "vacuum into '/tmp/x'": "only reads|attached|VACUUM",
-    "pragma writable_schema = 1": "only reads",
-    "pragma temp_store_directory = '/tmp'": "only reads",
-    "begin": "only reads",
+    "update items set price = 0": "only read",
+    "create temp table a(x)": "only read",
+    "attach '/etc/passwd' as a": "only read",
+    "vacuum into '/tmp/x'": "only read|attached|VACUUM",
+    "pragma writable_schema = 1": "only read",
+    "pragma temp_store_directory = '/tmp'": "only read",
+    "begin": "only read",
     "select * from bad": "load_extension|not authorized|unsafe",
     "select load_extension('/tmp/x')": "load_extension|not authorized",
     "select 1; select 2": "more than one statement",
@@ -95,7 +95,7 @@ async def test_texts_that_are_no_utf_8_and_rows_that_fill_an_answer(ask: Ask) ->
         "rows": [["AA=="]],
         "more": True,
     }
-    with pytest.raises(StateRefusal, match=r"the first row has 93\d+ bytes, an answer at most 8388608") as raised:
+    with pytest.raises(StateRefusal, match=r"the first row has 93\d+ bytes .the limit is 8388608") as raised:
         await ask(f"{large} >= 2")
     assert raised.value.code == "too_large"
 
@@ -147,5 +147,5 @@ async def test_tables_of_modules_are_read(ask: Ask, tmp_path: Path, table: str, 
     content = (tmp_path / "map.db").read_bytes()
     assert wanted and (await ask(query, content=content))["rows"] == wanted
     for change in ("delete from t", "pragma encoding = 'UTF-16'"):
-        with pytest.raises(StateRefusal, match="only reads this database"):
+        with pytest.raises(StateRefusal, match="only read this database"):
             await ask(change, content=content)

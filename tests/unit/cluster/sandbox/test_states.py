@@ -92,7 +92,7 @@ async def test_the_log_of_a_field_follows_its_item_and_tells_true_from_one() -> 
     assert values(Trace(now, 4096, "/0/banned", steps, 9, True)) == [b"[1]", b"[true]", None, b"[]"]
     assert values(Trace(now, 4096, "/name=ann/banned", steps, 9, True)) == [None, b"[true]"]
     assert values(Trace(held({"*": 1}), 4096, "/*", [], 9, True)) == [b"1"]
-    with pytest.raises(StateRefusal, match=r"in place of \* in '/\*/banned'"):
+    with pytest.raises(StateRefusal, match=r"with a name in '/\*/banned'"):
         values(Trace(now, 4096, "/*/banned", steps, 9, True))
     assert values(Trace(older[0], 4096, "/0/banned", steps[1:], 9, False, now)) == [b"[true]", None, b"[]"]
 
@@ -200,7 +200,7 @@ async def test_two_keys_with_one_text_are_named(reader: Sandbox) -> None:
         (Show(b""), "not_found", "nothing has been saved"),
         (Show(b"some bytes"), "unsupported_media_type", "not a saved state"),
         (Show(held(STATE)[:-1]), "unsupported_media_type", "ends after"),
-        (CheckJson(b'{"a": '), "bad_request", "ends too early"),
+        (CheckJson(b'{"a": '), "bad_request", "unexpected end of input"),
     ],
 )
 async def test_refusals_name_the_reason(reader: Sandbox, task: Any, code: str, words: str) -> None:
@@ -341,9 +341,9 @@ async def test_values_of_a_row_one_commit_after_the_other(reader: Sandbox, path:
 @pytest.mark.parametrize(
     ("path", "words"),
     [
-        ("", "a row is named TABLE/KEY: the database has seat"),
+        ("", "specify a row as TABLE/KEY: the database has seat"),
         ("/seats/1", "there is no table 'seats': the database has seat"),
-        ("/seat/5", "is named seat/AREA/PLACE, a value of it seat/AREA/PLACE/COLUMN"),
+        ("/seat/5", "as seat/AREA/PLACE, or a value as seat/AREA/PLACE/COLUMN"),
         ("/seat/5/b/whom", "has no column 'whom': it has area, place, who"),
     ],
 )

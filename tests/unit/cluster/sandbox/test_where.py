@@ -93,11 +93,11 @@ def test_values(text: str, state: object, wanted: bool | None) -> None:
         ("gold < 0 gems < 0", "character 10, where there is 'gems'"),
         ("(gold < 0", "')' is expected"),
         ("gold ~ 3", "character 6, where there is '~'"),
-        ("a/*/x < 1 or b/*/x < 1", "the same member everywhere"),
+        ("a/*/x < 1 or b/*/x < 1", "the same collection"),
         ("gold != 1,000", "a number as in JSON"),
         ("gold > .5", "a number as in JSON"),
-        ("(" * 250 + "gold < 0" + ")" * 250, "more than 64 parentheses"),
-        ("x" * 5_000, "at most 4096"),
+        ("(" * 250 + "gold < 0" + ")" * 250, "more than 64 levels"),
+        ("x" * 5_000, "the limit is 4096"),
     ],
 )
 def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
