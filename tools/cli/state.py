@@ -116,7 +116,7 @@ async def _replace(
 
 
 def _tell_written(client: Client, space: str, done: Written) -> None:
-    client.out.line(done, f"{space} holds it now: lvc {done.lvc}, epoch {done.epoch}")
+    client.out.line(done, f"saved {space}: lvc {done.lvc}, epoch {done.epoch}")
 
 
 @state.command(epilog="\b\nExample:\n  EDITOR=nano lastgood state edit room-17")

@@ -8,15 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.node.archive import deltas
+from lastgood_server.node.archive import deltas, drafts, records, run_lookup
 from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.undo import record
 from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 
 DAY_MS = 24 * HOUR_MS
-SIZES = {"small": 900, "medium": 16_384, "large": 270_000}  # the large one has more pages than one delta may have
+SIZES = {"small": 900, "medium": 16_384, "large": 60_000}  # the large one has more pages than one delta may have
 
 
 class Days:
@@ -119,6 +120,8 @@ class Days:
 async def test_played_days(seed: int, tmp_path: Path, monkeypatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(deltas, "PAGES_MAX", 8)
+    for module in (record, records, drafts, run_lookup):
+        monkeypatch.setattr(module, "MEDIUM_BYTES", 24_000)  # so that the large space is sampled
     days = Days(tmp_path, rng)
     await days.world.go_on()
     for turn in range(1, 61):
