@@ -454,6 +454,15 @@ class Deleted(str):
         made.uid = uid
         return made
 
+    # Several deleted spaces may have had the same name, and must not share an entry of a dict.
+    def __eq__(self, other: object) -> bool:
+        return self.uid == other.uid if isinstance(other, Deleted) else super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
+
     uid: int
 
 

@@ -36,6 +36,8 @@ async def test_locked_archive_is_retried_and_the_undo_log_waits_up_to_a_limit(cl
         assert member.filler.status().error == "changes.sqlite: database is locked"
         with pytest.raises(MissingHistory):
             await member.walk("room")
+        with pytest.raises(MissingHistory, match="retry"):
+            await member.reads.pin_at_time("room", members.versions["room"][4].at_ms)
     member.disk.needed_bytes = 0
     assert await members.fill() == ["complete"]
     assert member.filler.status().lost_gaps == 2 * is_too_long

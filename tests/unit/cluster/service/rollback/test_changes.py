@@ -154,3 +154,18 @@ async def test_changes_of_that_time_that_are_still_on_their_way(tmp_path) -> Non
     await leader.ask(at=shown(leader.wall_ms))
     assert sorted(leader.spaces("a")) == ["a-stays"] and leader.load("a-stays") == {"gold": 2}
     leader.close()
+
+
+async def test_two_deleted_spaces_of_one_name_are_counted_separately(tmp_path) -> None:
+    leader, answers = Leader(tmp_path), []
+    await leader.archivist.tick()
+    since = shown(leader.wall_ms + 500)
+    for programs in (["good"] * 2, ["bad", "bad", "good"]):
+        leader.one(CreateSpaceOp("a1"))
+        for gold, program in enumerate(programs):
+            leader.save("a1", {"gold": gold}, program)
+        leader.now_ms += 2_000
+        leader.one(DeleteSpaceOp("a1"))
+    await leader.changes.get_changes(requests.GetChanges(prefix="a", since=since), answers.append)
+    leader.close()
+    assert {author.program: author.count for author in answers[0].body.authors} == {"bad": 2, "good": 1}
