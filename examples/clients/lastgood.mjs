@@ -396,7 +396,11 @@ class ChangeQueues {
 }
 
 // A node lists only its own cluster, so the listings of a fleet's clusters are merged here.
-async function* listStates(client, prefix = '', { where, path } = {}) {
+async function* listStates(client, prefix = '', options = {}) {
+  // An ignored filter would list every room, and the caller may go on to delete or overwrite them.
+  if (typeof options !== 'object') throw new TypeError(`expected the options { where, path }, but got a ${typeof options}`);
+  const { where, path, ...rest } = options, [unknown] = Object.keys(rest);
+  if (unknown) throw new TypeError(`unknown option "${unknown}": expected where or path`);
   let others; // the clusters other than the one that returned the first page
   const advance = async (cursor) => {
     const { cluster, after } = cursor;

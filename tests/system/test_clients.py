@@ -538,6 +538,12 @@ def test_javascript_change_handles_misuse_and_queue_timeouts(back_end):
     assert back_end("no-default:a later:a impatient::b") == ["not_found", "2", "1,rate_limited,2"]
 
 
+@only(JAVASCRIPT)
+def test_javascript_listing_rejects_a_filter_that_it_would_ignore(back_end):
+    assert "but got a string" in back_end("bare-filter::gold<0")[0]
+    assert 'unknown option "filter"' in back_end("misnamed-filter::gold<0")[0]
+
+
 @only(GO)
 def test_go_change_handles_misuse_panics_and_cancellation(back_end):
     assert "non-nil pointer" in back_end("no-pointer:a")[0]

@@ -54,6 +54,8 @@ const commands = {
 
   // These commands have no equivalent in Go.
   returning: (rooms) => change(rooms, () => ({ gold: 100 })),
+  'bare-filter': (_, where) => list(where),
+  'misnamed-filter': (_, filter) => list({ filter }),
   'no-default': ([room]) => room.change(() => {}),
   overlap: async ([room]) => (await Promise.all([1, 2, 3].map((gold) => room.save({ gold }).then(() => 'saved', describe)))).sort(),
   later: (rooms) => new Promise((resolve) => change(rooms, () => { setTimeout(() => resolve(change(rooms))); })),
