@@ -63,11 +63,12 @@ HEAD: Final = """# Errors
 Generated from the code by `make reference`; do not edit.
 
 Error responses use `application/problem+json` (RFC 9457) with the fields `type` (`urn:lastgood:<code>`),
-`title`, `status`, `detail`, `code` and `retryable`. The stream sends the same object. *Retry* means that the same
-request may succeed later. If the *outcome* is unknown, the request may have been applied.
+`title`, `status`, `detail`, `code` and `retryable`. The WebSocket at `/v1/stream` sends the same object.
+*Retry* means that the same request may succeed later.
+If the *outcome* is unknown, the request may have been applied.
 `/v1/kv/…` and `/v1/txn` return only the `detail`, as plain text, and use 403 instead of 401.
 
-| code | status | meaning | retry | outcome | what to do |
+| code | status | title | retry | outcome | what to do |
 | --- | --- | --- | --- | --- | --- |
 """
 

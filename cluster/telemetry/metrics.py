@@ -152,7 +152,7 @@ GAUGES: Final[dict[str, str]] = {
     "feature_level": "Feature level of the cluster, as this node has applied it",
     "raft_is_leader": "1 if this node is the leader, otherwise 0",
     "has_leader": "1 if this node knows a leader that has a quorum, otherwise 0",
-    "other_clusters": "Other running clusters that are predecessors or successors of this one through `recover`",
+    "other_clusters": "Other running clusters that were recovered from this one, or from which it was recovered",
     "ready": "1 if /readyz returns 200, otherwise 0",
     "raft_peers_reachable": "Peers reachable from this node",
     "raft_voters": "Voting members",
@@ -169,7 +169,7 @@ GAUGES: Final[dict[str, str]] = {
     "history_gaps": "Ranges of history that this node has yet to fetch from other members",
     "history_lost_gaps": "Ranges of history that this node lacks and that no member could supply",
     "archive_bytes": "Size of the history archive on disk",
-    "archive_changes_seconds": "Retention of every change for all existing spaces on this node, at most a day",
+    "archive_changes_seconds": "Period for which this node retains every change to all existing spaces, at most a day",
     "archive_seconds": "Retention at one-second resolution for all existing spaces on this node, at most a day",
     "archive_minutes_seconds": (
         "Retention at one-minute resolution for all existing spaces on this node, at most 7 days"
@@ -235,7 +235,7 @@ COUNTERS: Final[dict[str, str]] = {
     "audits_diverged": "Audits at which this node's state differed from the others'",
     "audits_undecided": "Audits at which states differed and no majority agreed; check the logs immediately",
     "states_lost": "Times this node discarded its state because it was corrupt or had diverged",
-    "states_fetched": "Times a state that was discarded, or corrupt at startup, was replaced from a peer",
+    "states_fetched": "Times this node fetched a peer's state because its own was discarded, or corrupt at startup",
 }
 
 

@@ -87,7 +87,7 @@ def backup() -> None:
     "keep_deleted_s",
     type=EVERY,
     default=None,
-    help="Keep only the last backup of spaces deleted this long ago.",
+    help="Once a space has been deleted for this long, keep only its last backup.",
 )
 @codec_option
 @bucket_options

@@ -80,8 +80,8 @@ def make(folder: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> None
     "--node", "node_ids", multiple=True, metavar="ID", help="Renew only this node. Repeatable.  [default: all]"
 )
 @DAYS
-@click.option("--new-ca", is_flag=True, help="Only add a new CA to ca.pem, for the next renewals.")
-@click.option("--drop-old-cas", is_flag=True, help="Only remove all CAs but the newest from ca.pem.")
+@click.option("--new-ca", is_flag=True, help="Add a CA to ca.pem for future renewals; renew nothing.")
+@click.option("--drop-old-cas", is_flag=True, help="Keep only the newest CA in ca.pem; renew nothing.")
 @json_option
 def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop_old_cas: bool, as_json: bool) -> None:
     """Renew certificates, keeping their names. Running nodes reload them when the files change.

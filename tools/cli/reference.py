@@ -61,7 +61,7 @@ def commands() -> str:
 
 def routes() -> str:
     rows = (
-        (f"`{one.method} {one.path}`", one.role.name.lower(), one.summary)
+        (f"`{one.method} {one.path}`", one.role.name.lower().replace("nobody", "no token needed"), one.summary)
         for one in sorted(OPERATIONS, key=lambda one: (one.path, one.method))
     )
     about = "`GET /openapi.json` describes all parameters and responses. See the [HTTP guide](http.md) for examples."

@@ -69,7 +69,7 @@ def _first(text: str) -> dict[str, list[str]] | None:
     type=Duration(0, EVERY_S_MAX),
     default="0s",
     show_default=True,
-    help="How long the check may fail in total, less the time during which it passes.",
+    help="Total time that the check may fail. Time during which it passes offsets earlier failures.",
 )
 @click.option(
     "--first",

@@ -32,8 +32,8 @@ AGAIN_S: Final = 0.2
     multiple=True,
     metavar="ID",
     type=MEMBER,
-    help="Proceed even though this member may have applied the entry. Skipping then loses any writes in the entry "
-    "that it acknowledged.",
+    help="Proceed even though this member may have applied the entry. "
+    "If it has acknowledged the entry's writes, skipping loses them.",
 )
 @click.option("--all-updates", is_flag=True, help="End every open update without a rollback.")
 @click.option("--dry-run", is_flag=True, help="Only show what would happen.")

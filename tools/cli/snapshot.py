@@ -32,7 +32,13 @@ def snapshot() -> None:
     default=None,
     help="Label for the snapshot. @LABEL refers to the newest snapshot with that label.",
 )
-@click.option("--kind", type=click.Choice(["auto", "incremental", "full"]), default="auto", show_default=True)
+@click.option(
+    "--kind",
+    type=click.Choice(["auto", "incremental", "full"]),
+    default="auto",
+    show_default=True,
+    help="Kind of snapshot. With auto, the space's policy decides whether it becomes a new baseline.",
+)
 @click.option(
     "--ttl-s", "--ttl", type=Duration(1), default=None, help="Delete the snapshot after this duration, such as 12h."
 )

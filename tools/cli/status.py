@@ -337,7 +337,7 @@ def _event_text(event: lastgood.Event) -> str:
 @click.command(epilog="\b\nExample:\n  lastgood transfers --json")
 @client_options
 def transfers(client: Client) -> None:
-    """Show transfers that are running or finished in the last ten minutes."""
+    """Show running transfers and those that finished in the last ten minutes."""
 
     async def ask_one(url: str) -> list[lastgood.Transfer] | lastgood.LastgoodError:
         try:

@@ -235,7 +235,7 @@ class SpaceContent(Struct, frozen=True):
 
 @operation("GET", "/v1/contents", Role.READ, list[SpaceContent | None], reach="closed")
 class ReadContents(Question, kw_only=True):
-    """Returns the bytes of many small spaces as they were after one log entry.
+    """Returns the contents of many small spaces, all read at the same log index.
 
     Results are in the order of `uids`, with null for a space that did not exist. The list is truncated after 1 MiB.
 

@@ -221,7 +221,7 @@ class ConfirmUpdate(Accountable, kw_only=True):
 
 @operation("POST", f"{SPACE}/updates/{{id}}/confirm", Role.WRITE, Update, "conflict", reach="update")
 class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
-    """Confirms an update identified by one of its spaces. The operation is idempotent."""
+    """Confirms an update of this space for all spaces that it covers. The operation is idempotent."""
 
     space: SpaceName
     epoch: Natural | None = None
@@ -236,7 +236,7 @@ class HoldUpdate(Request, kw_only=True):
 
 @operation("POST", f"{SPACE}/updates/{{id}}/hold", Role.WRITE, Update, "conflict", "no_leader", reach="update")
 class HoldSpaceUpdate(HoldUpdate, kw_only=True):
-    """Sends a heartbeat for the holder of an open update identified by one of its spaces."""
+    """Sends the holder's heartbeat for an open update of this space."""
 
     space: SpaceName
 
@@ -251,7 +251,7 @@ class AbortUpdate(Accountable, kw_only=True):
 
 @operation("POST", f"{SPACE}/updates/{{id}}/abort", Role.WRITE, Update, "conflict", reach="update")
 class AbortSpaceUpdate(AbortUpdate, kw_only=True):
-    """Aborts and rolls back an update identified by one of its spaces."""
+    """Aborts an update of this space and rolls back all spaces that it covers."""
 
     space: SpaceName
     epoch: Natural | None = None
