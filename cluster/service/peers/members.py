@@ -96,14 +96,14 @@ class MemberChanges:
         if await self._was_done(ident):
             reply(Answer(204, None, replayed=True))
             return
-        if not args.force:
+        if args.force is not True:
             await self._require_history_elsewhere(args.id)
         outcome = await self._submit(lambda done: self._replica.remove_member(args.id, done, conditions.authored(args)))
         if isinstance(outcome, Declined) and outcome.code == "leads":
             reporting = self._roster.histories()
             await self._hand_over(None)
             if self._replica.leader not in reporting:  # an older release rejects `force`, and does not need it
-                args = replace(args, force=False)
+                args = replace(args, force=UNSET)
             self._forwarder.call(self._replica.leader or "", "removeMember", args, reply)
         elif isinstance(outcome, EntryCommitted):
             log.info("member.removed", id=args.id)

@@ -283,7 +283,7 @@ class RemoveMember(Accountable, kw_only=True):
     """
 
     id: MemberId
-    force: bool = False
+    force: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SafeRestart(Struct, frozen=True):
