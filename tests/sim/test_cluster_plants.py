@@ -77,6 +77,7 @@ ARCHIVE = {
     "dead-rooms-stay": "6 kept",
     "period-unsynced": "6 kept",
     "hold-forgotten": "6 kept",
+    "gaps-stay-empty": "6 kept",
 }
 RULES = QUICK | HISTORIES | ARCHIVE
 
