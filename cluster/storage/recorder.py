@@ -36,7 +36,8 @@ UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX  # that a search reads: a peri
 # The undo log retains this much for an archive that is behind or unavailable, or the archive's size limit if that is
 # larger. Beyond it a gap is recorded.
 LAG_BYTES: Final = 256 << 20
-SHORT_DISK_LAG_BYTES: Final = 16 << 20  # the same, for an unavailable archive on a nearly full disk
+# For an unavailable archive on a nearly full disk it retains this much, or the size limit if that is smaller.
+SHORT_DISK_LAG_BYTES: Final = 128 << 20
 RETRY_MS: Final = 3_000  # after a period has failed
 COPIED_BYTES_MAX: Final = 2 << 20  # of states, in one tick of the event loop
 ASKED_MS: Final = 1_000  # reads may end one period in this time,
@@ -125,7 +126,7 @@ class Recorder:
         if self._follower is not None and not self._lock.locked():
             nbytes = undo.bytes_since(self._follower.position or self._first_position)
             is_stuck = room.free_bytes <= 0 and (runs is None or self._failed_ms > 0)
-            if nbytes > (SHORT_DISK_LAG_BYTES if is_stuck else max(room.nbytes, LAG_BYTES)):
+            if nbytes > (min(room.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(room.nbytes, LAG_BYTES)):
                 self._follower.position, self._registry = undo.tail, self._machine.registry
                 self._distrusted = self._distrusted if self._distrusted is self._registry else None
                 self._missed()

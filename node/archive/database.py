@@ -8,6 +8,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 PAGE_BYTES: Final = 4096
+PAGES_MAX: Final = (1 << 30) - 1  # the default limit of SQLite
 WAL_BYTES: Final = 4 << 20
 VALUES_AT_ONCE: Final = 32  # each number of them makes a statement that SQLite keeps
 VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
@@ -72,6 +73,10 @@ class Database:
         """Commits and empties the write-ahead log, which still holds the pages of deleted rows."""
         self._sql.commit()
         self.ask("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
+    def limit_growth(self, nbytes: int) -> None:
+        """Makes writes fail with SQLITE_FULL if they would enlarge the file by more than that."""
+        self.ask(f"PRAGMA max_page_count={min((self.sizes()[1] + nbytes) // PAGE_BYTES, PAGES_MAX)}").fetchall()
 
     def sizes(self) -> tuple[int, int]:
         """Returns the bytes in use, and those of the file. `give_back` can free the difference."""

@@ -53,6 +53,7 @@ class File(Generic[D]):
         self.beginnings = 0  # how often it has started empty again
         self.failures = 0  # errors that rolled a transaction back or prevented opening
         self.error = ""  # the last of them
+        self.growth_bytes_max = 0  # since the file was opened or last fitted
         self.erases = False  # whether deleted rows are overwritten with zeros
         self.now_ms = 0  # wall time, for the names of files that are set aside
         self._disk, self._connect, self._make, self._on_damage = disk, connect, make, on_damage
@@ -65,6 +66,7 @@ class File(Generic[D]):
                 self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
                 self._connection = self._connect(self._path)
                 self.opened = self._make(self._connection)
+                self.opened.limit_growth(self.growth_bytes_max)
                 if self.erases:
                     self.opened.ask("PRAGMA secure_delete=ON")
             except ERRORS as error:

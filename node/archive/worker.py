@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, TypeVar
@@ -129,7 +130,11 @@ class Archive:
             return
         for file in self.files:
             file.now_ms, file.erases = now_ms, erases
+            file.growth_bytes_max = room.growth_bytes_max // (2 * len(self.files))  # a page goes to the log first
             file.open()
+            file.do(partial(Database.limit_growth, nbytes=file.growth_bytes_max), None)
+            if room.free_bytes <= 0:
+                file.do(_empty_log, None)
         if self.samples.opened is not None and self.samples.opened.is_new:
             self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
         self.changes.do(lambda runs: runs.gaps.sum_up(), None)
@@ -394,6 +399,13 @@ class _Guarded:
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
         return self._file.do(lambda shelves: shelves.thin(batch, fates, now_ms), 0)
+
+
+def _empty_log(database: Database) -> None:
+    """Returns the space of the write-ahead log to the disk. Without space for a checkpoint, the log simply stays."""
+    database.commit()
+    with suppress(sqlite3.OperationalError):
+        database.erase_log()
 
 
 def _list(runs: Runs, gaps: list[Gap], kinds: list[Kind]) -> None:

@@ -26,6 +26,13 @@ def digest(content: bytes) -> bytes:
     return blake2b(content, digest_size=8).digest()
 
 
+async def give_up_gaps(archivist: Archivist, now_ms: int) -> None:
+    """Looks for other members that could fill the gaps, and finds none."""
+    sweep = Sweep(archivist, SimpleNamespace(members=[]), None, 0, now_ms)
+    await sweep.fill_changes(Kind.CHANGES)
+    await SampleSweep(sweep, {}).run()
+
+
 class Inline:
     """Threads that do at once what they are asked for."""
 
@@ -73,10 +80,7 @@ class World:
             path.unlink()
 
     async def give_up_gaps(self) -> None:
-        """Looks for other members that could fill the gaps, and finds none."""
-        sweep = Sweep(self.archivist, SimpleNamespace(members=[]), None, 0, self.wall_ms)
-        await sweep.fill_changes(Kind.CHANGES)
-        await SampleSweep(sweep, {}).run()
+        await give_up_gaps(self.archivist, self.wall_ms)
         await self.go_on(0)
 
     def miss(self) -> None:

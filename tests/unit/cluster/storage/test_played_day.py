@@ -30,7 +30,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Rais
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.service.parts import built
-from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest
+from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest, give_up_gaps
 from tests.unit.node.rig import Rig
 
 PAGE = 4096
@@ -263,6 +263,8 @@ async def play(folder: Path, day: Day, seed: int = 24) -> None:
         if hour == 13:
             service.nodes[2].archivist.stop()
             service.nodes[2] = Node(service, "n4", folder)
+    for node in service.nodes:  # these members cannot fill gaps, so each moment is fetched when it is read
+        await give_up_gaps(node.archivist, service.wall_ms)
     kept, refused = Counter[str](), []
     for turn in range(day.moments):
         kind = rng.choice(["quiet", "game", "shop"])
