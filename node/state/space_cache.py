@@ -197,6 +197,13 @@ class Spaces:
         space = self.objects.get(uid) or self.packed(uid)
         return 0 if space is None else space.heap.page_size
 
+    def size_max(self, uid: int) -> int:
+        """Returns the size limit of a space, which stays packed; 0 if there is no such space."""
+        if (space := self.objects.get(uid)) is not None:
+            return space.max_pages * space.page_size
+        packed = self.packed(uid)
+        return 0 if packed is None else packed.row.max_pages * packed.heap.page_size
+
     def policy(self, uid: int) -> PolicyRecord:
         """Returns the policy of an existing space, which stays packed."""
         packed = None if uid in self.objects else self.packed(uid)

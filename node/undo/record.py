@@ -35,7 +35,7 @@ SMALL: Final = Layout(">QQIBQIIII")  # one PAGE and one RANGE, as most records h
 ROLLED_BACK: Final = Layout(">QQQQQ")  # from_lvc, to_lvc, target snapshot (0 = none), left snapshot, pages_reverted
 RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, bytes of the image that follows, whether these are all
 SMALL_BYTES: Final = 4096  # a state of at most one of the smallest pages is small
-MEDIUM_BYTES: Final = 256 << 10  # a larger state is sampled by the archive
+MEDIUM_BYTES: Final = 384 << 10  # holds a saved state of 256 KiB in cells; a larger space is sampled by the archive
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
 invariant(HEAD.size == 136, "docs/format.md, undo record", size=HEAD.size)

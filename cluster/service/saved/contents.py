@@ -17,7 +17,7 @@ from lastgood_server.node.reads.pinned import PinnedVersion, SmallSpace
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
 AT_ONCE_BYTES_MAX: Final = 1 << 20  # the largest JSON content that is read on the event loop
-CUT_BYTES_MAX: Final = 160 << 10  # the same, if a field has to be extracted from it
+CUT_BYTES_MAX: Final = 200 << 10  # the same, if a field has to be extracted from it
 
 StoredState: TypeAlias = SmallSpace | PinnedVersion
 

@@ -164,7 +164,8 @@ class Saves:
             return None
         content = content if isinstance(content, bytes) else b"".join(content)
         whole = self._writes_whole(save, attempt, base.uid)
-        change = sandbox.replace_at_once(content, save.data, self._versions.page_size(base.uid), whole=whole)
+        page_size, size_max = self._versions.page_size(base.uid), self._versions.size_max(base.uid)
+        change = sandbox.replace_at_once(content, save.data, page_size, size_max, whole=whole)
         return None if change is None else _ranges(save, None if whole else base, *change)
 
     def _pin(self, save: PutState, attempt: int) -> tuple[PinnedVersion, bool]:
@@ -175,7 +176,8 @@ class Saves:
         return base, self._writes_whole(save, attempt, base.uid)
 
     async def _ranges_in_sandbox(self, save: PutState, base: PinnedVersion, whole: bool) -> Ranges:
-        task = partial(sandbox.Replace, json=save.data, page_size=base.heap.page_size, whole=whole)
+        size_max = self._versions.size_max(base.uid)
+        task = partial(sandbox.Replace, json=save.data, page_size=base.heap.page_size, size_max=size_max, whole=whole)
         return _ranges(save, None if whole else base, *_decode_change(await self._in_sandbox(save, [base], task)))
 
     def _writes_whole(self, save: PutState, attempt: int, uid: int) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -11,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import lastgood
+from lastgood.memento import placing
 from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import Placed, place, read_placed
 
@@ -43,6 +46,13 @@ class Image:
         return sum(-(-len(data) // self.page_size) for _, data in writes)
 
 
+@contextmanager
+def always_in_pages():
+    """Gives short payloads the layout of large ones."""
+    with patch.object(placing, "CELLS_PAYLOAD_BYTES_MAX", 0), patch.object(placing, "PAGE_BYTES_MIN", 0):
+        yield
+
+
 edits = st.lists(st.tuples(st.floats(0, 1), st.floats(0, 1), st.binary(max_size=200), st.integers(0, 40)), max_size=4)
 
 
@@ -52,12 +62,13 @@ def test_any_changes_are_read_back(
 ) -> None:
     """Pieces are cut out, moved, repeated, emptied: with pages of 64 bytes every page is cut somewhere."""
     image, payload = Image(64), seed * times
-    image.save(payload)
-    for changes in rounds:
-        for start, stop, new, repeat in changes:
-            first, last = sorted((int(start * len(payload)), int(stop * len(payload))))
-            payload = payload[:first] + new * repeat + payload[last:]
+    with always_in_pages():
         image.save(payload)
+        for changes in rounds:
+            for start, stop, new, repeat in changes:
+                first, last = sorted((int(start * len(payload)), int(stop * len(payload))))
+                payload = payload[:first] + new * repeat + payload[last:]
+            image.save(payload)
     assert len(image.content) <= 4 * (len(payload) + 20 * 64) + 4096
 
 
@@ -91,10 +102,10 @@ def test_a_small_change_of_a_large_state_costs_few_pages() -> None:
 
 
 def test_changes_over_months_do_not_cut_it_to_pieces() -> None:
-    chance, image, state = random.Random(2), Image(), players(2_000)
-    for _ in range(400):
+    chance, image, state = random.Random(2), Image(), players(6_000)
+    for _ in range(150):
         for _ in range(5):
-            state[f"player-{chance.randrange(3000)}"] = {
+            state[f"player-{chance.randrange(9000)}"] = {
                 "gold": 10 ** chance.randrange(12),
                 "items": [0] * chance.randrange(50),
             }
@@ -105,8 +116,9 @@ def test_changes_over_months_do_not_cut_it_to_pieces() -> None:
 def test_the_bytes_of_a_space() -> None:
     """docs/format.md, "State"."""
     image = Image(256)
-    image.save(bytes(range(200)) * 5)
-    image.save(bytes(range(200)) * 2 + b"new" + bytes(range(200)) * 3)
+    with always_in_pages():
+        image.save(bytes(range(200)) * 5)
+        image.save(bytes(range(200)) * 2 + b"new" + bytes(range(200)) * 3)
     assert bytes(image.content) == GOLDEN.read_bytes()
 
 
@@ -125,20 +137,22 @@ def test_a_small_state_takes_one_page() -> None:
     assert [len(data) for _, data in writes] == [len(image.placed.header), 64]
 
 
-def test_a_state_that_grows_beyond_a_page_and_shrinks_again() -> None:
-    image, first_pages = Image(), []
-    for size in (3_900, 4_100, 3_900, 2_900, 0, 3_900, 9_000, 1):
-        image.save(bytes(range(250)) * (size // 250) + bytes(size % 250))
-        first_pages.append(image.placed.first_page)
-    assert first_pages == [0, 1, 1, 0, 0, 0, 1, 0]
+def test_layout_changes_with_size_but_not_at_every_crossing_of_a_limit() -> None:
+    image, payload = Image(), random.Random(3).randbytes(400_000)
+    for size, layout in [
+        (3_900, "compact"), (4_100, "cells"), (3_900, "cells"), (2_900, "compact"), (400_000, "pages"),
+        (263_000, "pages"), (262_000, "cells"), (263_000, "cells"), (400_000, "pages"), (0, "compact"),
+    ]:  # fmt: skip
+        image.save(payload[len(payload) - size :] if size < 10_000 else payload[:size])
+        assert ("cells" if image.placed.cell_bytes else "pages" if image.placed.first_page else "compact") == layout
 
 
 def test_a_state_that_lies_in_pages_of_another_size_is_written_anew() -> None:
     """As who did not know the size of the space's pages has placed it."""
     image = Image(4096)
-    image.save(bytes(range(250)) * 300)
+    image.save(bytes(range(250)) * 3000)
     image.page_size = 65_536
-    image.save(bytes(range(250)) * 301)
+    image.save(bytes(range(250)) * 3001)
     assert image.placed.page_size == 65_536
 
 
