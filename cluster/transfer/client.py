@@ -14,7 +14,7 @@ from typing import Any, Concatenate, Final, NamedTuple, ParamSpec
 from lastgood.answers import TransferPeer
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.telemetry.logs import get_log
-from lastgood_server.cluster.transfer import frames
+from lastgood_server.cluster.transfer import frames, row_blocks
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
 from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manifest, chunk_digest, decode_manifest
@@ -288,7 +288,7 @@ class TransferClient:
         spaces = self._local.offered if self._takes_spaces else b""
         for at in range(0, 0 if have else len(spaces), frames.SPACES_FRAME_BYTES):
             self._say(frames.encode_frame(FrameKind.HAVE_SPACES, 0, spaces[at : at + frames.SPACES_FRAME_BYTES]))
-        asked = frames.GetManifest(index_min, have, spaces and chunk_digest(spaces))
+        asked = frames.GetManifest(index_min, have, spaces and chunk_digest(spaces), row_blocks.VERSION)
         self._say(frames.encode_control(FrameKind.GET_MANIFEST, asked))
 
     def ask(self, request: int, ask: FetchRequest, codec: PageCodec) -> None:

@@ -108,11 +108,17 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
     """Request for a checkpoint: the one with digest `have` if the sender still has it, else its newest from `index_min`
-    on. `without`: digest of the list of spaces that the receiver has, which the checkpoint only needs to name."""
+    on. `without`: digest of the list of spaces that the receiver has, which the checkpoint only needs to name.
+    `row_blocks`: the highest version of row blocks that the receiver can read, or 0."""
 
     index_min: int
     have: bytes
     without: bytes = b""
+    row_blocks: int = 0
+
+    @property
+    def takes_blocks(self) -> bool:
+        return self.row_blocks > 0
 
 
 class GetHoldings(msgspec.Struct, frozen=True):

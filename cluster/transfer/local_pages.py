@@ -19,6 +19,7 @@ from lastgood_server.cluster.transfer.manifest import (
     entries_of,
     leaf_row,
 )
+from lastgood_server.cluster.transfer.row_blocks import NO_SPACE, UNDO_BYTES_MAX, leaves_of
 from lastgood_server.cluster.transfer.undo_chunks import (
     Place,
     UndoChunk,
@@ -155,7 +156,6 @@ class PinnedPages:
 # Data that the receiver already has, as a transfer looks it up: leaves by digest, leaves by place, pages by digest.
 
 log = get_log("cluster.transfer")
-FEW_UNDO_BYTES: Final = 16 << 10  # no more records of a changed small space come again: looking for them takes longer
 
 
 class FrozenLocal(PinnedPages):
@@ -176,6 +176,7 @@ class FrozenLocal(PinnedPages):
         offered = {uid: image for uid, image in images.items() if offers and isinstance(image, Packed)}
         self.offered = b"".join(map(packed_digest, offered.values()))[:SPACES_BYTES_MAX]  # for HAVE_SPACES
         self._closed = set(offered)  # spaces that are looked into only if a manifest has leaves of them
+        self._unlisted = [*offered.values()]  # spaces whose pages cannot be found yet
         self._unopened = [uid for uid in images if uid not in offered]
         self._undo_unread: list[int] = []  # opened spaces whose undo records are not in `_undo` yet
         self._undo: dict[bytes, Place] = {}  # chunk digest -> its place
@@ -185,13 +186,21 @@ class FrozenLocal(PinnedPages):
 
     def open_for(self, manifest: Manifest) -> None:
         """Makes the data findable that may be of use for `manifest`. Spaces that have not changed are left closed."""
-        changed = self._closed.intersection(manifest.leaves["uid"].tolist())
+        owners = set(manifest.leaves["uid"].tolist())
+        if NO_SPACE in owners and self._unlisted:  # the manifest does not say which spaces its row blocks contain
+            for leaf in leaves_of(self._unlisted):
+                self._found.append(leaf)
+                self.heaps[leaf.heap.page_size] = leaf.heap
+            self._unlisted = []
+            self._tables.clear()
+        changed = self._closed & owners
         self._closed -= changed
         uids, self._unopened = [*self._unopened, *sorted(changed)], []
         seen: set[int] = set()
         for uid in uids:
             image = self._images[uid]
-            if not (uid in changed and isinstance(image, Packed) and image.row.counted <= FEW_UNDO_BYTES):
+            # Looking for the records of a short undo window would take longer than fetching them.
+            if not (uid in changed and isinstance(image, Packed) and image.row.counted <= UNDO_BYTES_MAX):
                 self._undo_unread.append(uid)
             for leaf in _leaves_of(image):
                 if id(leaf) not in seen:

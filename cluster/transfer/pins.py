@@ -83,12 +83,12 @@ class Pins:
             used = (kept.checkpoint for kept in self._kept.values() if kept.checkpoint is not None)
             return next((checkpoint for checkpoint in used if checkpoint.is_known_to(asked)), None)
 
-    def choose(self, node: str, index_min: int, spaces: bytes) -> PinnedCheckpoint:
+    def choose(self, node: str, index_min: int, spaces: bytes, *, in_blocks: bool = False) -> PinnedCheckpoint:
         """Returns the newest checkpoint for `node`, as `StateSource.choose` does. Raises Unavailable."""
         with self._lock:
             self._choosing.append(node)
         try:
-            made = self._source.choose(index_min, spaces)
+            made = self._source.choose(index_min, spaces, in_blocks=in_blocks)
             self._unclaimed = made, self.now()
             return made
         finally:

@@ -238,7 +238,7 @@ class ServingSession:
             self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
             return None
         try:
-            choose = partial(pins.choose, hello.node, asked.index_min, spaces)
+            choose = partial(pins.choose, hello.node, asked.index_min, spaces, in_blocks=asked.takes_blocks)
             checkpoint = checkpoint or cast(
                 "PinnedCheckpoint", self._while_waiting(request, choose, name="transfer-choose")
             )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 import lz4.block
@@ -34,10 +35,12 @@ from lastgood_server.cluster.transfer.manifest import (
     chunk_row,
     entries_of,
 )
+from lastgood_server.cluster.transfer.row_blocks import EncodedBlocks
 from lastgood_server.cluster.transfer.state_wire import LeafBook, encode_state
 from lastgood_server.cluster.transfer.undo_chunks import (
     Place,
     UndoChunk,
+    block_chunks,
     encode_refs,
     read_chunks,
     read_parts,
@@ -122,16 +125,17 @@ class PinnedCheckpoint:
         self.undo_hold: UndoHold | None = None  # keeps the undo records, until the receivers have them
         self.changes: tuple[int, ...] = ()  # `StateSource.changes` when it was frozen
         self.without = b""  # digest of the list of spaces that it only names
+        self.has_blocks = False  # older receivers cannot read it then
         self.shared = True  # further receivers may get it
         self.pages = PinnedPages(manifest.index, leaves, threads)
         self._leaves = leaves
 
     def is_known_to(self, asked: GetManifest) -> bool:
         """True if the receiver has its manifest, and can go on with it."""
-        return (self.manifest.digest, self.without) == (
-            asked.have,
-            asked.without,
-        ) and self.manifest.index >= asked.index_min
+        return self.manifest.digest == asked.have and self.suits(asked.index_min, asked.without, asked.takes_blocks)
+
+    def suits(self, index_min: int, without: bytes, takes_blocks: bool) -> bool:
+        return self.manifest.index >= index_min and self.without == without and (takes_blocks or not self.has_blocks)
 
     def entries(self, leaf_id: int) -> LeafEntries:
         return entries_of(self._leaves[leaf_id])
@@ -185,21 +189,22 @@ class StateSource:
         registry = self._machine.registry
         return registry.book.added, registry.events.seq, len(registry.by_uid), len(registry.gone)
 
-    def choose(self, index_min: int, spaces: bytes = b"") -> PinnedCheckpoint:
+    def choose(self, index_min: int, spaces: bytes = b"", *, in_blocks: bool = False) -> PinnedCheckpoint:
         """Returns a checkpoint of at least `index_min`. `spaces`: digests of packed spaces that the receiver has; those
-        that are still the same are only named. Raises Unavailable. Blocks: not for the loop."""
+        that are still the same are only named. `in_blocks`: the receiver can read row blocks. Raises Unavailable. Must
+        not be called on the event loop."""
         without = spaces and chunk_digest(spaces)
         with self._lock:
             served = self._served
             self._require_valid(served)
             pinned = served.checkpoint()
-            if pinned and pinned.shared and pinned.without == without and pinned.manifest.index >= index_min:
+            if pinned and pinned.shared and pinned.suits(index_min, without, in_blocks):
                 return pinned
             del pinned  # it must not stay while the next one is made
             if (applied := self._machine.applied_index) < max(index_min, 1):
                 raise Unavailable(f"it has applied the log up to {applied}, and {max(index_min, 1)} is needed")
             try:
-                made = self._encode(self._freeze(), spaces)
+                made = self._encode(self._freeze(), spaces, in_blocks)
             except Corrupt as error:
                 log.warning("transfer.source_failed", reason=str(error))
                 raise Unavailable(f"its undo log is damaged: {error}") from None
@@ -216,12 +221,17 @@ class StateSource:
         holder may wait for the loop."""
         self._served = _Served()
 
-    def _encode(self, taken: _Frozen, spaces: bytes) -> PinnedCheckpoint:
+    def _encode(self, taken: _Frozen, spaces: bytes, in_blocks: bool) -> PinnedCheckpoint:
         frozen, book = taken.state, LeafBook(self._step)
-        chunks = Chunks(partial(read_chunks, frozen, partial(read_parts, self._undo, self._on_loop)))
-        kept = self._unchanged(frozen, spaces)
-        chunks.add_meta(encode_state(frozen, book, kept))
-        for chunk in undo_chunks(frozen, frozen.spaces.keys() - kept, self._read_pieces):
+        kept, images = self._unchanged(frozen, spaces), stored_images(frozen.spaces)
+        blocks = EncodedBlocks({uid: images[uid] for uid in images.keys() - kept} if in_blocks else {}, book.add)
+        read = partial(read_parts, self._undo, self._on_loop)
+        chunks = Chunks(partial(read_chunks, frozen, read, block_records=blocks.record_places))
+        chunks.add_meta(encode_state(frozen, book, kept, blocks))
+        for chunk in chain(
+            undo_chunks(frozen, images.keys() - kept - blocks.uids, self._read_pieces),
+            block_chunks(frozen, blocks, self._read_pieces),
+        ):
             chunks.add_undo(chunk)
         manifest = build_manifest(
             index=frozen.meta.applied_index,
@@ -233,7 +243,7 @@ class StateSource:
             chunks=chunks.rows,
         )
         made = PinnedCheckpoint(manifest, book.leaves, chunks, self._threads)
-        made.undo_hold, made.changes = taken.undo_hold, taken.changes
+        made.undo_hold, made.changes, made.has_blocks = taken.undo_hold, taken.changes, bool(blocks.uids)
         return made
 
     def _unchanged(self, frozen: FrozenState, spaces: bytes) -> set[int]:

@@ -16,6 +16,7 @@ from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
     PAGE_SHIFTS,
 )
+from lastgood_server.cluster.transfer.row_blocks import NO_SPACE, UNDO_BYTES_MAX, EncodedBlocks
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest
 from lastgood_server.node.state.image import (
@@ -98,15 +99,18 @@ class _Row(NamedTuple):
 
 def undo_records(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> Iterator[tuple[int, int, bytes]]:
     """Yields (uid, LVC, record) of the windows of these spaces."""
+    return _records(frozen, (row for uid in uids for row in _rows(frozen, uid)), read)
+
+
+def _records(frozen: FrozenState, rows: Iterable[_Row], read: ReadPieces) -> Iterator[tuple[int, int, bytes]]:
     waiting: list[_Row] = []
     nbytes = 0
-    for uid in uids:
-        for row in _rows(frozen, uid):
-            waiting.append(row)
-            nbytes += row.length + ROW_BYTES
-            if nbytes >= TOGETHER_BYTES:
-                yield from _fetch(frozen, waiting, read)
-                waiting, nbytes = [], 0
+    for row in rows:
+        waiting.append(row)
+        nbytes += row.length + ROW_BYTES
+        if nbytes >= TOGETHER_BYTES:
+            yield from _fetch(frozen, waiting, read)
+            waiting, nbytes = [], 0
     yield from _fetch(frozen, waiting, read)
 
 
@@ -169,7 +173,7 @@ REFS_HEAD: Final = Layout(">IBBH")  # bytes after this head, log2 of the page si
 
 class Place(NamedTuple):
     """Position of a chunk: `nbytes` from byte `start` of the joined records `first_lvc` to `stop_lvc` (half-open) of a
-    space."""
+    space. If `uid` is NO_SPACE, these are positions among the records of the row blocks."""
 
     uid: int
     first_lvc: int
@@ -259,16 +263,44 @@ def undo_chunks(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> I
     yield from cutter.end()
 
 
-def read_chunks(frozen: FrozenState, read: ReadParts, places: Sequence[Place]) -> list[bytes]:
+def block_chunks(frozen: FrozenState, blocks: EncodedBlocks, read: ReadPieces) -> Iterator[UndoChunk]:
+    """Cuts the undo records of the row blocks into chunks."""
+    places, waiting, nbytes = blocks.record_places, list[bytes](), 0
+
+    def chunk(stop: int) -> UndoChunk:
+        raw = b"".join(waiting)
+        return UndoChunk(raw, Place(NO_SPACE, stop - len(waiting), stop, 0, len(raw)), 0, [])
+
+    records = _records(frozen, _block_rows(places, 0, len(places)), read)
+    for stop, ((_, _, record), ends_chunk) in enumerate(zip(records, blocks.ends_chunk.tolist(), strict=True), 1):
+        waiting.append(record)
+        nbytes += len(record)
+        if ends_chunk or stop == len(places) or nbytes > CHUNK_BYTES - UNDO_BYTES_MAX:
+            yield chunk(stop)
+            waiting, nbytes = [], 0
+
+
+def _block_rows(places: np.ndarray, first: int, stop: int) -> Iterator[_Row]:
+    for start in range(first, stop, 4096):  # a list of all places would take ten times their memory
+        for position, place in enumerate(places[start : min(stop, start + 4096)].tolist(), start):
+            yield _Row(NO_SPACE, position, *place)
+
+
+def read_chunks(
+    frozen: FrozenState, read: ReadParts, places: Sequence[Place], block_records: np.ndarray | None = None
+) -> list[bytes]:
     """Reads chunks again: only their own bytes, not the blobs that they lie in. The caller has to check each by its
-    digest."""
-    parts = [_parts_of(frozen, place) for place in places]
+    digest. `block_records`: see `EncodedBlocks.record_places`."""
+    parts = [_parts_of(frozen, place, block_records) for place in places]
     found = iter(read([part for some in parts for part in some]))
     return [b"".join(islice(found, len(some))) for some in parts]
 
 
-def _parts_of(frozen: FrozenState, place: Place) -> list[Part]:
-    records = _rows(frozen, place.uid, place.first_lvc, place.stop_lvc)
+def _parts_of(frozen: FrozenState, place: Place, block_records: np.ndarray | None) -> list[Part]:
+    if place.uid == NO_SPACE and block_records is not None:
+        records = _block_rows(block_records, place.first_lvc, place.stop_lvc)
+    else:
+        records = _rows(frozen, place.uid, place.first_lvc, place.stop_lvc)
     parts: list[Part] = []
     for row, start, length in _within(((row, row.length) for row in records), place.start, place.nbytes):
         for position, offset, nbytes in _within(frozen.blobs[row.blob], row.offset + start, length):

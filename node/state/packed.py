@@ -630,8 +630,18 @@ def _live_of(raw: bytes, row: Row) -> Table:
     return tuple(table)
 
 
+def _rest_at(row: Row) -> int:
+    return lasting_at(row) + row.lasting_bytes + SLOT_BYTES * (row.taken + row.retained)
+
+
 def _rest_of(raw: bytes, row: Row) -> _Rest:
-    return _rest(raw[lasting_at(row) + row.lasting_bytes + SLOT_BYTES * (row.taken + row.retained) :])
+    return _rest(raw[_rest_at(row) :])
+
+
+def without_roots(raw: bytes) -> bytes:
+    """Returns a row without the roots of its snapshots, which each node computes at a different time."""
+    row = Row(*_unpack_row(raw))
+    return raw[: _rest_at(row)] + _encode(_Rest((), _rest_of(raw, row).retained)) if row.snapshots else raw
 
 
 def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look, changed: LastChange | None = None) -> SpaceMeta:
@@ -800,7 +810,7 @@ def load_all(values: Sequence[bytes], path: str, *, sum_bytes: int = 0) -> Loade
         np.int64(1) << rows.fixed["page_shift"].astype(np.int64),
         rows.slots,
         [value[:size] for value, size in zip(values, (pages - rows.starts).tolist(), strict=True)],
-        rows.parts(rows.slots_in[0].ravel(), rows.slots_in[1].ravel(), SLOT_BYTES).view(np.uint32).ravel(),
+        rows.all_slots(),
         rows.parts(pages, rows.slots, DIGEST_BYTES),
         rows.cut(rows.ends - DIGEST_BYTES, DIGEST_BYTES).tobytes(),
     )
@@ -845,11 +855,33 @@ class Rows:
         """The bytes of these parts."""
         return self.cut(self.places(starts, counts, size), size)
 
+    def all_slots(self) -> U32:
+        """Returns the slots of all rows, each in the order of `Packed.slots`."""
+        return self.cut(self._slot_places(), SLOT_BYTES).view(np.uint32).ravel()
+
+    def _slot_places(self) -> npt.NDArray[np.int64]:
+        return self.places(self.slots_in[0].ravel(), self.slots_in[1].ravel(), SLOT_BYTES)
+
     def of_records(self, field: str) -> npt.NDArray[Any]:
         """Returns one field of `Entry` for all undo records."""
-        kind, at = ENTRIES[field], Layout(ENTRY.format[: 1 + Entry._fields.index(field)]).size
-        records = self.places(self.records_at, self.of("records"), ENTRY.size)
-        return self.cut(records + at, kind.itemsize).view(kind).ravel()
+        return self.cut(self._record_places(field), ENTRIES[field].itemsize).view(ENTRIES[field]).ravel()
+
+    def _record_places(self, field: str) -> npt.NDArray[np.int64]:
+        at = Layout(ENTRY.format[: 1 + Entry._fields.index(field)]).size
+        return self.places(self.records_at + at, self.of("records"), ENTRY.size)
+
+    def relocated(self, slots: npt.ArrayLike, blobs: npt.ArrayLike, offsets: npt.ArrayLike) -> list[bytes]:
+        """Returns the rows with other slots, and with other places of their undo records."""
+        joined = self.all.copy()
+        for places, kind, values in (
+            (self._slot_places(), np.dtype("<u4"), slots),
+            (self._record_places("blob"), ENTRIES["blob"], blobs),
+            (self._record_places("offset"), ENTRIES["offset"], offsets),
+        ):
+            at_any_offset: npt.NDArray[Any] = np.ndarray(len(joined) - kind.itemsize + 1, kind, joined, strides=(1,))
+            at_any_offset[places] = values
+        raw = joined.tobytes()
+        return [raw[start:end] for start, end in zip(self.starts.tolist(), self.ends.tolist(), strict=True)]
 
     def names(self) -> list[str]:
         sizes = self.all[self.lasting_at].astype(np.int64)

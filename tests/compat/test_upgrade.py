@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Collection
+from copy import deepcopy
 from dataclasses import fields
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,7 @@ from typing import Final
 import pytest
 
 import lastgood
+from benchmarks.game import Game
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
@@ -93,18 +95,24 @@ def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp
     made = LocalCluster.create(tmp_path / "c", settings=settings | PATIENT, env=environ_of(release))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
+        games = [Game(number, nbytes) for number, nbytes in enumerate([1_000, 20_000, 200_000], 1)]
         for sender, receiver, receiving_cluster in (("n1", "n3", new), ("n3", "n2", old)):
             lead(old, sender)
             old.stop([receiver])
             for _ in range(48):
                 lvc = rooms[0].write(0, content := os.urandom(64 << 10)).lvc
             rooms[0].write(0, b"later")
+            saved = {}
+            for room, game in [*zip(rooms[1:], games, strict=True)] * 3:
+                saved[room.name, room.save(game.step()).lvc] = deepcopy(game.state)
             receiving_cluster.start([receiver])
             receiving_cluster.wait_ready(node_ids=[receiver], installed=True)
             with lastgood.sync.connect(old.node(receiver).http) as there:
                 assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
             api = Client({receiver: old.node(receiver).http})
             assert api.good("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}") == content
+            for (name, lvc), state in saved.items():
+                assert api.good("GET", f"/v1/spaces/{name}/state?at=lvc:{lvc}") == state
 
 
 def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:

@@ -296,8 +296,8 @@ async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, ca
     play(Story(13), first, 40)
     sender, receiver, wrong = Sender(first, calls, world), Receiver(tmp_path / "second", calls), []
 
-    def encode(frozen, book, kept):
-        raw = encode_state(frozen, book, kept)
+    def encode(frozen, *rest):
+        raw = encode_state(frozen, *rest)
         if wrong:
             return raw
         wrong.append(frozen)

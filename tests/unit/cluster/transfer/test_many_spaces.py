@@ -6,7 +6,7 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.transfer import frames, state_wire
+from lastgood_server.cluster.transfer import frames, row_blocks
 from lastgood_server.cluster.transfer.client import FrameReader, TransferClient
 from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
@@ -14,7 +14,7 @@ from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, RollbackOp, Tx
 from lastgood_server.node.log.levels import THIS
 from lastgood_server.node.pages.page_table import Small, few_entries
-from lastgood_server.node.state.packed import retain
+from lastgood_server.node.state.packed import Rows, retain
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
 from tests.unit.node.durable import DurableNode
 
@@ -99,8 +99,10 @@ def rooms(tmp_path, calls, monkeypatch):
     receiver.node.checkpoint()
     first.apply(Tx("s7", [(0, b"later")]), DeleteSpaceOp("s8"), CreateSpaceOp("new"), now_ms=3)
     first.checkpoint()
-    encoded, encode = [], state_wire._encode_space
-    monkeypatch.setattr(state_wire, "_encode_space", lambda *rest: encoded.append(rest[1].meta.name) or encode(*rest))
+    encoded, without_roots = [], row_blocks.without_roots
+    monkeypatch.setattr(
+        row_blocks, "without_roots", lambda raw: encoded.extend(Rows([raw]).names()) or without_roots(raw)
+    )
     return first, receiver, encoded
 
 

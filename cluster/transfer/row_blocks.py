@@ -1,0 +1,163 @@
+"""Sends packed spaces as their rows, many at a time, instead of unpacking each one (docs/format.md, "Row blocks").
+
+A row is the same on every node, except for its slots, the places of its undo records and the roots that the node has
+computed. The sender clears these fields, and the receiver fills in its own. The pages of a block are listed in leaves
+that belong to no space, so they are fetched, verified and resumed like all other pages.
+
+The undo records of all blocks are sent in log order. Later saves only append to that order, so a transfer that resumes
+with a newer state finds most of its chunks unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Final, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from lastgood_server.cluster.transfer.manifest import ENTRIES
+from lastgood_server.node.pages.heap import U32, Heap
+from lastgood_server.node.pages.page_table import BLOCK_BYTES as LEAF_BYTES
+from lastgood_server.node.pages.page_table import FROZEN, Leaf
+from lastgood_server.node.state.packed import AnyImage, Packed, Rows, without_roots
+
+VERSION: Final = 1
+NO_SPACE: Final = 0  # the uid in the manifest row of a block's leaf, and in the place of a chunk of its undo records
+BLOCK_ROWS: Final = 1024
+# The receiver may already have most of a longer undo window, and finds that out only if the space is sent on its own.
+UNDO_BYTES_MAX: Final = 16 << 10
+CHUNK_BYTES_MEAN: Final = 8 << 10  # a resumed transfer fetches a whole chunk again if one of its records was evicted
+BLOB_BYTES: Final = 64 << 10  # reading one record from the undo log reads its whole blob
+
+I64: TypeAlias = npt.NDArray[np.int64]
+Adopt: TypeAlias = Callable[[int, U32], Heap]  # takes a reference to each slot of a page size, and returns their heap
+
+
+class BlockWire(msgspec.Struct, array_like=True, frozen=True):
+    """Rows of spaces with the same page size. `leaf_ids` name the leaves that list their pages, in row order."""
+
+    rows: list[bytes]
+    leaf_ids: list[int]
+
+
+class _BorrowedLeaf(Leaf):
+    """Lists pages of packed spaces, and keeps those spaces alive instead of holding references to the slots."""
+
+    __slots__ = ("lenders",)
+
+    def __init__(self, lenders: Sequence[Packed], slots: U32) -> None:
+        super().__init__(lenders[0].heap, bytearray(LEAF_BYTES), FROZEN)
+        self.lenders = lenders
+        self.slots[: len(slots)] = slots
+
+    def __del__(self) -> None:
+        """Releases nothing, because the references belong to the lenders."""
+
+
+def leaves_of(spaces: Iterable[Packed]) -> Iterator[Leaf]:
+    """Yields leaves that list all pages of these spaces."""
+    for block in _in_blocks(spaces):
+        yield from _leaves(block, Rows([space.raw for space in block]))
+
+
+def _in_blocks(spaces: Iterable[Packed]) -> Iterator[list[Packed]]:
+    by_page_size: dict[int, list[Packed]] = {}
+    for space in spaces:
+        by_page_size.setdefault(space.heap.page_size, []).append(space)
+    for _, group in sorted(by_page_size.items()):
+        for start in range(0, len(group), BLOCK_ROWS):
+            yield group[start : start + BLOCK_ROWS]
+
+
+def _leaves(block: list[Packed], rows: Rows) -> list[Leaf]:
+    slots = rows.all_slots()
+    return [_BorrowedLeaf(block, slots[start : start + ENTRIES]) for start in range(0, len(slots), ENTRIES)]
+
+
+def _log_order(keys: Sequence[npt.NDArray[np.uint64]]) -> I64:
+    return np.argsort(np.concatenate([np.empty(0, np.uint64), *keys]), kind="stable")
+
+
+class EncodedBlocks:
+    """The blocks of a state, and the places of their undo records in this node's undo log."""
+
+    def __init__(self, images: Mapping[int, AnyImage], leaf_id: Callable[[Leaf], int]) -> None:
+        """Takes those of `images` that can be sent in blocks. `leaf_id` adds a leaf to the manifest."""
+        spaces = {
+            uid: image
+            for uid, image in images.items()
+            if isinstance(image, Packed) and image.row.counted <= UNDO_BYTES_MAX
+        }
+        self.uids = spaces.keys()
+        self.blocks: list[msgspec.Raw] = []
+        keys, places, marks = [], [np.empty((0, 3), np.uint64)], [np.empty(0, np.bool_)]
+        for block in _in_blocks(spaces[uid] for uid in sorted(spaces)):
+            rows = Rows([without_roots(space.raw) for space in block])
+            keys.append(rows.of_records("key"))
+            places.append(np.stack([rows.of_records(field) for field in ("blob", "offset", "length")], 1))
+            marks.append(_ends_chunk(keys[-1], np.repeat(rows.fixed["uid"], rows.of("records")), places[-1][:, 2]))
+            wire = BlockWire(rows.relocated(0, 0, 0), [leaf_id(leaf) for leaf in _leaves(block, rows)])
+            self.blocks.append(msgspec.Raw(msgspec.msgpack.encode(wire)))
+        order = _log_order(keys)
+        self.record_places = np.concatenate(places)[order]  # blob, offset and length of each undo record
+        self.ends_chunk = np.concatenate(marks)[order]
+
+
+def _ends_chunk(
+    keys: npt.NDArray[np.uint64], uids: npt.NDArray[np.uint64], lengths: npt.NDArray[np.uint64]
+) -> npt.NDArray[np.bool_]:
+    """Decides for each record from its own fields whether a chunk ends with it, so that every state has the same
+    borders."""
+    mixed = keys * np.uint64(0x9E3779B97F4A7C15) + uids
+    mixed = (mixed ^ mixed >> np.uint64(32)) * np.uint64(0xBF58476D1CE4E5B9)
+    return (mixed >> np.uint64(32)) % np.uint64(CHUNK_BYTES_MEAN) < lengths
+
+
+_decode_block: Final = msgspec.msgpack.Decoder(BlockWire).decode
+
+
+def decode_blocks(
+    blocks: Sequence[msgspec.Raw],
+    leaf_of: Callable[[int], Leaf],
+    write_blob: Callable[[int], int],
+    adopt: Adopt,
+) -> Iterator[tuple[int, Packed]]:
+    """Yields the uid and the row of each space in the blocks.
+
+    `write_blob(nbytes)` moves the next received undo records to the undo log, and returns the number of their blob.
+    Raises Corrupt, ValueError, LookupError or msgspec.MsgspecError if the blocks are inconsistent.
+    """
+    blobs, offsets = _write_records(blocks, write_blob)
+    first_record = 0
+    for block in map(_decode_block, blocks):
+        rows, leaves = Rows(block.rows), [leaf_of(leaf_id) for leaf_id in block.leaf_ids]
+        page_size = 1 << int(rows.fixed["page_shift"][0])
+        if np.ptp(rows.fixed["page_shift"]) or any(leaf.heap.page_size != page_size for leaf in leaves):
+            raise ValueError("a block of rows has several page sizes")
+        slots = np.concatenate([np.empty(0, np.uint32), *(leaf.slots for leaf in leaves)])[: rows.slots.sum()]
+        if len(slots) != rows.slots.sum():
+            raise ValueError(f"a block of rows needs {rows.slots.sum()} slots, but its leaves have {len(slots)}")
+        records = slice(first_record, first_record := first_record + int(rows.of("records").sum()))
+        raws = rows.relocated(slots, blobs[records], offsets[records])
+        heap = adopt(page_size, slots[slots != 0])
+        yield from zip(rows.of("uid").tolist(), [Packed(heap, raw) for raw in raws], strict=True)
+
+
+def _write_records(blocks: Sequence[msgspec.Raw], write_blob: Callable[[int], int]) -> tuple[I64, I64]:
+    """Writes the undo records of all blocks. Returns the blob and the offset of each, in row order."""
+    keys, lengths_by_block = [], [np.empty(0, np.uint32)]
+    for block in map(_decode_block, blocks):
+        rows = Rows(block.rows)
+        keys.append(rows.of_records("key"))
+        lengths_by_block.append(rows.of_records("length"))
+    order = _log_order(keys)
+    lengths = np.concatenate(lengths_by_block)[order]
+    starts = np.cumsum(lengths, dtype=np.int64) - lengths
+    _, firsts, blob_indexes = np.unique(starts // BLOB_BYTES, return_index=True, return_inverse=True)
+    numbers = [write_blob(stop - start) for start, stop in pairwise([*starts[firsts].tolist(), int(lengths.sum())])]
+    blobs, offsets = np.empty_like(starts), np.empty_like(starts)
+    blobs[order], offsets[order] = np.array(numbers, np.int64)[blob_indexes], starts - starts[firsts][blob_indexes]
+    return blobs, offsets
