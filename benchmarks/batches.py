@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from itertools import cycle
-from random import choice, randrange, sample
+from random import randrange, sample
 from urllib.parse import urlsplit
 
 import uvloop
@@ -31,7 +31,7 @@ def _of_lastgood(rooms: Rooms) -> dict[str, Measurement]:
     port, path = urlsplit(leader_of(rooms.cluster).http).port or 0, b"/v1/spaces/room-%d/state"
 
     def batch() -> bytes:
-        saves = b",".join(b'{"space":"room-%d","state":%b}' % (room, choice(rooms.texts)) for room in range(ROOMS))
+        saves = b",".join(b'{"space":"room-%d","state":%b}' % (room, rooms.next_text(room)) for room in range(ROOMS))
         return http_load.request(b"POST", b"/v1/states", b'{"atomic":false,"saves":[%b]}' % saves)
 
     def cpu_s() -> float:
@@ -40,7 +40,7 @@ def _of_lastgood(rooms: Rooms) -> dict[str, Measurement]:
     requests = {
         "single_load": (1, lambda: http_load.request(b"GET", path % randrange(ROOMS))),
         "listing": (ROOMS, lambda: http_load.request(b"GET", b"/v1/states?limit=%d" % ROOMS)),
-        "single_save": (1, lambda: http_load.request(b"PUT", path % next(in_turn), choice(rooms.texts))),
+        "single_save": (1, lambda: http_load.request(b"PUT", path % (room := next(in_turn)), rooms.next_text(room))),
         "batch_save": (ROOMS, batch),
     }
     in_turn = cycle(range(ROOMS))  # concurrent saves of one room would be retried
@@ -54,7 +54,7 @@ def _of_etcd(rooms: Rooms, etcd: EtcdNodes) -> dict[str, Measurement]:
     port = etcd.client[etcd.leader()]
 
     def put(room: int) -> bytes:
-        return grpc_load.message(b"room-%d" % room, choice(rooms.texts))
+        return grpc_load.message(b"room-%d" % room, rooms.next_text(room))
 
     def field_2(value: bytes) -> bytes:  # `TxnRequest.success` and `RequestOp.request_put`
         return b"\x12" + grpc_load.message(value)[1:]

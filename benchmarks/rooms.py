@@ -1,16 +1,18 @@
-"""The main job: 64 clients save and load the states of many rooms, by the SDK and by HTTP, and etcd puts and gets the
-same bytes in the same run, where it is on the PATH. Both are aged first, until the undo log is full."""
+"""The main job: 64 clients save and load rooms of 1, 20 and 100 KB, with the SDK and over HTTP. If etcd is on the PATH,
+it puts and gets the same rooms in the same run. Both are aged first, until the undo log is full."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from random import choice, randrange
 from tempfile import NamedTemporaryFile
@@ -24,6 +26,7 @@ import lastgood
 from benchmarks import grpc_load, http_load
 from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
+from benchmarks.game import Game
 from benchmarks.harness import (
     Report,
     leader_of,
@@ -38,11 +41,10 @@ from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 
 CLIENTS = 64
-PLAYER_BYTES = 84  # as JSON
-STATES = 100  # different ones
+ROOMS_BY_BYTES = {1_000: 5_000, 20_000: 1_000, 100_000: 200}
 SAVES = ("sdk_save_1_connection", "sdk_save_64_connections", "http_save")
 LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot")
-AGE_BYTES = 400_000 * 1_024
+AGE_SAVES = 400_000
 ETCD_BYTES_MAX = 1_500_000  # the most that etcd takes by default
 # The versions of large states would soon fill etcd's default quota.
 ETCD_OPTIONS = ("--quota-backend-bytes", str(8 << 30))
@@ -59,46 +61,41 @@ class Measured(NamedTuple):
     client_us: float
 
 
-def state_of(number: int, state_bytes: int) -> dict[str, Any]:
-    """A game's state. From one to the next, the round and one player's gold change."""
-    player = {"x": 10.5, "y": 20.25, "team": "red"}
-    players = {
-        f"player-{at}": {"gold": 100 + at + (number % 7 if at == 3 else 0), **player, "items": ["sword", "cap"]}
-        for at in range(max(1, state_bytes // PLAYER_BYTES))
-    }
-    return {"round": number, "players": players}
-
-
 class Rooms:
-    """The work, for each way of doing it."""
+    """Games of one size. The SDK and HTTP store a state in different encodings, so each has its own spaces."""
 
-    def __init__(self, cluster: LocalCluster, count: int, state_bytes: int) -> None:
-        self.cluster, self.count = cluster, count
-        self.states = [state_of(number, state_bytes) for number in range(STATES)]
-        self.texts = [msgspec.json.encode(state) for state in self.states]
+    def __init__(self, cluster: LocalCluster, count: int, state_bytes: int, prefix: str = "room-") -> None:
+        self.cluster, self.count, self.prefix = cluster, count, prefix
+        self._games = [Game(number, state_bytes) for number in range(count)]
+        gc.freeze()  # collecting the games would be a large part of the client's CPU time
+
+    def next_text(self, number: int) -> bytes:
+        return msgspec.json.encode(self._games[number].step())
 
     async def fill(self, *, by_http: bool) -> None:
-        """`by_http`: the rooms hold JSON, as those of a service without the SDK do."""
+        await self._save_all(by_http=by_http)
+        await self.take_snapshot()
+
+    async def _save_all(self, *, by_http: bool) -> None:
         async with lastgood.connect(self.cluster.endpoints) as store:
 
-            async def one(number: int) -> None:
-                room = await store.space(f"room-{number}", create=True)
+            async def create(number: int) -> None:
+                room = await store.space(f"{self.prefix}{number}{'' if by_http else '-sdk'}", create=True)
                 if by_http:
                     path, headers = f"/v1/spaces/{room.name}/state", {"Content-Type": "application/json"}
-                    await store.door.request("PUT", path, headers=headers, body=self.texts[0], changing=True)
+                    await store.door.request("PUT", path, headers=headers, body=self.next_text(number), changing=True)
                 else:
-                    await room.save(self.states[0])
+                    await room.save(self._games[number].state)
 
-            await in_parallel(range(self.count), CLIENTS, one)
-        await self.take_snapshot()
+            await in_parallel(range(self.count), CLIENTS, create)
 
     async def take_snapshot(self) -> None:
         async with lastgood.connect(self.cluster.endpoints) as store:
-            await store.snapshot_many(prefix="room-", label="good")
+            await store.snapshot_many(prefix=self.prefix, label="good")
 
     async def measure(self, report: Report, name: str, seconds: float) -> Measured:
         async with AsyncExitStack() as stores:
-            load = await self._by_sdk(name, stores) if name.startswith("sdk") else self._by_http(name)
+            load = await self._by_sdk(name, stores) if name.startswith("sdk") else await self._by_http(name)
             return await _measure(report, name, load, seconds, self._processor_s)
 
     def _processor_s(self) -> float:
@@ -109,31 +106,37 @@ class Rooms:
         count = 1 if name.endswith("_1_connection") else CLIENTS
         opened = [await stores.enter_async_context(lastgood.connect(self.cluster.endpoints)) for _ in range(count)]
 
-        async def rooms_of(client: int) -> list[lastgood.Space]:
-            rooms = [await opened[client % count].space(f"room-{at}") for at in range(client, self.count, CLIENTS)]
-            for room in rooms:
+        async def rooms_of(client: int) -> list[tuple[lastgood.Space, Game]]:
+            store, numbers = opened[client % count], range(client, self.count, CLIENTS)
+            rooms = [(await store.space(f"{self.prefix}{number}-sdk"), self._games[number]) for number in numbers]
+            for room, game in rooms:
                 await room.load()
+                if name in SAVES:
+                    await room.save(game.state)  # the game has advanced in the other runs
             return rooms
 
-        rooms, states = await asyncio.gather(*map(rooms_of, range(CLIENTS))), self.states
+        rooms = await asyncio.gather(*map(rooms_of, range(CLIENTS)))
 
         def save(client: int, number: int) -> Awaitable[object]:
-            return choice(rooms[client]).save(choice(states))
+            room, game = choice(rooms[client])
+            return room.save(game.step())
 
         def read(client: int, number: int) -> Awaitable[object]:
-            return choice(rooms[client]).load()
+            return choice(rooms[client])[0].load()
 
         async def load(seconds: float) -> tuple[float, list[float], int]:
             return *await timed(seconds, CLIENTS, save if name in SAVES else read), 0
 
         return load
 
-    def _by_http(self, name: str) -> Load:
-        count, texts = self.count, self.texts
-        target = b"/v1/spaces/room-%d/state" + (b"?at=@good" if name.endswith("snapshot") else b"")
+    async def _by_http(self, name: str) -> Load:
+        count, in_turn = self.count, cycle(range(self.count))
+        target = b"/v1/spaces/%b%%d/state" % self.prefix.encode() + (b"?at=@good" if name.endswith("snapshot") else b"")
+        if name in SAVES:
+            await self._save_all(by_http=True)  # the games have advanced in the other runs
 
         def save() -> bytes:
-            return http_load.request(b"PUT", target % randrange(count), choice(texts))
+            return http_load.request(b"PUT", target % (number := next(in_turn)), self.next_text(number))
 
         def read() -> bytes:
             return http_load.request(b"GET", target % randrange(count))
@@ -145,12 +148,18 @@ class Rooms:
         """Puts each key at least once."""
         keys = iter(range(1 << 62))
         while next(keys) < self.count:
-            await self._on_etcd(etcd, PUT, lambda: (b"room-%d" % (next(keys) % self.count), self.texts[0]))(0.5)
+            await self._on_etcd(etcd, PUT, lambda: self._put(next(keys) % self.count))(0.5)
+
+    def _key(self, number: int) -> bytes:
+        return f"{self.prefix}{number}".encode()
+
+    def _put(self, number: int) -> tuple[bytes, bytes]:
+        return self._key(number), self.next_text(number)
 
     async def measure_etcd(self, report: Report, etcd: EtcdNodes, name: str, seconds: float) -> Measured:
         def fields() -> tuple[bytes, ...]:
-            key = b"room-%d" % randrange(self.count)
-            return (key, choice(self.texts)) if name == "etcd_put" else (key,)
+            number = randrange(self.count)
+            return self._put(number) if name == "etcd_put" else (self._key(number),)
 
         load = self._on_etcd(etcd, PUT if name == "etcd_put" else RANGE, fields)
         return await _measure(report, name, load, seconds, etcd.processor_s)
@@ -170,13 +179,14 @@ async def _measure(report: Report, name: str, load: Load, seconds: float, nodes_
     )
 
 
-def _tell(report: Report, measured: dict[str, list[Measured]]) -> None:
-    for name, runs in measured.items():
+def _tell(report: Report, measured: dict[str, list[Measured]], state_bytes: int) -> None:
+    for kind, runs in measured.items():
+        name = f"{kind}_{state_bytes / 1000:g}KB"
         report.rate(name, [(run.rate, run.times) for run in runs])
         report.add(f"{name}_processor_time_of_three_nodes", [run.nodes_us for run in runs], "us")
         report.add(f"{name}_processor_time_of_the_client", [run.client_us for run in runs], "us")
-        theirs = measured.get("etcd_put" if name in SAVES else "etcd_get")
-        if theirs and not name.startswith("etcd"):
+        theirs = measured.get("etcd_put" if kind in SAVES else "etcd_get")
+        if theirs and not kind.startswith("etcd"):
             pairs = [*zip(runs, theirs, strict=True)]
             report.add(f"{name}_to_etcd", [one.rate / other.rate for one, other in pairs], "x")
             report.add(f"{name}_processor_time_to_etcd", [one.nodes_us / other.nodes_us for one, other in pairs], "x")
@@ -193,19 +203,37 @@ def _age(saves: int, turn: Callable[[float], Coroutine[Any, Any, Measured]]) -> 
         seconds = 0.5 + min(60, saves / done.rate)
 
 
+def _compare(
+    report: Report, rooms: Rooms, etcd: EtcdNodes | None, names: Container[str], given: argparse.Namespace
+) -> dict[str, list[Measured]]:
+    measured: dict[str, list[Measured]] = {}
+    for _ in range(given.runs):
+        for name in (*SAVES, *LOADS):
+            if name in names:
+                if given.snapshots and name in SAVES:
+                    uvloop.run(rooms.take_snapshot())
+                seconds = given.save_seconds if name in SAVES else given.seconds
+                measured.setdefault(name, []).append(uvloop.run(rooms.measure(report, name, seconds)))
+        # Last, when our nodes have done what follows their saves.
+        for name, seconds in (("etcd_get", given.seconds), ("etcd_put", given.put_seconds)):
+            if etcd is not None:
+                measured.setdefault(name, []).append(uvloop.run(rooms.measure_etcd(report, etcd, name, seconds)))
+    return measured
+
+
 def _parse(arguments: list[str]) -> argparse.Namespace:
     parser = options("rooms", __doc__, "rooms.json")
-    parser.add_argument("--rooms", type=int, default=5_000, help="(default %(default)s)")
-    parser.add_argument("--state-bytes", type=int, default=1_024, help="as JSON (default %(default)s)")
+    parser.add_argument("--rooms", type=int, help="of each size (default: 5,000, 1,000 and 200)")
+    parser.add_argument("--state-bytes", type=int, action="append", help="as JSON (default: 1, 20 and 100 KB)")
     parser.add_argument("--seconds", type=float, default=5, help="for each kind of load (default %(default)s)")
     parser.add_argument("--save-seconds", type=float, default=21, help="for each kind of save (default %(default)s)")
     parser.add_argument("--put-seconds", type=float, default=21, help="for the puts of etcd (default %(default)s)")
-    parser.add_argument("--age", type=int, help=f"saves beforehand (default: {AGE_BYTES:,} bytes of states)")
+    parser.add_argument("--age", type=int, default=AGE_SAVES, help="saves of 1 KB beforehand (default %(default)s)")
     parser.add_argument("--snapshots", action="store_true", help="of all rooms before each kind of save")
     parser.add_argument("--turns", action="store_true", help="find the longest turn of a loop, and garbage collection")
     parser.add_argument("--only", action="append", choices=(*SAVES, *LOADS, "etcd"), help="(default: all)")
     given = parser.parse_args(arguments)
-    if given.rooms < CLIENTS:
+    if given.rooms is not None and given.rooms < CLIENTS:
         parser.error(f"--rooms is {given.rooms}, at least one for each of the {CLIENTS} clients")
     return given
 
@@ -215,40 +243,39 @@ def main(arguments: list[str]) -> int:
     report = Report(seconds=given.seconds, runs=given.runs)
     machine(report)
     names = given.only or (*SAVES, *LOADS, "etcd")
-    measured: dict[str, list[Measured]] = {}
     with ExitStack() as others:
         turns = others.enter_context(NamedTemporaryFile("r"))
         watched = {"PYTHONPATH": str(Path(__file__).with_name("watched")), "TURNS": turns.name}
         cluster = others.enter_context(local_cluster(given.folder, env=watched if given.turns else None))
-        rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
-        report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
-        by_http = not any(name.startswith("sdk") for name in names)
-        age = AGE_BYTES // given.state_bytes if given.age is None else given.age
-        uvloop.run(rooms.fill(by_http=by_http))
-        lacking = missing() or ("states too large for etcd" if given.state_bytes > ETCD_BYTES_MAX else "")
+        sizes, etcd = given.state_bytes or [*ROOMS_BY_BYTES], None
+        lacking = missing() or ("states too large for etcd" if max(sizes) > ETCD_BYTES_MAX else "")
         if "etcd" in names and lacking:
             report.note(f"{lacking}: nothing to compare with")
         elif "etcd" in names:
             etcd = others.enter_context(EtcdNodes(given.folder, options=ETCD_OPTIONS))
-            uvloop.run(rooms.fill_etcd(etcd))
-            _age(age, partial(rooms.measure_etcd, report, etcd, "etcd_put"))
-        _age(age, partial(rooms.measure, report, "http_save" if by_http else SAVES[0]))
-        report.note(f"aged by {age} saves")
+
+        def filled(state_bytes: int, kinds: Iterable[str]) -> Rooms:
+            count = given.rooms or ROOMS_BY_BYTES.get(state_bytes, 500)
+            rooms = Rooms(cluster, count, state_bytes, f"room-{state_bytes}-")
+            report.note(f"{count} rooms of {len(rooms.next_text(0))} bytes, {CLIENTS} clients")
+            for by_http in {kind.startswith("http") for kind in kinds if kind != "etcd"}:
+                uvloop.run(rooms.fill(by_http=by_http))
+            if etcd is not None:
+                uvloop.run(rooms.fill_etcd(etcd))
+            return rooms
+
+        small = filled(1_000, [SAVES[0], *names]) if given.age else None
+        if small is not None:
+            if etcd is not None:
+                _age(given.age, partial(small.measure_etcd, report, etcd, "etcd_put"))
+            _age(given.age, partial(small.measure, report, SAVES[0]))
+            report.note(f"aged by {given.age} saves")
         for pid in filter(None, map(cluster.pid_of, cluster.ids)) if given.turns else ():
             os.kill(pid, signal.SIGUSR2)
-        for _ in range(given.runs):
-            for name in (*SAVES, *LOADS):
-                if name in names:
-                    if given.snapshots and name in SAVES:
-                        uvloop.run(rooms.take_snapshot())
-                    seconds = given.save_seconds if name in SAVES else given.seconds
-                    measured.setdefault(name, []).append(uvloop.run(rooms.measure(report, name, seconds)))
-            # Last, when our nodes have done what follows their saves.
-            for name, seconds in (("etcd_get", given.seconds), ("etcd_put", given.put_seconds)):
-                if etcd is not None:
-                    measured.setdefault(name, []).append(uvloop.run(rooms.measure_etcd(report, etcd, name, seconds)))
+        for state_bytes in sizes:
+            rooms = small if small and state_bytes == 1_000 else filled(state_bytes, names)
+            _tell(report, _compare(report, rooms, etcd, names, given), state_bytes)
         for kind, took_s in dict(sorted((kind, float(took_s)) for kind, took_s in map(str.split, turns))).items():
             report.add(f"longest_{kind}", [1000 * took_s], "ms")
-    _tell(report, measured)
-    report.save(given.results, rooms=given.rooms, state_bytes=given.state_bytes, save_seconds=given.save_seconds)
+    report.save(given.results, rooms=given.rooms, state_bytes=sizes, save_seconds=given.save_seconds)
     return 0
