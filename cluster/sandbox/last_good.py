@@ -225,10 +225,11 @@ def _counted(space: Counting, question: Question, to_good: bool, until_s: float)
     now, restored = question.state(job.content), question.state(bytes(new[: space.made.size]))
     mask = mask_of(now, restored)
     good, newer, steps = [*picked(restored, now, mask)], [*picked(now, now, mask)], list[int]()
+    keys = {name: rows for name, rows in (mask or {}).items() if rows is not None and type(member(now, name)) is dict}
     for number, (step, content) in enumerate(zip(job.steps, job.older(), strict=True)):
         if number > job.known and perf_counter() > until_s:
             return Counted(steps, number, sorted(settled))
-        values = [*picked(question.state(content), now, mask)]
+        values = [*picked(question.state(content, keys), now, mask)]
         if number >= job.known and any(not is_same(values[at], newer[at]) for at in {*range(len(values))} - settled):
             steps.append(number)
         if to_good and job.counts(step.lvc):

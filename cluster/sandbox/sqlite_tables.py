@@ -6,7 +6,7 @@ A key is the primary key, with a level for each of its columns, or the rowid: as
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -18,6 +18,7 @@ from lastgood_server.cluster.sandbox.sql import DATABASE, ChangingFile, Pages, q
 
 State: TypeAlias = dict[str, Any]
 Flat: TypeAlias = dict[tuple[Any, ...], dict[str, Any]]  # rows of a table by their whole key
+Keys: TypeAlias = Mapping[str, Collection[Any]]  # table -> values of the first column of its primary key
 NO_LOG: Final = b"\x01\x01"  # a database in memory can't have a write-ahead log
 FORMATS: Final = slice(18, 20)  # of the header, which says whether there is one
 
@@ -38,13 +39,14 @@ class Reader:
             restrict(self._db)
         return self._db
 
-    def state(self, content: bytes, names: Collection[str] | None) -> State:
-        """Returns the named tables, as far as they exist; with None all ordinary ones. Raises apsw.Error."""
-        db = self.open(content)
+    def state(self, content: bytes, names: Collection[str] | None, keys: Keys | None = None) -> State:
+        """Returns the named tables, as far as they exist; with None all ordinary ones. A table in `keys` may lack the
+        rows with other keys. Raises apsw.Error."""
+        db, keys = self.open(content), keys or {}
         if names is None:
             listed = db.execute("select name from pragma_table_list where type = 'table' and schema = 'main'")
             names = sorted(name for (name,) in listed if not name.startswith("sqlite_"))
-        return {name: table.rows(db) for name in names if (table := _table(db, name)) is not None}
+        return {name: table.rows(db, keys.get(name)) for name in names if (table := _table(db, name)) is not None}
 
     def table(self, content: bytes, name: str) -> Table | None:
         """Returns the columns of a table; None if the content has no such table. Raises apsw.Error."""
@@ -64,9 +66,17 @@ class Table(NamedTuple):
     columns: list[str]
     computed: frozenset[str]
 
-    def rows(self, db: apsw.Connection) -> dict[Any, Any]:
+    def _select(self, db: apsw.Connection, keys: Collection[Any] | None) -> Iterable[Any]:
+        query = f"select {_names([*self.key, *self.columns])} from {quoted(self.name)}"
+        # Without a primary key, all rows are needed to tell which are the same in two versions.
+        if keys is not None and self.key != ["rowid"]:
+            with suppress(apsw.SQLError):  # the key has a collation that only the application knows
+                return [*db.executemany(f"{query} where {quoted(self.key[0])} is ?", [(key,) for key in keys])]
+        return db.execute(query)
+
+    def rows(self, db: apsw.Connection, keys: Collection[Any] | None = None) -> dict[Any, Any]:
         rows: dict[Any, Any] = Rows() if self.key == ["rowid"] else {}
-        for row in db.execute(f"select {_names([*self.key, *self.columns])} from {quoted(self.name)}"):
+        for row in self._select(db, keys):
             *above, last = row[: len(self.key)]
             level = rows
             for key in above:

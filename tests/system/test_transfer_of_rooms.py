@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOMS = 50_000
 STATE_BYTES = 1_000
 RATE = 8 * MIB
-MEMORY_BYTES_MAX = 600 * MIB
+MEMORY_BYTES_MAX = 400 * MIB  # of any node
 
 
 class MissedRooms(Lag):
@@ -34,12 +35,19 @@ class MissedRooms(Lag):
         self.versions.setdefault(number, {})[(await self.rooms[number].save(state)).lvc] = state
 
     async def keep_saving(self, stop):
+        """Returns the most memory that a node used meanwhile."""
+        memory_bytes = 0
         while not stop.is_set():
             await asyncio.gather(*map(self.save, random.sample(range(ROOMS), 10)), asyncio.sleep(0.1))
+            memory_bytes = max(memory_bytes, *(anonymous_bytes(self.arena.pid(node)) for node in self.arena.ids))
+        return memory_bytes
 
 
-def peak_memory_bytes(pid):
-    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+def anonymous_bytes(pid):
+    """The memory of a process without the files that it has mapped; 0 while it is not running."""
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
+    return 0
 
 
 @pytest.mark.timeout(1_200)
@@ -77,10 +85,9 @@ async def test_transfer_resumes_after_cuts_kills_and_a_change_of_leader(world): 
             row = await lag.done()
             carried_bytes = await lag.carried()
             stop.set()
-            await saving
+            memory_bytes = await saving
         finally:
             await lag.stop()
-        memory_bytes = max(peak_memory_bytes(arena.pid(node)) for node in arena.ids)
         print(row, f"{carried_bytes:,} bytes on the wire, at most {memory_bytes:,} in memory")
         assert row["state"] == "done"
         assert row["resent_bytes"] <= resent_bytes_max(row, len(faults))

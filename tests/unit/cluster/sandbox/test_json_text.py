@@ -109,8 +109,9 @@ def test_text_is_read_from_pages_wherever_its_runs_lie(page_size: int, count: in
         content = held(None, content, *replace_at_once(content, text, page_size, whole=False))
         assert show_at_once(pages_of(content, page_size), "") == text
         assert show_at_once(pages_of(content, page_size), f"/{at}") == b'"%b"' % (b"new" * 50)
-        assert show_at_once(pages_of(content[:-1], page_size), "") is None
-        assert show_at_once(pages_of(content[:-1] + b"?", page_size), "") is None
+        used = content.rstrip(b"\0")  # without the spare room of the last cell
+        assert show_at_once(pages_of(used[:-1], page_size), "") is None
+        assert show_at_once(pages_of(used[:-1] + b"?", page_size), "") is None
 
 
 def test_the_loop_leaves_the_rest_to_a_process() -> None:
@@ -118,7 +119,7 @@ def test_the_loop_leaves_the_rest_to_a_process() -> None:
     for other in (*others, lastgood.JsonCodec(dict, name="scores", version=1).pack({})):
         assert replace_at_once(held(other), b"{}", PAGE, whole=False) is None
     assert checked_at_once(b'"%b"' % (b"x" * AT_ONCE_BYTES_MAX)) is None
-    damaged = held(pack_text(b'"%b"' % (b"x" * 9000)))[:-2] + b'y"'
+    damaged = held(pack_text(b'"%b"' % (b"x" * 9000))).replace(b'x"', b'y"')
     for content, path in ((held([float("inf")]), ""), (held({}), "/lead"), (b"x", ""), (damaged, "")):
         assert show_at_once(content, path) is None
 

@@ -174,7 +174,8 @@ async def test_inconsistent_block_is_refused_and_the_transfer_is_retried(world, 
 def test_bytes_of_a_block(tmp_path):
     """docs/format.md, "Row blocks"."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(7, "0.7.0")), CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)
+    node.apply(RaiseLevel(Build(7, "0.7.0")), now_ms=1)
+    node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)
     node.apply(Tx("a", [(0, b"first")]), TakeSnapshotsOp(["a"]), Tx("a", [(4_096, b"second")]), now_ms=2)
     (block,) = state_wire.decode_state(checkpoint_of(node).chunks.read([0])[0]).blocks
     golden("row-block.bin", bytes(block))

@@ -147,6 +147,15 @@ def test_layout_changes_with_size_but_not_at_every_crossing_of_a_limit() -> None
         assert ("cells" if image.placed.cell_bytes else "pages" if image.placed.first_page else "compact") == layout
 
 
+def test_state_in_the_pages_of_an_older_release_moves_to_cells_with_its_first_change() -> None:
+    image, payload = Image(), random.Random(3).randbytes(20_000)
+    with always_in_pages():
+        image.save(payload)
+    assert image.save(payload) == 0
+    image.save(payload + b"more")
+    assert image.placed.cell_bytes
+
+
 def test_a_state_that_lies_in_pages_of_another_size_is_written_anew() -> None:
     """As who did not know the size of the space's pages has placed it."""
     image = Image(4096)
