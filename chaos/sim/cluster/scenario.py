@@ -34,7 +34,7 @@ PLANNED: Final = (0.0, 0.0, 8.0, 25.0)
 ARCHIVE_NODES: Final = (3, 1)  # of the runs with an archive, by seed
 AMPLE_BYTES: Final = 8 * MIB  # of an archive that no run fills
 FILLED: Final[dict[str, Any]] = {"archive_bytes": 192 * KIB, "save_bytes": 3_000, "turnover": 18.0}
-MEDIUM_BYTES: Final = 6_000  # in place of 256 KiB, so that simulated states are large enough to be sampled
+MEDIUM_BYTES: Final = 6_000  # in place of 384 KiB, so that simulated states are large enough to be sampled
 SPANS_MS: Final = (20_000, 1_800_000, 40 * 86_400_000)
 
 

@@ -1,4 +1,4 @@
-"""States of up to 256 KiB are stored once and exactly, and no history outlives the maximum age."""
+"""States of up to 384 KiB are stored once and exactly, and no history outlives the maximum age."""
 
 import pytest
 
