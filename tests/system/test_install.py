@@ -3,11 +3,15 @@
 The power cut of a receiver is in tests/root.
 """
 
-from contextlib import asynccontextmanager
+import asyncio
+import random
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 import pytest
 
 import lastgood
+from lastgood.files import in_parallel
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.drill import ArenaDrill
@@ -20,6 +24,8 @@ from tests.waiting import PATIENT
 pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB
 RATE = 48 * MIB
+ROOMS, STATE_BYTES = 50_000, 1_000
+MEMORY_BYTES_MAX = 400 * MIB  # of any node during the transfer of these rooms
 FIRST_BYTE_S_MAX = 30.0  # the goal is 1 s on a quiet machine; tests run on busy ones
 
 
@@ -89,3 +95,87 @@ async def test_an_install_goes_on_where_it_was(world, name, record_property):
         if case.faults:
             assert outcome.first_byte_s is not None and outcome.first_byte_s <= FIRST_BYTE_S_MAX, told
         assert len(await lag.roots()) == 1
+
+
+class MissedRooms(Lag):
+    async def _write(self, count):
+        self.rooms, self.versions = {}, {}
+
+        async def create(number):
+            self.rooms[number] = await self.store.space(f"room-{number}", create=True)
+            await self.save(number)
+            await self.save(number)
+
+        await in_parallel(range(count // STATE_BYTES), 256, create)
+
+    async def save(self, number):
+        state = {"noise": random.randbytes(STATE_BYTES // 2).hex()}
+        self.versions.setdefault(number, {})[(await self.rooms[number].save(state)).lvc] = state
+
+    async def keep_saving(self, stop):
+        """Returns the most memory that a node used meanwhile."""
+        memory_bytes = 0
+        while not stop.is_set():
+            await asyncio.gather(*map(self.save, random.sample(range(ROOMS), 10)), asyncio.sleep(0.1))
+            memory_bytes = max(memory_bytes, *(anonymous_bytes(self.arena.pid(node)) for node in self.arena.ids))
+        return memory_bytes
+
+
+def anonymous_bytes(pid):
+    """The memory of a process without the files that it has mapped; 0 while it is not running."""
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
+    return 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_200)
+async def test_transfer_of_many_rooms_resumes_after_cuts_kills_and_a_change_of_leader(world):
+    async with lagging(world, MissedRooms) as lag:
+        arena, stop = lag.arena, asyncio.Event()
+
+        async def cut(row):
+            await arena.isolate(lag.victim)
+            await asyncio.sleep(2)
+            await lag.heal(row)
+
+        async def kill_receiver(row):
+            await arena.kill(lag.victim)
+            await arena.restart(lag.victim)
+
+        async def kill_sender(row):
+            await arena.kill(row["peer"])
+            await asyncio.sleep(2)
+            await arena.restart(row["peer"])
+
+        async def change_leader(row):
+            leader = await arena.leader()
+            while not await arena.move_leader(next(node for node in lag.others if node != leader)):
+                await asyncio.sleep(0.1)
+
+        faults = {0.1: cut, 0.3: kill_receiver, 0.4: kill_sender, 0.5: cut, 0.6: change_leader, 0.9: cut}
+        try:
+            await lag.make(ROOMS * STATE_BYTES, rate=8 * MIB)
+            saving = asyncio.create_task(lag.keep_saving(stop))
+            for share, fault in faults.items():
+                row = await lag.until(share)
+                assert row["state"] not in ("done", "failed"), (share, row)
+                await fault(row)
+            row = await lag.done()
+            carried_bytes = await lag.carried()
+            stop.set()
+            memory_bytes = await saving
+        finally:
+            await lag.stop()
+        print(row, f"{carried_bytes:,} bytes on the wire, at most {memory_bytes:,} in memory")
+        assert row["state"] == "done"
+        assert row["resent_bytes"] <= resent_bytes_max(row, len(faults))
+        assert memory_bytes <= MEMORY_BYTES_MAX
+
+        async with lastgood.connect(world[0].node(lag.victim).http) as store:
+            await arena.move_leader(lag.victim)
+            listed = {one.space: one.state async for one in store.states("room-")}
+        assert listed == {f"room-{number}": states[max(states)] for number, states in lag.versions.items()}
+        for number in range(0, ROOMS, 250):
+            for lvc, state in lag.versions[number].items():
+                assert await arena.ask(lag.victim, f"/v1/spaces/room-{number}/state?at=lvc:{lvc}") == state

@@ -26,7 +26,7 @@ from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import World, digest
 
 ROOMS = {"small": 900, "room": 20_000}
-WORLD = {"world": 300_000}
+WORLD = {"world": 400_000}
 COMPLETE = ["complete"] * 3
 DAY_S = 86_400
 AUTHORS = [Author(None, "game", "::1"), Author(None, "shop", "::1")]

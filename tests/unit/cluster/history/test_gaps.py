@@ -224,7 +224,7 @@ async def test_member_that_replays_a_long_log_fetches_the_samples_that_it_had_no
     late.is_up, until_ms = True, members.wall_ms
     assert await members.fill() == ["complete"] * 2
     for _ in range(5):
-        members.change(Tx("world", [(0, members.rng.randbytes(300_000))]))  # empties the undo window
+        members.change(Tx("world", [(0, members.rng.randbytes(400_000))]))  # empties the undo window
     await members.wait(70)
     await members.wait(2 * DAY_S)
     await assert_has_each_minute(members, late, until_ms)

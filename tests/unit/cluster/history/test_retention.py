@@ -23,17 +23,17 @@ from tests.unit.cluster.storage.archiving import digest
 async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster_of, monkeypatch, seed):
     monkeypatch.setattr(records, "GATHERED_BYTES_MAX", 3 << 20)
     monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", 100_000)
-    monkeypatch.setattr(drafts, "RUN_BYTES", 300_000)
+    monkeypatch.setattr(drafts, "RUN_BYTES", 450_000)
     members = cluster_of({f"room-{number}": 5_000 for number in range(6)}, count=1, seed=seed)
     (member,), rng, exact = members.all, members.rng, []
-    sizes = [0, 3_000, 5_000, 200_000, 256 << 10, 400_000 if seed % 2 else 90_000]
+    sizes = [0, 3_000, 5_000, 200_000, 384 << 10, 500_000 if seed % 2 else 90_000]
     members.apply(TakeSnapshotsOp([*members.sizes]))
     for _ in range(20):
         for name in members.sizes:
             size = rng.choice(sizes)
             save = Tx(name, [(size // 9, rng.randbytes(size - size // 9))] * (size > 0), size=size)
             members.change(RollbackOp(name, snapshot="1") if rng.random() < 0.2 else save)
-            exact += [(name, len(members.versions[name]) - 1)] * (member.rig.machine.space(name).size <= 256 << 10)
+            exact += [(name, len(members.versions[name]) - 1)] * (member.rig.machine.space(name).size <= 384 << 10)
         await members.wait(7)
     for name, lvc in exact:
         assert digest(await member.version(name, lvc)) == members.versions[name][lvc].digest

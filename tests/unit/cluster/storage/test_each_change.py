@@ -191,7 +191,7 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
     monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", images_bytes_max)
     play = Play(tmp_path)
     play.create("world")
-    play.save("world", size=340_000)
+    play.save("world", size=440_000)
     for _ in range(20):
         await play.world.go_on()
         for _ in range(4):
@@ -200,7 +200,7 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
                 Tx(
                     "world",
                     [(play.rng.randrange(15_000), play.rng.randbytes(5_000))],
-                    size=play.rng.randrange(321_000, 340_000),
+                    size=play.rng.randrange(421_000, 440_000),
                 )
             )
     await play.world.go_on()
@@ -216,7 +216,7 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
     play = Play(tmp_path)
     play.create("world")
     for _ in range(5):
-        play.save("world", size=340_000)
+        play.save("world", size=440_000)
         await play.world.go_on()
     play.world.archivist.stop()
     (tmp_path / "changes.sqlite").unlink()  # as 0.5.0 leaves its files
@@ -224,7 +224,7 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
         samples.execute("INSERT OR REPLACE INTO recorded VALUES(1, ?)", (play.world.wall_ms,))
     play.world.rig.now_ms += 10 * MINUTE_MS
     for _ in range(3 * has_missed):
-        play.save("world", size=340_000)
+        play.save("world", size=440_000)
     play.world.open()
     play.create("new")
     await play.world.go_on()
@@ -254,7 +254,7 @@ async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
     play.save("quiet")
     for _ in range(40):
         play.save("room")
-        play.change(Tx("world", [(300_000, play.rng.randbytes(5_000))]))
+        play.change(Tx("world", [(400_000, play.rng.randbytes(5_000))]))
         await play.pass_time(7_001)
     moments = start_ms + 30_000, start_ms + MINUTE_MS, start_ms
     for days, gone in ((0.9, 0), (1.1, 1), (8, 2), (360, 2), (367, 3)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import pytest
 
@@ -22,7 +23,6 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import THIS, Build
 from tests.tiers import slow_after
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
-from tests.unit.cluster.transfer.test_golden import golden
 from tests.unit.node.durable import DurableNode, Story
 
 
@@ -178,4 +178,4 @@ def test_bytes_of_a_block(tmp_path):
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)
     node.apply(Tx("a", [(0, b"first")]), TakeSnapshotsOp(["a"]), Tx("a", [(4_096, b"second")]), now_ms=2)
     (block,) = state_wire.decode_state(checkpoint_of(node).chunks.read([0])[0]).blocks
-    golden("row-block.bin", bytes(block))
+    assert bytes(block) == (Path(__file__).parents[3] / "golden" / "transfer" / "row-block.bin").read_bytes()
