@@ -104,7 +104,8 @@ def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp
             rooms[0].write(0, b"later")
             saved = {}
             for room, game in [*zip(rooms[1:], games, strict=True)] * 3:
-                saved[room.name, room.save(game.step()).lvc] = deepcopy(game.state)
+                state = deepcopy(game.step())
+                saved[room.name, room.save(state).lvc] = state
             receiving_cluster.start([receiver])
             receiving_cluster.wait_ready(node_ids=[receiver], installed=True)
             with lastgood.sync.connect(old.node(receiver).http) as there:

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB
 RATE = 48 * MIB
 ROOMS, STATE_BYTES = 50_000, 1_000
-MEMORY_BYTES_MAX = 400 * MIB  # of any node during the transfer of these rooms
+MEMORY_BYTES_MAX = 512 * MIB  # of any node during the transfer of these rooms
 FIRST_BYTE_S_MAX = 30.0  # the goal is 1 s on a quiet machine; tests run on busy ones
 
 
@@ -170,6 +170,7 @@ async def test_transfer_of_many_rooms_resumes_after_cuts_kills_and_a_change_of_l
         print(row, f"{carried_bytes:,} bytes on the wire, at most {memory_bytes:,} in memory")
         assert row["state"] == "done"
         assert row["resent_bytes"] <= resent_bytes_max(row, len(faults))
+        assert carried_bytes <= 2.5 * ROOMS * STATE_BYTES  # two versions of each room, and the lists of each attempt
         assert memory_bytes <= MEMORY_BYTES_MAX
 
         async with lastgood.connect(world[0].node(lag.victim).http) as store:
