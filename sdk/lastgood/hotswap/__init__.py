@@ -6,14 +6,15 @@
     outcome = await host.swap("rules_v2.py")      # in another
 
 `Host` is for asyncio, `ThreadHost` for threads; docs/hotswap.md is the guide. Reading order: `loading.py` and
-`imports.py`, `core.py` (what a swap decides), `swap.py` and `lineage.py` (how a version gets its state), `base.py`
-(both hosts), `state_sync.py` (the room), `memory.py` (an arena).
+`imports.py`, `core.py` (what a swap decides), `lineage.py`, `takeover.py` and `swap.py` (how a version gets its
+state), `base.py` (both hosts), `state_sync.py` (the room), `memory.py` (an arena).
 """
 
 from lastgood.hotswap.core import BrokenRule, HotswapError, Limits, Outcome, Phase, Reason, SwapInProgress
 from lastgood.hotswap.host import Host
 from lastgood.hotswap.loading import Code, load
 from lastgood.hotswap.state_sync import Health, WayBack
+from lastgood.hotswap.takeover import Origin
 from lastgood.hotswap.threads import ThreadHost
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "Host",
     "HotswapError",
     "Limits",
+    "Origin",
     "Outcome",
     "Phase",
     "Reason",

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import queue
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from time import monotonic, perf_counter
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakSet
@@ -50,7 +50,7 @@ from lastgood.hotswap.core import (
     words_of,
 )
 from lastgood.hotswap.loading import Code
-from lastgood.hotswap.state_sync import Health, StateSync, WayBack, is_passing
+from lastgood.hotswap.state_sync import Health, StateSync, WayBack, is_passing, log_warning
 from lastgood.hotswap.swap import Captured, Prepared, Swap
 from lastgood.memento import Codec
 
@@ -350,12 +350,12 @@ class BaseHost(ABC, Generic[G]):
         arguments don't change before the caller has the answer."""
         if not hold_s:
             return await self._in_lane(job, limit_s)
-        loop, done = asyncio.get_running_loop(), SimpleQueue[Answered]()
+        loop, done = asyncio.get_running_loop(), queue.SimpleQueue[Answered]()
         if debug := loop.get_debug():
             loop.set_debug(False)  # it would refuse calls of another thread
         try:
             answer = self._to_lane(job, lambda *said: done.put(said))
-            with suppress(Empty):
+            with suppress(queue.Empty):
                 return done.get(timeout=hold_s)
         finally:
             if debug:
@@ -544,6 +544,8 @@ class BaseHost(ABC, Generic[G]):
             await self._close_guard(None)
             if self._state_sync is not None and self._given is not None:
                 self._state_sync.went_back(self._given.update)
+        elif self._state_sync is None:
+            log_warning(swap.label, swap.candidate)
         threads = () if live or new is None else tuple(new.threads())
         self._unload(old if live else new)
         if self._lane is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import ctypes
 import inspect
+import queue
 import threading
 import traceback
 from collections import deque
@@ -12,12 +13,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import pairwise
-from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol
 
 from lastgood.errors import LastgoodError
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.takeover import Newcomer, first_lineage
 from lastgood.memento import Codec
 from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import NAME_BYTES_MAX, Memento
@@ -137,7 +138,8 @@ class Lane:
     outcomes."""
 
     def __init__(self, name: str) -> None:
-        self._jobs: SimpleQueue[tuple[Callable[[], Any], Answer] | None] = SimpleQueue()
+        # The class is looked up now, because gevent may patch it after this module is imported.
+        self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Answer] | None] = queue.SimpleQueue()
         self.abandoned = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -284,11 +286,13 @@ class Outcome:
 
 
 class InCharge(NamedTuple):
-    """The running version, its state, and the versions that have had that before."""
+    """The running version, its state, and the versions that have had that before. `warning`: set if the migration
+    that produced the state may have been a repetition."""
 
     code: Code
     state: Any
     lineage: Lineage = Lineage()
+    warning: str | None = None
 
 
 class Running(NamedTuple):
@@ -320,7 +324,11 @@ def new_state(code: Code) -> Any:
 
 def first_charge(code: Code, state: Any) -> InCharge:
     """Returns a version with a state that was made for it."""
-    return InCharge(code, state, Lineage().after(code.version, code._migration, migrated=False))
+    return InCharge(code, state, first_lineage(newcomer_of(code)))
+
+
+def newcomer_of(code: Code) -> Newcomer:
+    return Newcomer(code.version, code._migration, has_migrate=code.get("migrate") is not None)
 
 
 def check_code(code: Code, codec: GivenCodec) -> None:

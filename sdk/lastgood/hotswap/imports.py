@@ -6,6 +6,7 @@ Imports are read from the source, so those within functions count too. Libraries
 from __future__ import annotations
 
 import ast
+import os
 import sys
 import sysconfig
 import threading
@@ -41,11 +42,14 @@ class Source(NamedTuple):
 
 class Imports(NamedTuple):
     """Imports of a version. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
-    `stale`: files that have changed, but stay as they were loaded. `texts`: the sources that it runs."""
+    `stale`: files that have changed, but stay as they were loaded. `texts`: the sources that it runs. `files`: the
+    source files of the rules themselves. `modules`: the names of the program's modules that it may import."""
 
     anew: dict[str, Source]
     stale: list[Path]
     texts: tuple[bytes, ...]
+    files: dict[Path, bytes]
+    modules: frozenset[str]
 
 
 @dataclass
@@ -81,7 +85,31 @@ def before_loading(place: Path, name: str) -> Imports:
                 anew[f"{PREFIX}{one.replace('.', '_')}_{digest}"], _known[one].copied = sources[one], True
         stale = sorted(sources[one].path for one in changed - free)
         texts += [(sources[one] if one in free else _known[one].source).text for one in sorted(sources)]
-        return Imports(anew, stale, tuple(texts))
+        return Imports(anew, stale, tuple(texts), _files_of(place), frozenset(sources))
+
+
+def _files_of(place: Path) -> dict[Path, bytes]:
+    """Reads all source files of the rules, because a deployment may replace them before they are imported."""
+    if not place.is_dir():
+        return {place: place.read_bytes()}
+    files = {}
+    for directory, inner, names in os.walk(place, followlinks=True):
+        here = Path(directory)
+        if here.is_symlink() and any(map(here.samefile, here.parents)):  # a cycle of links
+            inner.clear()
+            continue
+        paths = [here / name for name in names if name.endswith(".py")]
+        files |= {path: path.read_bytes() for path in paths if path.is_file()}
+    return files
+
+
+def pinned_source(name: str) -> Source | None:
+    """Returns the source that a module had when rules first referred to it, if Python has not loaded it yet. Versions
+    that were loaded with another source import a copy instead."""
+    known = _known.get(name)
+    if known is None or known.module is not None or _file_for(name) not in (None, known.source.path):
+        return None
+    return known.source
 
 
 def after_loading(place: Path, name: str) -> None:

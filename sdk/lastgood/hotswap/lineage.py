@@ -26,23 +26,42 @@ class Migration(NamedTuple):
 
     `name`: the version, "" if it has only the number of its loading. `chosen`: whether the caller has given that name,
     and not the module. `mark`: digest of `VERSION`, of `migrate`, and of the functions and constants that it uses.
-    `texts`: the strings in these.
+    `texts`: the strings in these. `sources`: digest of all source files of the version.
     """
 
     name: str
     chosen: bool
     mark: bytes
     texts: frozenset[str]
+    sources: bytes
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
-    """`by`: the version that has the state now. `met`: name and mark of those that have had it, in the order in which
-    they came first. `at`: the place of `by` among them."""
+    """Two facts about a state: which code ran it last, and which migrations it has been through.
+
+    Release 0.6.0 reads and writes only the first four fields, so new fields must be appended.
+    """
 
     format: int = FORMAT
     by: str = ""
+    """The version that ran last."""
     at: int = -1
+    """Position of `by` in `met`."""
     met: tuple[tuple[bytes, bytes], ...] = ()
+    """Name digest and mark of the versions that have run the state, oldest version first."""
+    sources: bytes = b""
+    """`Migration.sources` of `by`, which distinguishes builds that have the same name."""
+    shape: str = ""
+    """The version whose shape the state has. It is newer than `by` after a downgrade. Empty if it is unknown."""
+    migrated_at: int | None = None
+    """Position in `met` of the newest version that migrated the state. The versions before it expect an older shape.
+    None in a lineage that release 0.6.0 saved."""
+    migrated_by: str = ""
+    """Name of that version; empty if it has none."""
+    replaces: tuple[bytes, ...] = ()
+    """Short digests of the strings in that version's `migrate`, which include the names of older versions."""
+    is_mixed: bool = False
+    """Whether an older version may have undone a part of `shape`."""
 
     @classmethod
     def from_bytes(cls, note: bytes) -> Lineage:
@@ -61,39 +80,23 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     def place_of(self, migration: Migration) -> int | None:
         """Returns where a version is among those that have had the state, None if it is new."""
         for at, (name, mark) in enumerate(self.met):
-            if mark == migration.mark and (name == _digest(migration.name) or not migration.chosen):
+            is_named = name == digest(migration.name)
+            if (mark == migration.mark and (is_named or not migration.chosen)) or (is_named and not mark):
                 return at
         return None
 
     def is_with(self, migration: Migration) -> bool:
         """Tells whether a version of that name has the state now."""
-        return bool(migration.name and self.met) and self.met[self.at][0] == _digest(migration.name)
-
-    def is_due(self, migration: Migration, *, lost_fields: bool) -> bool:
-        """Tells whether a `migrate` has to run. `lost_fields`: the state has the shape of an older codec."""
-        place = self.place_of(migration)
-        if place is None:
-            return True
-        if place < self.at:  # the way back, which only a `migrate` can know that names the newer version
-            return self.by in migration.texts
-        return place > self.at and lost_fields
-
-    def after(self, version: str, migration: Migration, *, migrated: bool) -> Lineage:
-        """Returns the lineage once a version has taken over."""
-        met, place, own = self.met, self.place_of(migration), (_digest(migration.name), migration.mark)
-        if migrated:  # back to an earlier shape: the migrations after it are due again
-            named = (at for at, (name, _) in enumerate(met) if migration.name and name == own[0])
-            met, place = met[: next(named, place)], None
-        if place is None:
-            met = (*met, own)[-VERSIONS_MAX:]
-        return Lineage(FORMAT, version[:NAME_CHARS_MAX], len(met) - 1 if place is None else place, met)
+        return bool(migration.name and self.met) and self.met[self.at][0] == digest(migration.name)
 
 
 def migration_of(texts: Iterable[bytes], declared: str | None, chosen: str | None, version: str) -> Migration:
     """`declared`: the module's `VERSION`. `chosen`: the name that the caller has given."""
-    words, strings = _read_migrate(tuple(texts))
+    texts = tuple(texts)
+    words, strings = _read_migrate(texts)
     name = version if chosen or declared is not None else ""
-    return Migration(name, bool(chosen), _digest(repr(declared) + words), strings)
+    sources = blake2b(b"\0".join(texts), digest_size=8).digest()
+    return Migration(name, bool(chosen), digest(repr(declared) + words), strings, sources)
 
 
 @lru_cache(maxsize=16)  # many rooms load the same files
@@ -188,5 +191,5 @@ def _values(node: ast.AST) -> list[object]:
     return [one for _, one in ast.iter_fields(node) if one is not None and not isinstance(one, ast.AST | list)]
 
 
-def _digest(text: str) -> bytes:
+def digest(text: str) -> bytes:
     return blake2b(text.encode(errors="replace"), digest_size=8).digest()

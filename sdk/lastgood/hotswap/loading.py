@@ -21,7 +21,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from lastgood.hotswap.imports import PREFIX, Imports, Source, after_loading, before_loading
+from lastgood.hotswap.imports import PREFIX, Imports, after_loading, before_loading, pinned_source
 from lastgood.hotswap.lineage import migration_of
 
 _NUMBERS: Final = itertools.count(1)
@@ -34,22 +34,26 @@ class _Version(NamedTuple):
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
-    """Runs a source file with the version's own `__import__`. `copy`: the module of the program that this is a copy
-    of."""
+    """Runs a source as it was when its version was loaded. `own`: builtins with the version's own `__import__`.
+    `package`: the package of the program's module that this is a copy of."""
 
-    def __init__(self, fullname: str, path: str, own: dict[str, Any], copy: Source | None = None) -> None:
-        super().__init__(fullname, path)
+    def __init__(
+        self, fullname: str, path: Path, text: bytes, own: dict[str, Any] | None = None, package: str | None = None
+    ) -> None:
+        super().__init__(fullname, str(path))
+        self._text = text
         self._own = own
-        self._copy = copy
+        self._package = package
 
     def get_code(self, fullname: str) -> CodeType:
         # Never uses cached bytecode: that is recognized only by the source's length and its time in whole seconds.
-        return self.source_to_code(self.get_data(self.path) if self._copy is None else self._copy.text, self.path)
+        return self.source_to_code(self._text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
-        module.__dict__["__builtins__"] = self._own
-        if self._copy is not None:
-            module.__package__ = self._copy.package
+        if self._own is not None:
+            module.__dict__["__builtins__"] = self._own
+        if self._package is not None:
+            module.__package__ = self._package
         super().exec_module(module)
 
 
@@ -79,23 +83,34 @@ class _Finder(importlib.abc.MetaPathFinder):
         root, *inner = fullname.split(".")
         if fullname.startswith(PREFIX) and (imports := self.copies().get(fullname)) is not None:
             copy = imports.anew[fullname]
-            loader = _Loader(fullname, str(copy.path), _own_builtins(imports), copy)
+            loader = _Loader(fullname, copy.path, copy.text, _own_builtins(imports), copy.package)
             return importlib.util.spec_from_file_location(fullname, copy.path, loader=loader)
-        if root not in self.versions:
+        if root in self.versions:
+            return _spec_within(self.versions[root], fullname, inner)
+        source = None if target is not None else pinned_source(fullname)
+        if source is None or not any(fullname in version.imports.modules for version in list(self.versions.values())):
             return None
-        place, own, _ = self.versions[root]
-        for part in inner:
-            place = place / part
-        folder = place / "__init__.py"
-        file = folder if folder.is_file() else place if place.suffix == ".py" else place.with_name(place.name + ".py")
-        if not file.is_file() or (inner and self.versions[root].place.suffix == ".py"):
-            return None
-        return importlib.util.spec_from_file_location(
-            fullname,
-            file,
-            loader=_Loader(fullname, str(file), own),
-            submodule_search_locations=[str(place)] if file == folder else None,
-        )
+        loader = _Loader(fullname, source.path, source.text)
+        return importlib.util.spec_from_file_location(fullname, source.path, loader=loader)
+
+
+def _spec_within(version: _Version, fullname: str, inner: list[str]) -> importlib.machinery.ModuleSpec | None:
+    """Finds a module of the rules among the files that the version was loaded with."""
+    place, files = version.place.joinpath(*inner), version.imports.files
+    candidates = [place / "__init__.py", place.with_name(f"{place.name}.py") if inner else place]
+    for file, locations in zip(candidates, ([str(place)], None), strict=True):
+        if file in files:
+            loader = _Loader(fullname, file, files[file], version.builtins)
+            return importlib.util.spec_from_file_location(
+                fullname, file, loader=loader, submodule_search_locations=locations
+            )
+    if any(place in file.parents for file in files):  # a directory without __init__.py
+        spec = importlib.machinery.ModuleSpec(fullname, None, is_package=True)
+        spec.submodule_search_locations = [str(place)]
+        return spec
+    if any(file.is_file() for file in candidates):  # Python's own finder would load it
+        raise ModuleNotFoundError(f"{'.'.join(inner)} was added after this version was loaded", name=fullname)
+    return None
 
 
 _finder: Final = _Finder()

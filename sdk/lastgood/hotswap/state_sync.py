@@ -73,13 +73,14 @@ class Health:
     latest such error.
 
     `save_error` is the reason the last save failed, or None. `tick_s` is the typical duration of the last 64 ticks, and
-    `budget_s` is the allowed duration. Both are None until 10 ticks have run.
+    `budget_s` is the allowed duration. Both are None until 10 ticks have run. `warning` is set if the running version
+    migrated the state, and the host could not tell whether that repeated an earlier migration.
 
     >>> async with lastgood.hotswap.Host(rules, {"turn": 1}, room=room) as host:
     ...     await host.tick()
     ...     host.health
     'turn 2'
-    Health(failures=0, error=None, save_error=None, tick_s=None, budget_s=None)
+    Health(failures=0, error=None, save_error=None, tick_s=None, budget_s=None, warning=None)
     """
 
     failures: int
@@ -87,6 +88,7 @@ class Health:
     save_error: str | None
     tick_s: float | None
     budget_s: float | None
+    warning: str | None = None
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,17 @@ class _Before:
     snapshot: int
     at: float
     ticks: int
+
+
+@dataclass(frozen=True)
+class _Run:
+    """A period in which one version ran, up to the room's `last_lvc`. `before`: what `take_back` could return to."""
+
+    code: Code
+    lineage: Lineage
+    last_lvc: int
+    ticks: int
+    before: tuple[_Before, ...]
 
 
 class Saved(NamedTuple):
@@ -136,6 +149,8 @@ class StateSync:
         """The last state that is saved for sure, and for which the invariant held."""
         self._before = deque[_Before](maxlen=BEFORE_MAX)
         """Former versions, oldest first. A bad one may be noticed only after good ones have followed it."""
+        self._runs = deque[_Run](maxlen=BEFORE_MAX)
+        """Past periods, oldest first. Includes versions that a rollback has ended, because it may be undone."""
         self._stop: LaneAnswer | None = None
 
     # ------------------------------------------------------------ beginning and end
@@ -158,7 +173,9 @@ class StateSync:
     @property
     def health(self) -> Health:
         host = self._host
-        return Health(self.failures, self.error, self.save_error, host._pace.tick_s, host._budget_s)
+        return Health(
+            self.failures, self.error, self.save_error, host._pace.tick_s, host._budget_s, host._charge.warning
+        )
 
     @property
     def begun(self) -> bool:
@@ -266,9 +283,11 @@ class StateSync:
 
     def confirmed(self, swap: Swap, memento: Memento, update: Update) -> None:
         """Notes that the saved state is confirmed, and remembers the version before, to go back to."""
-        code, _, lineage = swap.before
+        code, lineage = swap.before.code, swap.before.lineage
         snapshot = next(part.snapshot for part in update.spaces if part.space == self.room.name)
         self._good = Saved(memento, swap.candidate.lineage)
+        self._runs.append(_Run(code, lineage, swap.lvc, swap.pace.ticks, tuple(self._before)))
+        log_warning(self.room.name, swap.candidate)
         self._before.append(_Before(code, lineage, swap.lvc, snapshot, swap.switched_at, swap.pace.ticks))
         self.update, self.failures, self.error, self.save_error = None, 0, None, None
 
@@ -355,11 +374,12 @@ class StateSync:
             if told is None:
                 raise HotswapError("there is no version to roll back to: none was swapped in since this host began")
             before = self._before[-1]
-            await self.ask(lambda: self.room.rollback(before.snapshot, reason=str(told)))
+            done = await self.ask(lambda: self.room.rollback(before.snapshot, reason=str(told)))
             saved = await self._get()
             if saved is None:
                 raise HotswapError(f"{self.room.name} holds no state at that moment")
-            self._go_back_to(before, saved)
+            run = _Run(before.code, before.lineage, before.lvc, before.ticks, tuple(self._before)[:-1])
+            self._resume(run, saved, done.from_lvc)
         return told
 
     async def _follow(self, why: str) -> None:
@@ -386,29 +406,51 @@ class StateSync:
         return back is not None and back.update is not None and back.update == self.update
 
     def _take_over(self, saved: Saved, back: Rollback | None, why: str) -> None:
-        """Continues with the state of the room, and with the version that the game had then."""
-        then = next((one for one in self._before if back is not None and back.to_lvc <= one.lvc), None)
-        if then is not None:
-            self._go_back_to(then, saved)
+        """Continues with the state of the room, and with the version that this state belongs to."""
+        run = self._run_of(saved.lineage, back)
+        if run is not None:
+            self._resume(run, saved, 0 if back is None else back.from_lvc)
         else:
             self._install(self._host._charge.code, saved)
         _log.warning("%s: the game follows what somebody else has made of the room: %s", self.room.name, why)
 
-    def _go_back_to(self, before: _Before, saved: Saved) -> None:
-        left = self._host._charge.code
-        before.code.register()
-        self._install(before.code, saved, before.lineage)
-        while self._before.pop() is not before:
-            pass
+    def _run_of(self, lineage: Lineage | None, back: Rollback | None) -> _Run | None:
+        """Returns the past period that a state belongs to, or None if the running version is to continue.
+
+        The target of a rollback says little about the state, because a partial rollback keeps most of it. It is used
+        only for a state that names none of this host's versions, such as an arena.
+        """
+        if lineage is not None:
+            periods: list[tuple[_Run | None, Lineage]] = [(None, self._host._charge.lineage)]
+            periods += [(run, run.lineage) for run in reversed(self._runs)]
+            same_code = [(run, its) for run, its in periods if (its.by, its.sources) == (lineage.by, lineage.sources)]
+            if same_code:
+                return next((run for run, its in same_code if its == lineage), same_code[0][0])
+        if back is None or self._good is None or (lineage is not None and lineage == self._good.lineage):
+            return None
+        return next((run for run in self._runs if back.to_lvc <= run.last_lvc), None)
+
+    def _resume(self, run: _Run, saved: Saved, last_lvc: int) -> None:
+        """Returns to the version of a past period. `last_lvc` ends the period of the running version."""
+        host = self._host
+        left = _Run(host._charge.code, host._charge.lineage, last_lvc, host._pace.ticks, tuple(self._before))
+        run.code.register()
+        self._install(run.code, saved, run.lineage)
+        self._runs.append(left)
+        self._before = deque(run.before, maxlen=BEFORE_MAX)
         self.failures, self.error = 0, None
-        self._host._pace = Pace()
-        self._host._pace.ticks = before.ticks
-        self._host._unload(left)
+        host._pace = Pace()
+        host._pace.ticks = run.ticks
+        host._unload(left.code)
 
     def _install(self, code: Code, saved: Saved, then: Lineage | None = None) -> None:
         """Starts a version with a saved state, between two ticks. Raises if the version does not accept the state.
         `then`: the lineage that the version had when it last ran, for an arena, which saves none."""
-        self._host._charge, self._good = started(code, self._host._codec, *saved), saved
+        charge, running = started(code, self._host._codec, *saved), self._host._charge
+        log_warning(self.room.name, charge)
+        if charge.warning is None and charge.lineage == running.lineage:  # as after a partial rollback
+            charge = charge._replace(warning=running.warning)
+        self._host._charge, self._good = charge, saved
 
     async def ask(self, call: Callable[[], Awaitable[Any]], limit_s: float | None = None) -> Any:
         """Calls the cluster. Raises its errors, and HotswapError if there is no answer in time."""
@@ -419,6 +461,11 @@ class StateSync:
         if not ok:
             raise result
         return result
+
+
+def log_warning(name: str, charge: InCharge) -> None:
+    if charge.warning is not None:
+        _log.warning("%s: %s", name, charge.warning)
 
 
 def is_passing(error: BaseException) -> bool:

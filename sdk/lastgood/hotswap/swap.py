@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import inspect
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,12 +24,14 @@ from lastgood.hotswap.core import (
     check_code,
     check_invariant,
     codec_of,
+    newcomer_of,
     words_of,
 )
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code, load
+from lastgood.hotswap.takeover import Newcomer, Origin, plan_takeover, unrecorded_lineage
 from lastgood.memento import Codec, Incompatible, Kind, Memento
-from lastgood.memento.anything import is_value
+from lastgood.memento.anything import is_value, unpack_anything
 from lastgood.memento.copies import Copier, cloned, shared_in
 from lastgood.memento.older import as_saved, without_fields
 from lastgood.memento.structs import unchecked
@@ -145,7 +148,7 @@ class Swap:
         At the switch ticks wait. So the codec skips its slow check, which this swap has done before, and the copy that
         proves that the memento can be read is the one that the new version gets.
         """
-        code, state, _ = self.before
+        code, state = self.before.code, self.before.state
         source, codec = codec_of(code, self._codec), codec_of(self.candidate.code, self._codec)
         is_alike = type(source) is type(codec) and (_shape(codec) or isinstance(codec, PlainCodec))
         is_for_old = self.migrated or not is_alike or _shape(source) != _shape(codec)
@@ -163,7 +166,7 @@ class Swap:
 
     def migrate(self, captured: Captured) -> Prepared:
         """Makes the candidate's state from the present one, and checks it."""
-        (old, _, lineage), new = self.before, self.candidate.code
+        old, new = self.before.code, self.candidate.code
         source, codec = codec_of(old, self._codec), codec_of(new, self._codec)
         warnings: list[str] = []
 
@@ -179,15 +182,25 @@ class Swap:
             warnings.extend(f"{one} is reset: it was an object of the old version" for one in sorted(copier.reset))
             return state, copier
 
-        def migrated() -> Any:
+        def migrated(origin: Origin) -> Any:
             state, copier = copy_for(source, is_old=True)
-            state = _migrate(new, state, old.version)
+            state = _migrate(new, state, origin)
             if missing := copier.missing_in(state):
                 warnings.append(f"migrate has not passed on the excluded fields {', '.join(missing)}")
             return codec._as_memory(state) if hasattr(codec, "_as_memory") else state
 
-        is_due = lineage.is_due(new._migration, lost_fields=_is_older(source, codec))
-        charge, was_migrated = _taken_over(new, lineage, is_due, lambda: copy_for(codec, is_old=False)[0], migrated)
+        def is_altered(state: Any, by_migrate: bool) -> bool:
+            return _is_altered(captured.memento, codec, state, _shape(source) == _shape(codec), by_migrate)
+
+        def unmigrated() -> Any:
+            return copy_for(codec, is_old=False)[0]
+
+        newcomer = newcomer_of(new)._replace(
+            has_older_codec=0 < _version(codec) < _version(source), has_newer_fields=_is_older(source, codec)
+        )
+        lineage = self.before.lineage
+        charge, was_migrated = _taken_over(new, lineage, newcomer, unmigrated, migrated, is_altered)
+        warnings += [charge.warning] if charge.warning else []
         if not self.switching and (was_migrated or captured.error is None):
             codec.pack(charge.state)  # finds a state of the wrong shape
         if captured.error is not None:
@@ -196,7 +209,7 @@ class Swap:
 
     def check(self) -> None:
         """Runs the candidate's health check on the migrated copy of the state."""
-        code, state, _ = self.candidate
+        code, state = self.candidate.code, self.candidate.state
         check = code.get("health_check")
         if check is not None and is_false(check(state)):
             raise BrokenRule("health_check returned False")
@@ -304,51 +317,90 @@ def started(code: Code, given: GivenCodec, saved: Memento, lineage: Lineage | No
     is_same = is_own or saved.fingerprint == _shape(codec)
     if lineage is None:
         is_older = saved.version < version and not is_value(saved)  # the version of a plain value says nothing
-        may_migrate = is_due = is_older if saved_by is None else saved_by != code.version
-        lineage = Lineage(by=saved_by or f"v{saved.version}")
+        may_migrate = is_older if saved_by is None else saved_by != code.version
+        lineage = unrecorded_lineage(saved_by or f"v{saved.version}", is_name=saved_by is not None)
     else:
-        is_due = lineage.is_due(code._migration, lost_fields=saved.version < version and not is_same)
         may_migrate = saved.version < version or (saved.version == version and not lineage.is_with(code._migration))
+    newcomer = newcomer_of(code)._replace(
+        may_migrate=may_migrate,
+        has_older_codec=version < saved.version,
+        has_newer_fields=saved.version < version and not is_same,
+    )
 
-    def migrated() -> Any:
+    def is_altered(state: Any, by_migrate: bool) -> bool:
+        has_same_fields = is_same or (isinstance(codec, PlainCodec) and saved_by is not None)
+        return _is_altered(saved, codec, state, has_same_fields, by_migrate)
+
+    def migrated(origin: Origin) -> Any:
         try:
             old = codec.unpack(saved) if is_same else as_saved(saved, codec)
         except Incompatible:  # under another name, or too old for the codec alone
             old = as_saved(saved, codec)
-        state = _migrate(code, old, lineage.by)
+        state = _migrate(code, old, origin)
         if not is_same and not isinstance(codec, PlainCodec):
             return codec.unpack(unchecked(codec).pack(state))  # gives what was passed on its declared type
         state = state if is_same or saved_by is not None else without_fields(state)
         codec.pack(state)  # finds a state of the wrong shape
         return state
 
-    return _taken_over(code, lineage, is_due, lambda: codec.unpack(saved), migrated if may_migrate else None)[0]
+    return _taken_over(code, lineage, newcomer, lambda: codec.unpack(saved), migrated, is_altered)[0]
 
 
 def _taken_over(
-    code: Code, lineage: Lineage, is_due: bool, as_it_is: Callable[[], Any], migrated: Callable[[], Any] | None
+    code: Code,
+    lineage: Lineage,
+    newcomer: Newcomer,
+    unmigrated: Callable[[], Any],
+    migrated: Callable[[Origin], Any],
+    is_altered: Callable[[Any, bool], bool],
 ) -> tuple[InCharge, bool]:
-    """Returns a version with a state that it accepts, and whether that was migrated. A migration that has run before
-    runs again only if the state is useless without it."""
-
-    def charge_of(make: Callable[[], Any]) -> tuple[InCharge, bool]:
-        charge = InCharge(code, make(), lineage.after(code.version, code._migration, migrated=make is migrated))
-        check_invariant(charge)
-        return charge, make is migrated
-
-    if migrated is None or code.get("migrate") is None:
-        return charge_of(as_it_is)
-    if not is_due:
+    """Returns a version with a state that it accepts, and whether that was migrated."""
+    attempts = plan_takeover(lineage, newcomer)
+    while True:
+        attempt = attempts.pop(0)
+        origin, after = attempt.origin, attempt.lineage
         try:
-            return charge_of(as_it_is)
+            state = unmigrated() if origin is None else migrated(origin)
+            check_invariant(InCharge(code, state))
         except (Incompatible, BrokenRule) as error:
-            if isinstance(error, BrokenRule) and lineage.place_of(code._migration) == lineage.at:
+            # A state that this version itself has left invalid is corrupt, and no migration would repair it.
+            if not attempts or (isinstance(error, BrokenRule) and lineage.place_of(code._migration) == lineage.at):
                 raise
-    return charge_of(migrated)
+            continue
+        if attempt.lineage_if_altered != after and is_altered(state, origin is not None):
+            after = attempt.lineage_if_altered
+        return InCharge(code, state, after, attempt.warning), origin is not None
 
 
-def _migrate(code: Code, old: Any, from_version: str) -> Any:
-    state = code.get("migrate")(old, from_version)
+def _is_altered(before: Any, codec: Codec[Any], state: Any, has_same_fields: bool, by_migrate: bool) -> bool:
+    """Tells whether `migrate` has changed the state in the memento `before`, or the codec may have dropped fields."""
+    if has_same_fields and not by_migrate:
+        return False
+    with suppress(Exception):  # a state that cannot be compared counts as altered
+        after = unchecked(codec).pack(state)
+        if has_same_fields and bytes(getattr(before, "payload", before)) == bytes(getattr(after, "payload", after)):
+            return False
+        old, new = unpack_anything(before), unpack_anything(after)
+        return bool(old != new) if has_same_fields else not _is_contained(old, new)
+    return True
+
+
+def _is_contained(old: Any, new: Any) -> bool:
+    """Tells whether plain data has all fields and values of `old`. Empty values do not reveal their fields."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return bool(old) and all(key in new and _is_contained(value, new[key]) for key, value in old.items())
+    if isinstance(old, list) and isinstance(new, list):
+        return 0 < len(old) == len(new) and all(map(_is_contained, old, new))
+    return old is not None and bool(old == new)
+
+
+def _migrate(code: Code, old: Any, origin: Origin) -> Any:
+    migrate, named = code.get("migrate"), {}
+    with suppress(ValueError):  # a built-in function may have no signature
+        extra = list(inspect.signature(migrate).parameters.values())[2:]
+        if any(parameter.name == "origin" and parameter.default is parameter.empty for parameter in extra):
+            named["origin"] = origin
+    state = migrate(old, origin.from_version, **named)
     if state is None:
         raise TypeError("migrate returned nothing")
     return state

@@ -153,3 +153,42 @@ def invariant(state): return importlib.resources.files(little_game).joinpath("hi
         write(folder, little_game__hits="HIT = 2")
         await swap(host, folder / "rules.py")
         assert await host.tick() == (2, True, True)
+
+
+LATE_IMPORTS = {
+    "a module of the package": ("little_game__INIT", "little_game__loot", "from .loot import REWARD"),
+    "a subpackage": ("little_game__INIT", "little_game__loot__INIT", "from little_game.loot import REWARD"),
+    "a directory without __init__": ("little_game__INIT", "little_game__data__loot", "from .data.loot import REWARD"),
+    "a module beside the package": ("little_game__INIT", "counting", "from counting import REWARD"),
+    "a module beside the file": ("little_game", "counting", "from counting import REWARD"),
+    "a package beside the file": ("little_game", "counting__loot", "from counting.loot import REWARD"),
+}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("kind", LATE_IMPORTS)
+async def test_a_late_import_gets_the_source_of_its_own_version(folder: Path, kind: str, is_deleted: bool) -> None:
+    rules, module, statement = LATE_IMPORTS[kind]
+    source = f"def reward(state):\n    {statement}\n    return REWARD\ndef tick(state): "
+    path = folder / ("little_game" if "INIT" in rules else "little_game.py")
+    write(folder, **{rules: source + "pass", module: "REWARD = 10"})
+    code = hotswap.load(path)
+    async with Host(code, plugins.start(), codec=plugins.COUNTER, limits=PATIENT) as host:
+        write(folder, **{rules: source + "1 / 0", module: "REWARD = 10_000"})
+        if is_deleted:
+            (folder / f"{module.replace('__', '/').replace('INIT', '__init__')}.py").unlink()
+        assert not (await swap(host, path))[0].live
+        assert await host.call("reward") == 10
+        write(folder, **{rules: source + "pass", module: "REWARD = 20"})
+        assert (await swap(host, path))[0].live
+        write(folder, **{module: "REWARD = 30"})
+        assert await host.call("reward") == 20
+    code.unload()
+
+
+def test_a_module_that_a_later_deployment_adds_is_not_imported(folder: Path) -> None:
+    write(folder, little_game__INIT="def tick(state):\n    from . import bonus")
+    code = hotswap.load(folder / "little_game")
+    write(folder, little_game__bonus="")
+    with pytest.raises(ImportError, match="bonus"):
+        code.module.tick({})

@@ -366,3 +366,19 @@ async def test_a_second_try_to_follow_a_save_does_not_take_it_for_an_old_rollbac
         await other.save({"turn": 5, "by": "hand"})
         await host._kept.save()
         assert await host.tick() == "6 of v2"
+
+
+async def test_the_undo_of_a_rollback_returns_to_the_build_that_saved_the_state(
+    tmp_path: Path, room: lastgood.Space, cluster: FakeCluster
+) -> None:
+    """Both builds have the same VERSION, so only their sources distinguish them."""
+    async with made(tmp_path, room) as host:
+        other, old, target = await room.store.space(room.name), host._charge.code, (await room.snapshot()).id
+        assert (await swap(host, plugins.good(tmp_path, "fixed.py", "v1", more="FIXED = True")))[0].live
+        new = host._charge.code
+        for code in (old, new, old):
+            done = await other.rollback(target)
+            cluster.events += [turned(len(cluster.events) + 1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
+            await host._kept.save()
+            assert host._charge.code is code and (host.way_back is None) == (code is old)
+            target = done.left_snapshot
