@@ -17,7 +17,6 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from threading import get_ident
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -68,7 +67,7 @@ class Gate:
 
     def _wait_alone(self) -> None:
         """Waits until no thread is in `steady()`. The caller holds the lock before and after."""
-        if get_ident() in self._inside:
+        if threading.get_ident() in self._inside:
             raise ArenaError("this thread is inside steady(), so a snapshot or rollback would deadlock")
         self._waiting += 1
         try:
@@ -81,7 +80,7 @@ class Gate:
     @contextmanager
     def steady(self) -> Iterator[None]:
         """Keeps snapshots and rollbacks out of the block. A thread may enter it again."""
-        me = get_ident()
+        me = threading.get_ident()
         with self.lock:
             if self._waiting and me not in self._inside:
                 free = self._changed.wait_for(lambda: not self._waiting, self.wait_s)

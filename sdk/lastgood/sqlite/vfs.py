@@ -6,6 +6,8 @@ import asyncio
 import os
 import re
 import secrets
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -14,8 +16,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from struct import Struct
-from threading import get_ident
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, Final, NamedTuple, NoReturn
 from weakref import WeakSet
 
@@ -109,7 +110,7 @@ class Patience:
         """Tells SQLite whether to try again, after it did not get a lock at the beginning of a transaction."""
         again, self._again = self._again, None
         if again is None:  # the lock of a local file
-            sleep(0.01)
+            time.sleep(0.01)
             return times * 0.01 < self.timeout_s
         return again
 
@@ -228,7 +229,7 @@ class LiveFile(PagesFile):
         would wait for itself. Then the first commit wins."""
         place = self.space.name, self.space.uid
         writer = _WRITERS.get(place)
-        if writer is not None and writer.thread == get_ident():
+        if writer is not None and writer.thread == threading.get_ident():
             return None
         self._lease = WriteLease(self.space)  # now, since an interrupt may come right after it was granted
         try:
@@ -496,7 +497,7 @@ class WriteLease:
         self._goes_on = True
         self._ended = False
         self._commit: asyncio.Task[Written] | None = None
-        self.thread = get_ident()
+        self.thread = threading.get_ident()  # looked up now, because gevent may patch it after this import
 
     def take(self, wait_s: float) -> Taken | None:
         """Waits for the lease. `taken` of the answer says whether it was granted; the rest describes the space.
