@@ -721,7 +721,7 @@ type Version struct{ Epoch, LVC int64 }
 func (r *Room) Watch(ctx context.Context, changed func(Version)) error {
 	for since, seen := "", (Version{}); ; {
 		path := "/watch?space=" + url.QueryEscape(r.name) + since
-		resp, err := r.client.call(ctx, request{method: "GET", path: path, timeout: 2 * attemptTime})
+		resp, err := r.client.call(ctx, request{method: "GET", path: path})
 		var found struct {
 			Index  int64
 			Spaces []Version
@@ -734,7 +734,7 @@ func (r *Room) Watch(ctx context.Context, changed func(Version)) error {
 		} else if err != nil {
 			return err
 		}
-		if since = fmt.Sprint("&wait=10s&index=", found.Index); found.Spaces == nil {
+		if since = fmt.Sprint("&wait=5s&index=", found.Index); found.Spaces == nil {
 			since = "" // the index is too old, so start again
 		}
 		for _, now := range found.Spaces {

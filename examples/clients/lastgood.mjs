@@ -168,8 +168,8 @@ class Room {
   async *watch({ signal } = {}) {
     for (let since = '', seen; !signal?.aborted;) {
       const path = `/watch?space=${encodeURIComponent(this.#name)}${since}`;
-      const { value } = must(await this.#client.call('GET', path, { timeoutMs: 20_000, signal }));
-      since = value.spaces === null ? '' : `&index=${value.index}&wait=10s`; // null: the index is too old, so start again
+      const { value } = must(await this.#client.call('GET', path, { signal }));
+      since = value.spaces === null ? '' : `&index=${value.index}&wait=5s`; // null: the index is too old, so start again
       for (const { epoch, lvc } of value.spaces ?? []) {
         if (seen !== (seen = `${epoch} ${lvc}`)) yield { epoch, lvc };
       }

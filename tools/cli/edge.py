@@ -12,12 +12,14 @@ import io
 import json
 import os
 import signal
+import socket
 import ssl
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import IO, Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
@@ -26,6 +28,7 @@ from lastgood_server.cluster.units import decode_text
 PIECE_BYTES: Final = 1024 * 1024  # the most that nodes send in one answer, and so with a digest
 CHUNK_BYTES: Final = 64 * 1024
 RETRY_S_MAX: Final = 300.0
+STALL_S: Final = 3.0  # silence after which a node is probed, and the time limit of the probe
 SAVED: Final = (b"LGST", b"LGMM")  # first bytes of saved objects (lastgood/memento)
 BUSY: Final = frozenset({429, 500, 502, 503, 504})
 ELSEWHERE: Final = frozenset({307, 421})
@@ -67,13 +70,42 @@ class Refused(Exception):
         self.status, self.nodes = status, nodes
 
 
+class _PatientReader(io.RawIOBase):
+    """Reads a response, and waits beyond the timeout of the socket for as long as `is_slow(silent_s)` is true."""
+
+    def __init__(self, sock: socket.socket, is_slow: Callable[[float], bool]) -> None:
+        self._sock, self._is_slow = sock, is_slow
+        self._file = sock.makefile("rb", 0)  # keeps the socket open until the response is closed
+
+    def makefile(self, mode: str) -> io.BufferedReader[Any]:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        began_s = time.monotonic()
+        while True:
+            try:
+                return self._sock.recv_into(buffer)
+            except TimeoutError:
+                if not self._is_slow(time.monotonic() - began_s):
+                    raise
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
 class Link:
-    """Connects to one node at a time, whichever answers."""
+    """Connects to one node at a time, whichever answers. Leaves a hung node and waits for a slow one, with the policy
+    of `lastgood/connection/liveness.py`."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
         self._urls, self._at = job.endpoints, 0
         self._open: http.client.HTTPConnection | None = None
+        self._stall_s = min(STALL_S, job.timeout_s)
 
     def ask(self, path: str, **query: object) -> Any:
         """Requests a JSON document. Raises NoLink, Refused."""
@@ -93,7 +125,11 @@ class Link:
         while left:
             left, fresh = left - 1, self._open is None
             try:
-                return self._once(into, whole.copy(), target)
+                began_s = time.monotonic()
+                fetched = self._once(into, whole.copy(), target)
+                if fresh:  # a slow network keeps the time that it needs
+                    self._stall_s = min(self._stall_s, max(STALL_S, 2 * (time.monotonic() - began_s)))
+                return fetched
             except Refused as error:
                 nodes = [url for url in error.nodes if self._may_ask(url)]
                 if not nodes and error.status not in BUSY:
@@ -105,10 +141,12 @@ class Link:
             except (OSError, http.client.HTTPException) as error:
                 into.seek(start)
                 into.truncate()
-                why = error
+                why, fresh = error, fresh or isinstance(error, TimeoutError)
             self.close()
             if fresh:  # a connection that was kept may have been closed
                 self._at += 1
+        if isinstance(why, TimeoutError):  # if all nodes seem to hang, the network may be slow
+            self._stall_s = min(2 * self._stall_s, self._job.timeout_s)
         raise NoLink(f"{self._url}: {str(why) or type(why).__name__}")
 
     @property
@@ -127,6 +165,7 @@ class Link:
 
     def _once(self, into: IO[bytes], whole: Any, target: str) -> tuple[str, Any]:
         self._open = self._open or self._connection()
+        self._open.response_class = self._response  # type: ignore[assignment]
         headers = {"Want-Content-Digest": "sha-256=1"}
         if self._job.token_file is not None:
             with open(self._job.token_file, "rb") as file:
@@ -149,9 +188,23 @@ class Link:
             )
         return answer.getheader("ETag", ""), whole
 
+    def _response(self, sock: socket.socket, method: str) -> http.client.HTTPResponse:
+        return http.client.HTTPResponse(_PatientReader(sock, self._is_slow), method=method)  # type: ignore[arg-type]
+
+    def _is_slow(self, silent_s: float) -> bool:
+        """Tells whether to keep waiting for a silent node: the timeout has not passed, and it responds to a probe."""
+        if silent_s >= self._job.timeout_s:
+            return False
+        try:
+            with closing(self._connection()) as probe:
+                probe.request("GET", "/livez")
+                return probe.getresponse().status not in BUSY
+        except (OSError, http.client.HTTPException):
+            return False
+
     def _connection(self) -> http.client.HTTPConnection:
         parts = urlsplit(self._url)
-        host, port, timeout_s = parts.hostname or "", parts.port, self._job.timeout_s
+        host, port, timeout_s = parts.hostname or "", parts.port, self._stall_s
         if parts.scheme == "http":
             return http.client.HTTPConnection(host, port, timeout=timeout_s)
         trusted = ssl.create_default_context(cafile=self._job.cafile)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from lastgood import requests
 from lastgood.answers import Happening
+from lastgood.api.events import POSITION_COMMENT
 from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, FallenBehind, Reply, parse_wait_ms
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.conditions import refusal, unwrap
@@ -22,6 +23,7 @@ from lastgood_server.node.machine import StateMachine
 EVENTS_A_TICK: Final = 100  # written to a stream at once
 # A stream ends after this time without events if no leader is known, so that its reader tries another node.
 LEADERLESS_S: Final = 3.0
+POSITION_S: Final = 2.0  # a stream without events reports its position after this time, plus up to LEADERLESS_S
 EVENT_WAITS_MAX: Final = 4_000  # long polls; each is a task that runs again at every event
 
 
@@ -91,9 +93,13 @@ class EventReads:
 
     async def _follow(self, cursor: _EventCursor, first: list[AnyEvent]) -> AsyncIterator[bytes]:
         found: list[AnyEvent] | Answer = first
+        now, position_due_at = asyncio.get_running_loop().time, 0.0
         while not isinstance(found, Answer):
             if found:
                 yield b"".join(map(self._lines.line, found))
+            elif now() >= position_due_at:
+                position_due_at = now() + POSITION_S
+                yield f"{POSITION_COMMENT}{cursor.after}\n\n".encode()
             else:
                 led = self._replica.leader is not None  # a removed node has none; a new leader is an event
                 woken = await self._feed.wait(LEADERLESS_S)
@@ -110,17 +116,17 @@ class _EventCursor:
         self._feed, self._machine = feed, machine
         self._types = frozenset(args.types.split(",")) if args.types else None
         self._space = args.space
-        self._after = after
+        self.after = after
         self._own_after = feed.own_count
 
     def take(self, limit: int) -> list[AnyEvent] | Answer:
         """Returns the next events, replicated ones first; a problem if some of them are no longer kept."""
         newest = self._machine.event_seq
-        found = self._machine.events(self._after, types=self._types, space=self._space, limit=limit)
+        found = self._machine.events(self.after, types=self._types, space=self._space, limit=limit)
         if isinstance(found, Refusal):
             return refusal(found)
         # Also moves past events that the filter leaves out; else the resume point would be no longer kept some day.
-        self._after = found[-1].seq if len(found) == limit else max(newest, self._after)
+        self.after = found[-1].seq if len(found) == limit else max(newest, self.after)
         return [*found, *self._own_events()]
 
     def _own_events(self) -> list[dict[str, Any]]:

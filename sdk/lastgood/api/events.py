@@ -111,6 +111,11 @@ class EventBody(Struct):
     address: str | UnsetType = UNSET
 
 
+POSITION_COMMENT: Final = ": position "
+"""Begins a comment in an event stream. The `seq` that follows is a resume point. Nodes from release 0.7.0 on send one
+at least every 5 s while there are no events."""
+
+
 @operation("GET", "/v1/events", Role.READ, list[EventBody], "gone", *READ, content="events", reach="named")
 class GetEvents(Request, kw_only=True):
     """Returns events, or streams them as server-sent events if the `Accept` header requests it.

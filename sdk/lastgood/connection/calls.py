@@ -13,6 +13,7 @@ import random
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
@@ -86,6 +87,8 @@ class Seats:
 Decode = Callable[[Any], Any]
 
 _RETRIED: Final = frozenset({"no_leader", "installing", "unknown_outcome", "rate_limited", "internal"})
+DECIDED: Final = frozenset({404, 409, 410, 412, 416})
+"""Statuses of refusals that every node would give."""
 TOGETHER_BYTES: Final = 512 * 1024
 """Limit for the calls in one message; a larger call is sent alone. A node takes more than twice as long for 1 MiB of
 a 3 MiB message as for a message of 1 MiB."""
@@ -190,6 +193,8 @@ class Calls:
         self._later: list[Call] = []
         self._open: dict[int, Call] = {}
         self._open_on: dict[int, int] = {}
+        self._left: dict[int, dict[int, Call]] = {}
+        """By link and number: calls that were queued again, although their first attempt may still be answered."""
         self._next_id = 1
         self._seats = Seats()
         self._opening: Call | None = None
@@ -230,6 +235,10 @@ class Calls:
     def open_on(self, link: int) -> int:
         """Returns how many calls were sent over `link` and are not answered."""
         return self._open_on.get(link, 0)
+
+    def awaits(self, link: int) -> bool:
+        """Tells whether a response on `link` could still decide a call."""
+        return self.open_on(link) > 0 or any(not call.slot.done() for call in self._left.get(link, {}).values())
 
     def is_overdue(self, link: int, silent_s: float) -> bool:
         """Tells whether a call on `link` has lost half of its time, if nothing was answered for `silent_s`."""
@@ -349,9 +358,10 @@ class Calls:
     # ------------------------------------------------------------ answers
 
     def answered(self, number: int, status: int, body: Any, now: float) -> None:
-        """Takes an answer; `body` is msgpack. Answers to calls that are no longer open are ignored."""
+        """Takes an answer; `body` is msgpack. Answers to calls that have ended are ignored."""
         call = self._open.pop(number, None)
         if call is None:
+            self._answered_late(number, status, body)
             return
         self._open_on[call.link] -= 1
         if status >= 400:
@@ -360,6 +370,23 @@ class Calls:
         self._bad_since = None
         if call.changing:
             self._release(call)
+        self._succeed(call, body)
+
+    def _answered_late(self, number: int, status: int, body: Any) -> None:
+        """Takes the response to an attempt on a link that was left. The retry still holds the sequence number, and
+        releases it when it ends."""
+        call = next((calls.pop(number) for calls in self._left.values() if number in calls), None)
+        if call is None or call.slot.done():
+            return
+        if status < 400:
+            self._succeed(call, body)
+        elif status in DECIDED and not call.changing:  # the retry of a change may still be applied
+            with suppress(*UNREADABLE):
+                error = from_problem(status, _decode_problem(body), changing=False)
+                if not _OLDER.search(str(error)):
+                    call.slot.set_exception(error)
+
+    def _succeed(self, call: Call, body: Any) -> None:
         if call.slot.done():
             return
         try:
@@ -456,8 +483,16 @@ class Calls:
 
     # ------------------------------------------------------------ links and time
 
+    def leave(self, link: int) -> None:
+        """Queues the open calls of a silent link again, but still accepts its responses until it is `lost`."""
+        calls = {number: call for number, call in self._open.items() if call.link == link}
+        earlier = self._left.get(link, {})
+        self.lost(link)
+        self._left[link] = earlier | calls
+
     def lost(self, link: int) -> None:
         """Moves the open calls of a broken link to the head of the queue, in the order in which they were sent."""
+        self._left.pop(link, None)
         self._open_on.pop(link, None)
         numbers = [number for number, call in self._open.items() if call.link == link]
         for number in reversed(numbers):

@@ -9,8 +9,9 @@ import random
 import re
 import socket
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
@@ -18,7 +19,9 @@ import aiohttp
 import msgspec
 from aiohttp.abc import AbstractStreamWriter
 
+from lastgood.connection.calls import DECIDED
 from lastgood.connection.endpoints import Allegiance, Endpoints, Trust, why_not
+from lastgood.connection.liveness import is_alive
 from lastgood.connection.lookout import LATE_S
 from lastgood.connection.stream import Timing
 from lastgood.connection.tracing import onward
@@ -27,7 +30,6 @@ from lastgood.names import in_ascii
 from lastgood.requests import Request
 
 _RETRIED: Final = frozenset({429, 500, 503, 504})
-_DECIDED: Final = frozenset({404, 409, 410, 412, 416})
 _ATTEMPTS_500_MAX: Final = 3
 _PIECE_BYTES: Final = 64 * 1024
 _AT_ONCE: Final = 64
@@ -88,32 +90,41 @@ class Body(aiohttp.BytesIOPayload):
 
 
 class _Attempt:
-    """One request to one node. Ends with TimeoutError after `patience_s` without progress, and at `deadline`."""
+    """One request to one node."""
 
-    def __init__(self, patience_s: float, deadline: float) -> None:
+    def __init__(self) -> None:
         self.sent = False
         """Whether a part of the body was sent, so that the node may have done what it asks for."""
+        self.is_slow = False
+        """Whether the node was silent on this request, but passed its last probe."""
         self._now = asyncio.get_running_loop().time
-        self._patience_s = patience_s
-        self._deadline = deadline
         self._moved_at = self._now()
-        self._silence = asyncio.timeout_at(self._until())
-
-    def _until(self) -> float:
-        return min(self._deadline, self._moved_at + self._patience_s)
+        self._hurried = asyncio.Event()
 
     def hurry(self) -> None:
         """Goes on only while there is progress, because the node may be a leader that was replaced."""
-        self._patience_s = min(self._patience_s, LATE_S)
-        self._set_timer()
+        self._hurried.set()
+
+    async def until_hung(self, probe: Callable[[float], Awaitable[bool]], patience_s: float) -> None:
+        """Returns when the request has made no progress for `patience_s`, and the node has failed a probe."""
+        while True:
+            await self.until_silent(patience_s / 2)
+            moved_at = self._moved_at
+            self.is_slow = await probe(patience_s / 2) or self._moved_at != moved_at
+            if not self.is_slow:
+                return
+            await asyncio.sleep(patience_s / 2)
+
+    async def until_replaced(self) -> None:
+        await self._hurried.wait()
+        await self.until_silent(LATE_S)
+
+    async def until_silent(self, silence_s: float) -> None:
+        while (left_s := self._moved_at + silence_s - self._now()) > 0:
+            await asyncio.sleep(left_s)
 
     def _moved(self) -> None:
         self._moved_at = self._now()
-        self._set_timer()
-
-    def _set_timer(self) -> None:
-        with suppress(RuntimeError):  # the attempt has ended, and the sender of the body does not know yet
-            self._silence.reschedule(self._until())
 
     def _sending(self) -> None:
         self.sent = True
@@ -122,10 +133,7 @@ class _Attempt:
     async def run(self, http: aiohttp.ClientSession, method: str, url: str, body: bytes | None, **rest: Any) -> Reply:
         payload = None if body is None else Body(body, self._sending)
         try:
-            async with (
-                self._silence,
-                http.request(method, url, data=payload, allow_redirects=False, **rest) as response,
-            ):
+            async with http.request(method, url, data=payload, allow_redirects=False, **rest) as response:
                 self._moved()
                 pieces = []
                 async for piece in response.content.iter_any():
@@ -139,9 +147,16 @@ class _Attempt:
 
 
 class _Course:
-    """Chooses the node for each attempt of one request: the current one, unless another has told of a new leader."""
+    """Chooses the node for each attempt of one request: the current one, unless another has told of a new leader.
 
-    def __init__(self, endpoints: Endpoints) -> None:
+    Attempts continue after the client has moved on, so that a slow node can still deliver the response.
+    """
+
+    def __init__(self, endpoints: Endpoints, *, changing: bool) -> None:
+        self.tasks: list[asyncio.Task[Any]] = []
+        self.late: asyncio.Future[tuple[str, Reply]] = asyncio.get_running_loop().create_future()
+        """The first conclusive response to an attempt that was left, with the URL of its node."""
+        self._changing = changing
         self._endpoints = endpoints
         self._attempt: _Attempt | None = None
         self._url = self._told = ""
@@ -156,6 +171,13 @@ class _Course:
         self._told = url
         if self._attempt is not None and url != self._url:
             self._attempt.hurry()
+
+    def take_late(self, url: str, task: asyncio.Task[Reply]) -> None:
+        if task.cancelled() or task.exception() is not None or self.late.done():
+            return
+        # The refusal of a change is not conclusive, because a later attempt may still be applied.
+        if task.result().status == 200 or (task.result().status in DECIDED and not self._changing):
+            self.late.set_result((url, task.result()))
 
 
 class HttpClient:
@@ -216,13 +238,16 @@ class HttpClient:
                 await self._places.acquire()
         except TimeoutError:
             raise Unavailable(f"the deadline passed while waiting for {_AT_ONCE} other requests in flight") from None
+        course = _Course(self._endpoints, changing=changing)
         try:
             headers = {**(headers or {}), **onward()}
-            course = _Course(self._endpoints)
             with self._watching(course.turn_to):
                 return await self._try(method, path, body, changing, deadline, course, params=params, headers=headers)
         finally:
             self._places.release()
+            for task in course.tasks:
+                task.cancel()
+            await asyncio.gather(*course.tasks, return_exceptions=True)
 
     async def _try(
         self, method: str, path: str, body: bytes | None, changing: bool, deadline: float, course: _Course, **rest: Any
@@ -234,13 +259,14 @@ class HttpClient:
         last: LastgoodError = Unavailable("no endpoint was tried")
         while True:
             patience_s = self._patience_s(attempts, deadline - loop.time())
-            attempt = _Attempt(patience_s, deadline)
+            attempt = _Attempt()
             url = course.begin(attempt)
             try:
                 # Connecting gets less than `patience_s`, so a timeout of `patience_s` implies a connection.
                 connecting = aiohttp.ClientTimeout(total=None, sock_connect=min(self._timing.connect_s, patience_s / 2))
                 rest |= {"timeout": connecting, "ssl": self._trust.now()}
-                reply = await attempt.run(self._http, method, url + path, body, **rest)
+                course.tasks.append(task := loop.create_task(attempt.run(self._http, method, url + path, body, **rest)))
+                url, reply = await self._response(url, attempt, task, course, patience_s, started, deadline)
                 if reply.status == 200:
                     return reply
                 answered = True
@@ -251,27 +277,66 @@ class HttpClient:
                 spent = reply.status == 500 and attempts + 1 >= _ATTEMPTS_500_MAX
                 if reply.status not in _RETRIED or spent:
                     # A successor of the cluster knows nothing of earlier requests, so its answer decides nothing.
-                    decided = reply.status in _DECIDED and self._allegiance.told == cluster
+                    decided = reply.status in DECIDED and self._allegiance.told == cluster
                     raise _final(last, maybe and not decided)
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 maybe = maybe or (changing and attempt.sent)
+                if attempt.is_slow and type(error) is TimeoutError:  # the node is reachable
+                    answered, led_at = True, loop.time()
                 last = Unavailable(why_not(url, error))
                 if type(error) is TimeoutError and not changing:
-                    last = NoAnswer(f"{url} did not respond within {patience_s:.2g} s (timeout_s, stall_s)")
+                    last = NoAnswer(f"{url} did not respond within {loop.time() - started:.2g} s (timeout_s, stall_s)")
             self._endpoints.advance(url)
             attempts += 1
             now = loop.time()
             delay = min(0.5, 0.03 * 2 ** min(attempts, 5)) * (0.5 + self._chance.random() / 2)
             silent = not answered and attempts >= len(self._endpoints)
             useless = (silent or isinstance(last, NoLeader)) and now - led_at >= self._timing.unreachable_s
-            if (useless and not maybe) or now + delay >= deadline:
+            if useless and not maybe:
                 raise _final(last, maybe)
-            await asyncio.sleep(delay)
-            if self._http.closed:
+            is_last = now + delay >= deadline
+            if not is_last or not all(task.done() for task in course.tasks):
+                await asyncio.wait({course.late}, timeout=max(0.0, min(delay, deadline - now)))
+            if course.late.done():
+                url, reply = course.late.result()
+                if reply.status == 200:
+                    return reply
+                raise error_of(url, reply, changing)
+            if is_last or self._http.closed:
                 raise _final(last, maybe)
 
+    async def _response(
+        self,
+        url: str,
+        attempt: _Attempt,
+        task: asyncio.Task[Reply],
+        course: _Course,
+        patience_s: float,
+        started: float,
+        deadline: float,
+    ) -> tuple[str, Reply]:
+        """Waits for the response to this or an earlier attempt. Raises TimeoutError when it is time to ask the next
+        node (see `liveness.py`), and the error of this attempt."""
+        loop = asyncio.get_running_loop()
+        reasons_to_leave = [
+            loop.create_task(attempt.until_hung(partial(is_alive, self._http, url, self._trust), patience_s)),
+            loop.create_task(attempt.until_silent(max(patience_s, (deadline - started) / 2))),
+            loop.create_task(attempt.until_replaced()),
+        ]
+        course.tasks += reasons_to_leave
+        awaited: list[asyncio.Future[Any]] = [task, course.late, *reasons_to_leave]
+        await asyncio.wait(awaited, timeout=max(0.0, deadline - loop.time()), return_when=asyncio.FIRST_COMPLETED)
+        for reason in reasons_to_leave:
+            reason.cancel()
+        if course.late.done():
+            return course.late.result()
+        if task.done():
+            return url, task.result()
+        task.add_done_callback(partial(course.take_late, url))
+        raise TimeoutError
+
     def _patience_s(self, attempts: int, left_s: float) -> float:
-        """Returns how long the next attempt may go without progress.
+        """Returns how long the next attempt may go without progress, unless its node passes a probe.
 
         In the first round each endpoint gets a share of the time until the deadline. Later rounds allow more, for
         requests that take any node long.

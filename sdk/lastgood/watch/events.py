@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import aiohttp
 import msgspec
 
 from lastgood.answers import Event, Rollback, SpaceInfo, event_of, rollback_of
+from lastgood.api.events import POSITION_COMMENT
 from lastgood.connection.endpoints import Endpoints, Trust, why_not
 from lastgood.connection.http_client import Reply, error_of
+from lastgood.connection.liveness import is_alive
 from lastgood.connection.stream import Timing
 from lastgood.errors import Gone, LastgoodError, Unavailable
 from lastgood.protocols import Handle
 
 _HEAD_S_MAX: Final = 3.0  # a node sends the header at once, with or without events
-_SILENCE_S_MAX: Final = 40.0  # nodes send a comment every 15 s
+# A node that passes probes is left after these times, because a load balancer may send probes to another node.
+_SILENCE_S_MAX: Final = 10.0  # nodes report their position at least every 5 s
+_OLDER_SILENCE_S_MAX: Final = 40.0  # releases before 0.7.0 send a comment every 15 s
 
 
 class SseParser:
@@ -57,15 +63,19 @@ async def follow(
     """Yields events without end. See `Store.events`."""
     loop = asyncio.get_running_loop()
     failures, failing_since = 0, 0.0
+    head_s = min(_HEAD_S_MAX, timing.stall_s)
     while True:
-        url = endpoints.current
+        url, response = endpoints.current, None
+        probe = partial(is_alive, http, url, trust, min(_HEAD_S_MAX, timing.stall_s / 2))
         try:
-            async with await _ask(http, url, timing, trust, _params(space, types, after)) as response:
+            async with await _ask(http, url, timing, trust, _params(space, types, after), head_s) as response:
                 await _check(url, response)
-                failures = 0
-                parser = SseParser()
-                async for line in response.content:
-                    got = parser.feed(line.decode().rstrip("\r\n"))
+                failures, head_s = 0, min(_HEAD_S_MAX, timing.stall_s)
+                parser, lines = SseParser(), _Lines(response.content, probe, timing.stall_s)
+                while (line := await lines.read()) is not None:
+                    if line.startswith(POSITION_COMMENT):
+                        after, lines.silence_s_max = int(line.removeprefix(POSITION_COMMENT)), _SILENCE_S_MAX
+                    got = parser.feed(line)
                     if got is None:
                         continue
                     event = event_of(msgspec.json.decode(got[1]))
@@ -75,6 +85,8 @@ async def follow(
             reason = f"{url}: the stream ended"
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             reason = why_not(url, error)
+            if type(error) is TimeoutError and response is None and head_s < timing.timeout_s and await probe():
+                failures, head_s = 0, 3 * head_s  # the node is slow, not unreachable
         if http.closed:
             raise RuntimeError("this client is closed")
         endpoints.advance(url)
@@ -87,16 +99,47 @@ async def follow(
         await asyncio.sleep(min(0.5, 0.05 * 2 ** min(failures, 4)))
 
 
+class _Lines:
+    """Reads the lines of an event stream, and probes its node while the stream is silent."""
+
+    def __init__(self, content: aiohttp.StreamReader, probe: Callable[[], Awaitable[bool]], stall_s: float) -> None:
+        self.silence_s_max = _OLDER_SILENCE_S_MAX
+        self._content, self._probe, self._stall_s = content, probe, stall_s
+        self._lines = deque[bytes]()
+        self._incomplete = b""
+
+    async def read(self) -> str | None:
+        """Returns the next line, or None at the end of the stream. Raises TimeoutError if the node hangs."""
+        silent_s = 0.0
+        while not self._lines:
+            wait_s = min(self._stall_s, self.silence_s_max - silent_s)
+            try:
+                async with asyncio.timeout(wait_s):
+                    piece = await self._content.readany()
+            except TimeoutError:
+                silent_s += wait_s
+                if silent_s < self.silence_s_max and await self._probe():
+                    continue
+                if not (piece := self._content.read_nowait()):
+                    raise
+            if not piece:
+                return None
+            *lines, self._incomplete = (self._incomplete + piece).split(b"\n")
+            self._lines += lines
+            silent_s = 0.0
+        return self._lines.popleft().decode().rstrip("\r")
+
+
 async def _ask(
-    http: aiohttp.ClientSession, url: str, timing: Timing, trust: Trust, params: dict[str, str]
+    http: aiohttp.ClientSession, url: str, timing: Timing, trust: Trust, params: dict[str, str], head_s: float
 ) -> aiohttp.ClientResponse:
     """Opens the event stream of a node. A hanging node still accepts connections, so the header must come soon."""
-    async with asyncio.timeout(min(_HEAD_S_MAX, timing.stall_s)):
+    async with asyncio.timeout(head_s):
         return await http.get(
             f"{url}/v1/events",
             params=params,
             headers={"Accept": "text/event-stream"},
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=timing.connect_s, sock_read=_SILENCE_S_MAX),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=timing.connect_s),
             allow_redirects=False,
             ssl=trust.now(),
         )
