@@ -92,7 +92,7 @@ def _files_of(place: Path) -> dict[Path, bytes]:
     """Reads all source files of the rules, because a deployment may replace them before they are imported."""
     if not place.is_dir():
         return {place: place.read_bytes()}
-    files = {}
+    files: dict[Path, bytes] = {}
     for directory, inner, names in os.walk(place, followlinks=True):
         here = Path(directory)
         if here.is_symlink() and any(map(here.samefile, here.parents)):  # a cycle of links
