@@ -45,7 +45,7 @@ async def follow(leader: str | None, events: object = ()) -> int:
     stream = await EventReads(None, machine=machine, feed=feed, replica=SimpleNamespace(leader=leader)).subscribe(
         GetEvents(index=0)
     )
-    assert [events async for events in stream] == []
+    assert {piece async for piece in stream} == {b": position 0\n\n"}
     return feed.waits_left
 
 
