@@ -130,6 +130,13 @@ class Limited:
         moments = [moment for moment in given if isinstance(moment, str)]
         found = [self._owns(prefixes, moment) for moment in moments]
         if args.prefix is None and args.names is UNSET and not (found and all(one and all(one) for one in found)):
+            if [*map(is_undo, moments)] == [True] and found == [set()]:
+                raise ProblemError(
+                    "not_found",
+                    f"the undo {moments[0]!r} is no longer retained, or never existed. The cluster keeps a limited "
+                    "number of bulk snapshots for all services together; roll back your prefix to a time just before "
+                    "that rollback instead",
+                )
             why = "specify `prefix` or `names`. They may be omitted only for your own undo label or update ID"
             raise ProblemError("forbidden", with_limits(prefixes, why))
         for moment, owned in zip(moments, found, strict=True):

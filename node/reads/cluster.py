@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import WATCH_INDEX_JUMPS
 from lastgood_server.node.log.results import EventRecord, Refusal, Replayed
 from lastgood_server.node.reads.failures import failure_of, places_of
 from lastgood_server.node.reads.reader import Reader
+from lastgood_server.node.reads.scope import names_below
 from lastgood_server.node.state.idempotency import KeyRow
 from lastgood_server.node.tables.lineage import JUMP, recoveries
 
@@ -53,6 +54,10 @@ class ClusterReader(Reader):
     def rare_events(self) -> Iterable[EventRecord]:
         """Kept events without those of snapshots, oldest first."""
         return self.registry.events.other_ring
+
+    def name_slices(self, prefix: str) -> Iterator[list[str] | None]:
+        """Finds the names of the spaces that begin with a prefix."""
+        yield (yield from names_below(self.registry, prefix))
 
     # ------------------------------------------------------------ requests
 

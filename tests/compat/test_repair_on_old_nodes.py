@@ -27,3 +27,11 @@ def test_a_repair_with_steps_and_its_undo(release: str, tmp_path: Path) -> None:
         assert room.load() == {"gold": 5, "seen": [[3, 1], [4, 2]]}
         store.undo_repair("old")
         assert room.load() == {"gold": 5}
+
+        def overtaken(case):  # often enough for a pause, which these nodes do not support
+            if case["now"]["gold"] < 11:
+                room.save({"gold": case["now"]["gold"] + 1})
+            return {"gold": -case["now"]["gold"]}
+
+        assert store.repair("busy", overtaken, names=[room], since="lvc:2").left == {}
+        assert room.load() == {"gold": -11}

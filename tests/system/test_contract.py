@@ -64,6 +64,7 @@ ROWS = [
     ("takeOver", "POST", "/v1/spaces/{room}/owner", {"leave": True}, 200),
     ("watchSpaces", "GET", "/v1/watch?prefix={room}", None, 200),
     ("watchSpaces", "GET", "/v1/watch?space={room}&index=1&wait=1ms", None, 200),
+    ("pauseWrites", "POST", "/v1/spaces/{room}/pause", {"tx_id": "t", "seconds": 0.01}, 204),
     ("takeTurn", "POST", "/v1/spaces/{room}/turn", {"holder": "h", "wait_s": 0}, 200),
     ("getData", "GET", "/v1/spaces/{room}/data", None, 200),
     ("getData", "GET", "/v1/spaces/{room}/data?offset=4096&length=10&at_lvc=3", None, 200),

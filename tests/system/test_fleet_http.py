@@ -110,6 +110,7 @@ OF_HOME = {
     "putData": ("offset=0", b"x"),
     "postTx": {"size": 1},
     "postJointTx": {"tx_id": "7" * 32, "parts": [{"space": "{space}", "size": 1}, {"space": "{other}", "size": 1}]},
+    "pauseWrites": {"tx_id": "t", "seconds": 0.01},
     "takeTurn": {"holder": "h", "wait_s": 0},
     "getMoment": "at=lvc:1",
     "putState": {"gold": 18},

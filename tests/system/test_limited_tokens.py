@@ -21,6 +21,7 @@ from lastgood.api import OPERATIONS
 from lastgood.api.operation import APPLIED_KEYS
 from lastgood_server.cluster.security.rights import names_in, parts_of
 from lastgood_server.cluster.security.tokens import token_line
+from lastgood_server.node.tables.bulk import OPERATIONS_MAX
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import fetch
@@ -57,7 +58,7 @@ NAMES = {
 KEY_PREFIX = {"prefix": ("game/", "shop", "game", "", "room-")}
 NEEDED = {"a": "@good", "b": "live", "at": "@good", "snapshot": "@good", "label": "v2", "holder": "me", "id": 1}
 NEEDED |= {"data": b"1", "offset": 0, "query": "select 1", "ranges": "0", "deadline_s": 0.01, "policy": {}}
-NEEDED |= {"since": "1s ago", "from": "@good", "tx_id": "7" * 32}
+NEEDED |= {"since": "1s ago", "from": "@good", "tx_id": "7" * 32, "seconds": 0.01}
 ALSO = {"postTx": {"size": 1}, "postRollback": {"to": "@good"}, "postKeysRollback": {"index": 1}}
 ALSO |= {"postRollbacks": {"prefix": "room-", "to": "@good"}, "takeOver": {"leave": True}}
 ALSO |= {"postStates": {"atomic": False}}
@@ -247,6 +248,19 @@ async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, gam
     sessions = [(await store.ask(requests.OpenSession(idempotency_key="k"))).session for store in (ops, game, game)]
     assert sessions[0] != sessions[1] == sessions[2] and all(2**52 <= one < 2**53 for one in sessions)
     assert abs(sessions[0] - sessions[1]) > 2**20
+
+
+async def test_an_undo_evicted_by_another_service_is_reported_as_no_longer_retained(ops, game):
+    room = await game.space("room-evicted", create=True)
+    await room.save({"gold": 1})
+    await game.ask(requests.CreateSnapshots(prefix=room.name, label="evicted"))
+    await room.save({"gold": 2})
+    undo = (await game.rollback(room.name, to="@evicted")).undo
+    await ops.space("shop-busy", create=True)
+    for number in range(OPERATIONS_MAX + 1):
+        await ops.ask(requests.CreateSnapshots(prefix="shop-busy", label=f"hourly-{number}"))
+    with pytest.raises(lastgood.NotFound, match=f"'{undo}' is no longer retained"):
+        await game.rollback(to=undo)
 
 
 async def test_spaces_that_a_rollback_leaves_out_name_no_foreign_prefix(cluster, ops, game):

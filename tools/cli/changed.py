@@ -20,7 +20,9 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
 @click.option("--prefix", default="", help="Only spaces with this prefix.")
 @click.option("--since", type=TIME, required=True, help="Start of the period, such as 10:15 or '5m ago'.")
 @click.option("--until", type=TIME, default=None, help="End of the period.  [default: now]")
-@click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes by this program or token.")
+@click.option(
+    "--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes and deletions by this program or token."
+)
 @click.option(
     "--limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of spaces to show.  [default: 20]"
 )
@@ -62,15 +64,16 @@ def changed(client: Client, prefix: str, since: str, until: str | None, by: str 
 
 
 def _row(one: ChangedBy) -> tuple[str | int | None, ...]:
-    return _who(one), one.count, moment(one.first), moment(one.last), one.example.space, _differences(one.example)
+    return _who(one), one.count, moment(one.first), moment(one.last), _name(one.example), _differences(one.example)
 
 
 def _tell_moments(out: Output, found: Changes) -> None:
-    """Prints moments around the changes. A time means the end of its second, so the first one is a second earlier."""
+    """Prints moments around the changes. A moment includes the changes of its millisecond, so the first is earlier."""
     authors = [one for one in found.authors if one.program or one.by]
     times = [datetime.fromisoformat(at) for one in authors for at in (one.first, one.last) if at]
     if times and len(times) == 2 * len(authors):
-        since, until = (moment(at.isoformat()) for at in (min(times) - timedelta(seconds=1), max(times)))
+        bounds = min(times) - timedelta(milliseconds=1), max(times)
+        since, until = (at.astimezone().isoformat(" ", "milliseconds") for at in bounds)
         out.say("")
         out.say(f"before and after these changes: --since '{since}' --until '{until}'")
 

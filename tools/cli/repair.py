@@ -15,7 +15,7 @@ from lastgood.repair import run
 from lastgood.repair.menders import of_script
 from lastgood.repair.record import check_name
 from lastgood_server.tools.cli.client import Client, Failure, client_options, failure, wrong_usage
-from lastgood_server.tools.cli.output import LINE_S, Output, shell_word
+from lastgood_server.tools.cli.output import LINE_S, Output, shell_word, warn
 from lastgood_server.tools.cli.refs import MOMENT, TIME
 from lastgood_server.tools.cli.rollback import names_in
 from lastgood_server.tools.cli.state import change_text
@@ -60,12 +60,15 @@ class _Progress:
 @click.option("--steps", is_flag=True, help="Also pass the script every state between the two moments.")
 @click.option("--or-before", is_flag=True, help="Use the nearest earlier state if a moment is no longer retained.")
 @click.option("--rolled-back-too", is_flag=True, help="Also repair spaces that have since been rolled back.")
+@click.option("--recreated-too", is_flag=True, help='Also repair recreated spaces; "before" is from the deleted space.')
+@click.option("--ignore-deleted", is_flag=True, help="Do not report deleted spaces, and treat recreated ones as new.")
+@click.option("--merge", is_flag=True, help="If the script is too slow for a busy space, merge its changes.")
 @click.option("--undo", is_flag=True, help="Restore the fields that this repair has changed.")
 @click.option(
     "--add",
     multiple=True,
     metavar="PATH",
-    help="With --undo: treat this field as a counter and reverse only the repair's delta.",
+    help="With --undo or --merge: treat this field as a counter and use only the repair's delta.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @client_options
@@ -80,6 +83,9 @@ def repair(
     steps: bool,
     or_before: bool,
     rolled_back_too: bool,
+    recreated_too: bool,
+    ignore_deleted: bool,
+    merge: bool,
     undo: bool,
     add: tuple[str, ...],
     dry_run: bool,
@@ -91,24 +97,29 @@ def repair(
     every space before any is changed, and again if a space is saved concurrently, so it must have no side effects.
 
     A repair with a given NAME changes each space at most once, so you can rerun the command to resume. If any spaces
-    are skipped, they are reported and the exit status is 1.
+    are skipped or have lost their repair, they are reported and the exit status is 1.
     """
     with wrong_usage(ValueError):
         check_name(name)
-    if undo and (
-        any(one is not None for one in (prefix, names, since, until, command)) or steps or or_before or rolled_back_too
-    ):
-        raise click.UsageError("--undo applies to all spaces of the repair and accepts only --add and --dry-run")
-    if not undo and (add or not since or not command or (prefix is None) == (names is None)):
+    flags = steps, or_before, rolled_back_too, recreated_too, merge
+    if undo and (any(value is not None for value in (prefix, names, since, until, command)) or any(flags)):
         raise click.UsageError(
-            "--add requires --undo" if add else "specify --since, --run, and either --prefix or --names"
+            "--undo applies to all spaces of the repair and accepts only --add, --ignore-deleted and --dry-run"
         )
+    if add and not undo and not merge:
+        raise click.UsageError("--add requires --undo or --merge")
+    if not undo and (not since or not command or (prefix is None) == (names is None)):
+        raise click.UsageError("specify --since, --run, and either --prefix or --names")
     chosen = None if names is None else names_in(names)
 
     async def work(store: lastgood.Store) -> lastgood.Repaired:
         if command is None or since is None:
-            return await store.undo_repair(name, add=add, dry_run=dry_run, progress=_Progress())
-        asked = run.Asked(prefix, chosen, since, until, steps, or_before, rolled_back_too)
+            return await store.undo_repair(
+                name, add=add, ignore_deleted=ignore_deleted, dry_run=dry_run, progress=_Progress()
+            )
+        asked = run.Asked(
+            prefix, chosen, since, until, steps, or_before, rolled_back_too, recreated_too, ignore_deleted, merge, add
+        )
         reuse_buffers()
         async with of_script(command) as script:  # zstandard takes a fraction of the time of zlib
             return await run.repair(store, name, script, asked, dry_run=dry_run, progress=_Progress(), codec=zstandard)
@@ -129,6 +140,8 @@ def repair(
             click.echo("spaces that were saved keep their changes; run the command again to resume", err=True)
         raise
     client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
+    for warning in done.warnings:
+        warn(warning)
     if done.left:
         raise click.exceptions.Exit(1)
 

@@ -22,10 +22,12 @@ from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, in_t
 from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.step import Authored
+from lastgood_server.node.log.results import EventRecord
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.period import Edge, Period
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import natural
+from lastgood_server.node.state.space_cache import Deleted
 
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
@@ -49,6 +51,7 @@ class _Changed(NamedTuple):
     changes: int
     deleted: bool = False
     restored: bool = False
+    deletion: tuple[Author, int] | None = None  # who deleted it during the period, and when
 
     def answer(self, diff: StateDiff) -> ChangedSpace:
         return ChangedSpace(self.name, self.changes, diff.changes, diff.more, self.deleted, self.restored)
@@ -73,7 +76,8 @@ class _Author:
         self.count, self.spaces = self.count + own.changes, self.spaces + 1
         self.first_ms, self.last_ms = min(self.first_ms, own.first_ms), max(self.last_ms, own.last_ms)
         # The last change may have changed no field, or may no longer be kept on its own.
-        tried = (own.newest - 1, own.newest), (own.oldest - 1, own.oldest), (own.oldest - 1, own.newest)
+        last, first = (own.newest - 1, own.newest), (own.oldest - 1, own.oldest)
+        tried = [last, first, (own.oldest - 1, own.newest)] if own.changes else [(own.newest, own.newest)] * 3
         if len(self.examples) < EXAMPLE_SPACES * len(tried) or own.changes >= self.examples[-1].changes:
             some = space.within(own)
             self.examples += [some._replace(before=before, after=after) for before, after in dict.fromkeys(tried)]
@@ -83,6 +87,13 @@ class _Author:
     def answer(self, author: Author, example: ChangedSpace) -> ChangedBy:
         first, last = (rfc3339(int(at_ms) or None) for at_ms in (self.first_ms, self.last_ms))
         return ChangedBy(*author, self.count, self.spaces, example, first, last)
+
+
+def _add_deletion(by_author: dict[Author, Authored], space: _Changed) -> None:
+    """Attributes the deletion of a space to its author. It extends that author's period, but is not a version."""
+    author, at_ms = space.deletion or (UNKNOWN_AUTHOR, 0)
+    saves = by_author.get(author, Authored(0, space.after + 1, space.after, at_ms, at_ms))
+    by_author[author] = msgspec.structs.replace(saves, last_ms=max(saves.last_ms, at_ms))
 
 
 class ChangeReads:
@@ -116,7 +127,10 @@ class ChangeReads:
         if len(names) > AUTHORED_AT_ONCE:  # to find the changed ones takes as long
             self._searches.start_one()
         named, seen = None if args.changed_by is msgspec.UNSET else args.changed_by, len(names)
-        of_others = {} if named is None else await self._of_others(period, names, since_ms, named)
+        deletions = self._deletions(since_ms, until_ms)
+        deleted_names = {event.space for event in deletions.values()}
+        kept = [key for key in names if not isinstance(key, Deleted) and key not in deleted_names]
+        of_others = {} if named is None else await self._of_others(period, kept, since_ms, named)
         names = [key for key in names if key not in of_others]
         changed, skipped = list[_Changed](), dict[str, str]()
         known = {at_ms: dict[str, int]() for at_ms in (since_ms, until_ms)}  # nearly all versions, found at once
@@ -131,7 +145,10 @@ class ChangeReads:
             after = await self._lvc_at(key, life.last, "after_lvc") if after is None else after
             before = after and await self._lvc_at(key, life.first, "before_lvc") if before is None else before
             if after > before or life.deleted or life.restored:
-                changed.append(_Changed(life.name, key, before, after, after - before, life.deleted, life.restored))
+                space = _Changed(life.name, key, before, after, after - before, life.deleted, life.restored)
+                if life.deleted and (event := deletions.get(self._machine.of_versions.uid_of(key) or 0)):
+                    space = space._replace(deletion=((event.body.get("by"), event.body.get("program")), event.at_ms))
+                changed.append(space)
 
         async def compare_some(start: int) -> None:
             for key in names[start : start + A_TURN]:
@@ -142,6 +159,11 @@ class ChangeReads:
 
         await each([*range(0, len(names), A_TURN)], compare_some)
         reply(Answer(200, await self._answer(changed, seen, named, args.limit, {*of_others.values()}, skipped)))
+
+    def _deletions(self, since_ms: int, until_ms: int | None) -> dict[int, EventRecord]:
+        """Returns the retained events of the deletions in a period, by uid. Only these record the author."""
+        events = (event for event in self._machine.of_cluster.rare_events if event.type == "space.deleted")
+        return {event.body["uid"]: event for event in events if since_ms < event.at_ms <= (until_ms or inf)}
 
     async def _of_others(self, period: Period, keys: list[str], since_ms: int, named: str) -> dict[str, Author]:
         """Finds among many spaces those that only one author has changed since then, known and not the named one."""
@@ -172,9 +194,11 @@ class ChangeReads:
             some = looked_at[start : start + AUTHORED_AT_ONCE]
             counted = await self._reads.authors([(one.key, one.before, one.after) for one in some])
             for one, by_author in zip(some, counted, strict=True):
-                met.update(by_author)
                 if UNKNOWN_AUTHOR in by_author and (missing := await self._missing(one.key, one.before, one.after)):
                     skipped[one.name] = missing.reason
+                if one.deletion is not None or (one.deleted and named is not None):
+                    _add_deletion(by_author, one)
+                met.update(by_author)
                 meant = {author: its for author, its in by_author.items() if is_meant(author)}
                 own += [one.within(reduce(or_, meant.values()))] if meant else []
                 for author, its in by_author.items():

@@ -17,6 +17,7 @@ from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.status.feed import AnyEvent, EventFeed, EventLines, event_body
 from lastgood_server.cluster.service.status.history import recent_activity
+from lastgood_server.cluster.service.status.repair_runs import RepairRuns
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 
@@ -30,11 +31,13 @@ EVENT_WAITS_MAX: Final = 4_000  # long polls; each is a task that runs again at 
 class EventReads:
     """One method for each operation, named like it. Loop thread only."""
 
-    def __init__(self, barrier: Barrier, *, feed: EventFeed, machine: StateMachine, replica: Replica) -> None:
+    def __init__(
+        self, barrier: Barrier, repair_runs: RepairRuns, *, feed: EventFeed, machine: StateMachine, replica: Replica
+    ) -> None:
         self._feed, self._machine, self._replica = feed, machine, replica
         self._waits = Places(EVENT_WAITS_MAX, "requests are waiting for events, which is this node's limit")
         self._lines = EventLines()
-        self._barrier = barrier
+        self._barrier, self._repair_runs = barrier, repair_runs
         # The last answer to `list_history`, and counters that show whether it is still right.
         self._history: tuple[tuple[int, ...], list[Happening]] = ((), [])
 
@@ -71,7 +74,8 @@ class EventReads:
             own = [event for _, event in feed.own_after(0)]
             updates = unwrap(machine.of_updates.newest(None, limit=args.limit))
             self._history = known, await recent_activity(machine.of_cluster.rare_events, updates, own, args.limit)
-        reply(Answer(200, self._history[1]))
+        entries = [*self._history[1], *await self._repair_runs.entries()]
+        reply(Answer(200, sorted(entries, key=lambda entry: entry.at, reverse=True)[: args.limit]))
 
     async def subscribe(self, args: requests.GetEvents) -> AsyncIterator[bytes] | Answer:
         """Returns new events, or those after the resume point; a problem if that is no longer kept."""

@@ -18,6 +18,7 @@ from lastgood.api.operation import Author
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, Unknown
 from lastgood_server.cluster.consensus.seams import Outcome as ProposalResult
 from lastgood_server.cluster.service.writing.batcher import Batch, Batcher, Overloaded, Reply, Stamper
+from lastgood_server.cluster.service.writing.pauses import Pauses
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import (
     COMMAND_BYTES_MAX,
@@ -146,10 +147,17 @@ class WritePipeline:
         self._last_had_one = False  # the last batch had only one operation
         self._deferred_spaces: Container[str] = ()
         self._deferred: list[tuple[LogOperation, int, Reply]] = []  # changes of these spaces
+        self.pauses = Pauses(self._queue)
 
     def submit(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
         """Queues one operation. All that arrive in the same tick of the loop share a batch; if they come one by one,
         none waits for the end of the tick."""
+        if self.pauses.by_space:
+            self.pauses.submit(operation, data_bytes, reply)
+        else:
+            self._queue(operation, data_bytes, reply)
+
+    def _queue(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
         if self._deferred_spaces and any(name in self._deferred_spaces for name in ops.spaces_of(operation)):
             self._deferred.append((operation, data_bytes, reply))
             return
@@ -185,7 +193,7 @@ class WritePipeline:
         self._deferred_spaces = ()
         deferred, self._deferred = self._deferred, []
         for operation, data_bytes, reply in deferred:
-            self.submit(operation, data_bytes, reply)
+            self._queue(operation, data_bytes, reply)
 
     def _begin_tick(self) -> None:
         """Lets the operations of this tick share a batch, unless they seem to come one by one."""
@@ -209,6 +217,7 @@ class WritePipeline:
 
     def lost_leadership(self) -> None:
         """Refuses all queued operations, which were never submitted."""
+        self.pauses.end_all()
         self._release_deferred()
         for reply in self.batcher.drain():
             reply(NOT_LEADER)

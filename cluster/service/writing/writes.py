@@ -27,6 +27,7 @@ from lastgood_server.cluster.service.reading.keys import (
 )
 from lastgood_server.cluster.service.writing.batcher import OPERATION_BYTES
 from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX
 from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.service.writing.recent_writers import Writers
 from lastgood_server.cluster.service.writing.write_leases import WriteLeases
@@ -97,6 +98,19 @@ class Writes:
 
         overhead_bytes = sum(OPERATION_BYTES + conditions.overhead_bytes(part) for part in parts)
         self._submit(joint, conditions.joint_answer, decided, data_bytes + overhead_bytes)
+
+    def pause_writes(self, args: requests.PauseWrites, reply: Reply) -> None:
+        pauses = self._pipeline.pauses
+        if not args.seconds:
+            pauses.end(args.space)
+            reply(Answer(204, None))
+            return
+        conditions.unwrap(self._machine.space(args.space))
+        if pauses.begin(args.space, args.tx_id, args.seconds):
+            # Once this operation is applied, so are all writes that were in flight when the pause began.
+            self._submit(ops.Tick(), lambda done: Answer(204, None), reply)
+        else:
+            reply(problem("rate_limited", f"writes to {PAUSED_SPACES_MAX} spaces are paused, which is the limit"))
 
     def _tx_decided(self, space: str, reply: Reply, outcome: Outcome) -> None:
         if self._write_leases.wanted(space):

@@ -320,7 +320,9 @@ class Happening(Struct, frozen=True):
 
     at: str
     began: str
-    kind: Annotated[str, one_of("release", "update", "rollback", "deletion", "route", "keys", "member", "node")]
+    kind: Annotated[
+        str, one_of("release", "update", "rollback", "repair", "deletion", "route", "keys", "member", "node")
+    ]
     what: str
     state: Annotated[str, one_of("open", "done", "back", "trouble")]
     by: str | None = None

@@ -724,6 +724,34 @@ class ListVersions(SpaceQuestion, kw_only=True):
     step: Positive = 1
 
 
+PAUSE_S_MAX: Final = 3.0
+
+
+@operation(
+    "POST",
+    f"{SPACE}/pause",
+    Role.WRITE,
+    None,
+    "rate_limited",
+    "no_leader",
+    "unknown_outcome",
+    "storage_full",
+    status=204,
+    reach="named",
+)
+class PauseWrites(Request, kw_only=True):
+    """Briefly delays other writes to a space, so that a slow client can read it and save it without a conflict.
+
+    tx_id: Name of the caller's next transaction, which is applied before the delayed writes and ends the pause. It
+        still needs a condition, because the pause may have ended before it arrives.
+    seconds: Maximum duration of the pause. 0 ends the current pause.
+    """
+
+    space: SpaceName
+    tx_id: Annotated[str, Meta(min_length=1, max_length=128)]
+    seconds: Annotated[float, Meta(ge=0, le=PAUSE_S_MAX)]
+
+
 class Turn(Struct, frozen=True):
     """Whether the caller holds a space's write lease, and the space's current version.
 

@@ -23,6 +23,7 @@ from lastgood.repair.saved import Saved
 from lastgood.states.fields import fitted
 from lastgood.states.items import match
 
+NOW, BEFORE, AFTER = range(3)
 EXACT_MAX: Final = 1 << 53  # a double holds all integers below this
 _LONG_NUMBER: Final = re.compile(rb"[:,\[](-?[0-9][0-9.]{15,299}(?:[eE][-+]?[0-9]+)?)(?=[,\]}])")
 _SEQUENCES: Final = (list, tuple, set, frozenset)
@@ -39,10 +40,11 @@ class Answer(NamedTuple):
 
 class _Old(NamedTuple):
     """A value that the user's code got: with its type, and as JSON had it. `is_origin`: the new value came from this
-    one; otherwise it is only of the same kind."""
+    one; otherwise it is only of the same kind. `state`: NOW, BEFORE or AFTER."""
 
     value: Any
     shown: Any
+    state: int
     is_origin: bool = True
 
     def members(self) -> dict[str, tuple[Any, _Old]]:
@@ -50,16 +52,16 @@ class _Old(NamedTuple):
         if len(self.value) != len(self.shown):
             raise Leave("two keys of a map in its state have the same text in JSON")
         both = zip(self.value.items(), self.shown.items(), strict=True)
-        return {name: (key, _Old(value, shown, self.is_origin)) for (key, value), (name, shown) in both}
+        return {name: (key, _Old(value, shown, self.state, self.is_origin)) for (key, value), (name, shown) in both}
 
     def items(self) -> list[_Old]:
-        return [_Old(value, shown, self.is_origin) for value, shown in zip(self.value, self.shown, strict=True)]
+        return [_Old(*pair, self.state, self.is_origin) for pair in zip(self.value, self.shown, strict=True)]
 
 
-def state_of(answer: Answer, states: Sequence[Saved], sent: Callable[[], Iterable[bytes]]) -> Any:
-    """Returns the answer with the types of `states`, of which the first is the present one. `sent`: yields the JSON
+def state_of(answer: Answer, states: Sequence[Saved | None], sent: Callable[[], Iterable[bytes]]) -> Any:
+    """Returns the answer with the types of `states`, which are `now`, `before` and `after`. `sent`: yields the JSON
     that the user's code got. Raises Leave, and DecodeError or ValueError for invalid JSON."""
-    olds = [_Old(state.value, exact.decode(state.json)) for state in states]
+    olds = [_Old(state.value, state.shown, number) for number, state in enumerate(states) if state is not None]
     msgspec.json.decode(answer.now)  # refuses numbers beyond the range of a float
     return _Fitting(answer, olds, sent).fit(exact.decode(answer.now), olds)
 
@@ -76,6 +78,9 @@ class _Fitting:
         olds = [old for old in olds if type(old.shown) is type(new) and isinstance(old.value, (dict, *_SEQUENCES))]
         if olds and olds[0].is_origin and new == olds[0].shown and _sorted_json(new) == _sorted_json(olds[0].shown):
             return olds[0].value
+        before = _of(BEFORE, olds)
+        if before is not None and before.is_origin and new == before.shown and not _is_untouched(new, olds):
+            olds = [before]  # it was copied from there
         return self._map(new, olds or self._like(new)) if isinstance(new, dict) else self._list(new, olds)
 
     def _map(self, new: dict[str, Any], olds: list[_Old]) -> dict[Any, Any]:
@@ -110,7 +115,7 @@ class _Fitting:
             for item, known, others in zip(new, origins, likely, strict=True)
         ]
         with suppress(TypeError):  # such an item can't be in a set
-            return type(olds[0].value)(found) if olds else found
+            return type(_typical(new, olds).value)(found) if olds else found
         return found
 
     def _scalar(self, new: Any, olds: list[_Old]) -> Any:
@@ -119,7 +124,7 @@ class _Fitting:
         for old in olds:
             if type(old.shown) is type(new) and old.shown == new:
                 return old.value
-        return fitted(new, olds[0].value) if olds and new is not None else new
+        return fitted(new, _typical(new, olds).value) if olds and new is not None else new
 
     def _number(self, new: float, numbers: list[_Old], olds: list[_Old]) -> Any:
         old = numbers[0] if numbers else None
@@ -128,11 +133,24 @@ class _Fitting:
         if old is None:
             return fitted(new, olds[0].value) if olds and isinstance(olds[0].value, Decimal) else new
         is_alike = (type(new) is int) == (type(old.value) is int)
-        if new == old.value and (is_alike or not self._keeps_points):
+        if new == old.value and is_alike:
             return old.value
-        if is_alike or self._keeps_points or abs(new) >= EXACT_MAX or new != int(new):
-            return new
-        return int(new) if type(old.value) is int else float(new)
+        if self._keeps_points or abs(new) >= EXACT_MAX or new != int(new):
+            return old.value if new == old.value and not self._keeps_points else new
+        return self._whole_number(new, old, _of(BEFORE, numbers))
+
+    def _whole_number(self, new: float, old: _Old, before: _Old | None) -> Any:
+        """Chooses between 5 and 5.0 for a script that may not tell them apart. The current type does not decide alone,
+        because it may be part of the corruption."""
+        if before is not None and new == before.value:
+            return before.value
+        if type(old.value) is int:
+            return new if before is not None and type(before.value) is not int else int(new)
+        if before is None:
+            is_float = new == old.value or not old.is_origin or old.state != NOW
+        else:
+            is_float = type(before.value) is not int or (new == old.value and self._drops_points)
+        return (old.value if new == old.value else float(new)) if is_float else new
 
     def _unrounded(self, new: float, numbers: list[_Old]) -> Any:
         """Finds the number that a double was made from. Raises Leave if there are several."""
@@ -161,6 +179,14 @@ class _Fitting:
         if self._answer.echoed is None:
             return True
         return len({type(one) is int for one in self._numbers if abs(one) < 1e15 and one == int(one)}) == 2
+
+    @cached_property
+    def _drops_points(self) -> bool:
+        """For a script whose answer has only one kind of whole number: whether it has seen the other kind in a state
+        that is intact or that it has returned, and therefore probably prints 5.0 as 5."""
+        echoes = any(state != b"null" for state in self._answer.echoed or ())
+        shown = [state.shown for state in self._states if state.state == BEFORE or (echoes and state.state == AFTER)]
+        return any(isinstance(number, float) and number.is_integer() for number in _within(shown))
 
     @cached_property
     def _cuts_fractions(self) -> bool:
@@ -217,7 +243,26 @@ class _Fitting:
 
     def _like(self, new: dict[str, Any]) -> list[_Old]:
         """Finds an equal map, or else one with the same keys."""
-        return self._equal(new) or self._maps.get(frozenset(new), [])[:1]
+        alike = self._maps.get(frozenset(new), [])
+        return self._equal(new) or [old for state in (NOW, BEFORE, AFTER) if (old := _of(state, alike)) is not None]
+
+
+def _of(state: int, olds: list[_Old]) -> _Old | None:
+    return next((old for old in olds if old.state == state), None)
+
+
+def _is_untouched(new: Any, olds: list[_Old]) -> bool:
+    return olds[0].state == NOW and olds[0].is_origin and _print_of(new) == _print_of(olds[0].shown)
+
+
+def _typical(new: Any, olds: list[_Old]) -> _Old:
+    """Returns the value whose type `new` gets. If the type changed during the incident, a repaired value gets its
+    earlier type back."""
+    before, after = _of(BEFORE, olds), _of(AFTER, olds)
+    if before is None or before.value is None or type(before.value) is type(olds[0].value):
+        return olds[0]
+    changed_later = after is not None and type(after.value) is type(before.value)
+    return olds[0] if changed_later or _is_untouched(new, olds) else before
 
 
 def _is_double(number: float) -> bool:

@@ -56,6 +56,7 @@ class Repaired(Struct, frozen=True):
     earlier: Number of spaces that an earlier run had repaired, or undone.
     left: Maps each skipped space that may still need the repair to the reason.
     examples: The first 20 changed spaces, with fields that differ.
+    warnings: Problems that did not stop the run, such as different responses to the same input.
 
     >>> saved = await room.save({"gold": 170})
     >>> done = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
@@ -70,3 +71,4 @@ class Repaired(Struct, frozen=True):
     earlier: int
     left: dict[str, str]
     examples: list[RepairedSpace]
+    warnings: list[str] = []

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 from msgspec import Raw, Struct
 
+from lastgood.answers import SpaceInfo
 from lastgood.connection.calls import PAGE
 from lastgood.errors import BadRequest, NotFound, OutsideWindow
 from lastgood.repair.outcome import Leave
@@ -24,6 +26,7 @@ from lastgood.requests import GetData, LogState
 NULL: Final = b"null"
 START_BYTES: Final = 16 << 10
 PAGE_BYTES: Final = 2 << 20  # of the states in one answer
+DATING_SPACES: Final = 8  # in which the time of a label is looked up
 JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
 Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
 
@@ -55,10 +58,12 @@ class Spool:
 
 @dataclass(frozen=True)
 class FixedMoment:
-    """A moment as nodes are told it. `time`: None for a snapshot, an update or a version."""
+    """A moment as nodes are told it. `time`: None for a snapshot, an update or a version. `taken`: for a
+    snapshot or an update of many spaces, its time, which applies to the spaces that did not exist yet."""
 
     text: str
     time: datetime | None
+    taken: FixedMoment | None = None
 
     @classmethod
     async def of(cls, store: RepairClient, given: str | int | datetime | timedelta) -> FixedMoment:
@@ -69,17 +74,38 @@ class FixedMoment:
         except ValueError:
             return cls(text, None)
 
-    async def version(self, space: RepairHandle, *, or_before: bool) -> Version | None:
-        """Finds the version that the space had; None if it was made later. Raises Leave, Refused."""
+    @property
+    def as_time(self) -> FixedMoment | None:
+        return self if self.time else self.taken
+
+    async def dated(self, store: RepairClient, names: Sequence[str]) -> FixedMoment:
+        """Finds `taken` from the first of these spaces, if their snapshots agree."""
+        times = set[str]()
+        for name in names[:DATING_SPACES] if self.text.startswith(("@", "update:")) else ():
+            with suppress(NotFound, OutsideWindow):
+                space = await store._plain_handle(await store.space_info(name))
+                if (snapshot := (await space.moment(self.text)).snapshot) is not None:
+                    times.add((await space.get_snapshot(snapshot)).created)
+        if len(times) != 1:
+            return self
+        return FixedMoment(self.text, None, await FixedMoment.of(store, datetime.fromisoformat(times.pop())))
+
+    async def version(self, space: RepairHandle, info: SpaceInfo, *, or_before: bool) -> Version | None:
+        """Finds the version that the name had; None if it referred to no space. Raises Leave, Refused."""
+        is_newer = self.time is not None and datetime.fromisoformat(info.created) > self.time
         try:
             if self.time is not None:
-                return await Version.read(space, self.text)
+                return await Version.read(space, self.text, is_newer=is_newer)
             found = await space.moment(self.text)
         except NotFound:
-            if self.time is None:
-                raise
-            return None
+            if self.time is not None:
+                return None
+            if self.taken and self.taken.time and datetime.fromisoformat(info.created) > self.taken.time:
+                return await self.taken.version(space, info, or_before=or_before)
+            raise
         except OutsideWindow as error:
+            if is_newer:  # version numbers would refer to the wrong space, so there is no nearest state to use
+                return Version(0, 1, predecessor_at=self.text)
             if error.before_lvc is None:
                 raise
             if not or_before:
@@ -89,24 +115,34 @@ class FixedMoment:
 
 
 class Version(NamedTuple):
-    """A version of a space. `start`: its first bytes, if they were read. `made`: when, if that was asked for."""
+    """A version of a space. `start`: its first bytes, if they were read. `made`: when, if that was asked for.
+    `predecessor_at`: for a version of a deleted space with the same name, the time by which it can be read."""
 
     lvc: int
     size: int
     start: bytes = b""
     snapshot: int | None = None
     made: str | None = None
+    predecessor_at: str | None = None
+
+    @property
+    def own_lvc(self) -> int:
+        """The version of the current space, which is 0 if that did not exist yet."""
+        return 0 if self.predecessor_at else self.lvc
 
     @classmethod
-    async def read(cls, space: RepairHandle, at: str) -> Version:
+    async def read(cls, space: RepairHandle, at: str, *, is_newer: bool = False) -> Version:
         """Reads a small state along with its version, so that the node has to rebuild it only once."""
         found = await space.store.ask(GetData(space=space.name, at=at, length=START_BYTES))
-        return cls(found.lvc, found.size, found.data)
+        is_predecessor = is_newer or found.uid not in (None, space.uid)
+        return cls(found.lvc, found.size, found.data, predecessor_at=at if is_predecessor else None)
 
     async def content(self, space: RepairHandle) -> bytes:
         if len(self.start) == self.size:
             return self.start
         check_size(self.size)
+        if self.predecessor_at:
+            return (await space.read_version(at=self.predecessor_at)).data
         return await (space.read(at_lvc=self.lvc) if self.snapshot is None else space.read(snapshot=self.snapshot))
 
 
@@ -125,10 +161,10 @@ class PastStates:
         """Returns the states before and after."""
         return [Saved(content) if content else None for content in map(self.spool.get, (self.before, self.after))]
 
-    def line(self, now: Saved) -> Iterator[bytes]:
+    def line(self, before: Saved | None, after: Saved | None, now: Saved) -> Iterator[bytes]:
         """Yields the JSON of the case in pieces."""
-        before, after = (NULL if state is None else state.json for state in self.states())
-        yield b'{"space":"%b","before":%b,"after":%b,"now":%b' % (self.space.encode(), before, after, now.json)
+        states = (NULL if state is None else state.json for state in (before, after, now))
+        yield b'{"space":"%b","before":%b,"after":%b,"now":%b' % (self.space.encode(), *states)
         if self.steps is not None:
             yield b',"steps":['
             for number, place in enumerate(self.steps):
@@ -140,14 +176,14 @@ class PastStates:
 
 
 async def read_past(
-    space: RepairHandle, spool: Spool, first: Version | None, last: Version, *, steps: bool
+    space: RepairHandle, spool: Spool, first: Version | None, last: Version | None, *, steps: bool
 ) -> PastStates:
     """Reads the states from version `first` to `last`. Raises Leave, Refused."""
     before, after = [spool.put(b"" if one is None else await one.content(space)) for one in (first, last)]
     past = PastStates(space.name, spool, before, after, [] if steps else None)
     past.states()  # refuses a database before its steps are read
-    if past.steps is not None:
-        async for some in _steps(space, 0 if first is None else first.lvc, last.lvc, last.size):
+    if past.steps is not None and last is not None:
+        async for some in _steps(space, 0 if first is None else first.own_lvc, last.lvc, last.size):
             past.steps.insert(0, spool.put(memoryview(msgspec.json.encode(some[::-1]))[1:-1]))
     return past
 

@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator
-from typing import Final, NamedTuple, TypeAlias
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
+from lastgood.api.events import NAMED
 from lastgood.connection.calls import if_there
 from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
@@ -26,6 +29,10 @@ PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
 HEAD: Final = b'{"lastgood":"repair","format":1}\n'
 PIECE_BYTES: Final = 1 << 20  # read or appended at once, unless one line is longer
+RUNS_MAX: Final = 16  # the most recent runs, which the history shows
+RUNS_BYTES_MAX: Final = 32 << 10
+_RUNS: Final = b',"runs":'
+_TimeMs = Annotated[int, Meta(gt=0, lt=1 << 47)]
 
 
 class _Line(Struct, tag_field="is", tag=str.lower, frozen=True):
@@ -58,6 +65,33 @@ class Unchanged(_Line, frozen=True):
 
 Line: TypeAlias = Saving | Repaired | Undone | Unchanged
 line_of: Final = msgspec.json.Decoder(Line).decode
+
+
+class RunSummary(Struct, frozen=True):
+    """A run that has changed spaces. `lvc`: a version of the record that it wrote, which identifies its author.
+    `named`: its first few spaces."""
+
+    is_undo: bool
+    began_ms: _TimeMs
+    at_ms: _TimeMs
+    lvc: Annotated[int, Meta(gt=0, lt=1 << 62)]
+    spaces: int
+    named: list[str]
+
+
+def with_runs(raw: bytes, runs: list[RunSummary]) -> bytes:
+    """Adds the runs to an encoded line, as its last member. Nodes find them there without reading the whole line."""
+    return b"%b%b%b}\n" % (raw.removesuffix(b"}\n"), _RUNS, msgspec.json.encode(runs)) if runs else raw
+
+
+def runs_in(tail: bytes) -> list[RunSummary]:
+    """Returns the runs that the end of a line or a record lists, if any."""
+    _, is_listed, listed = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS)
+    try:
+        runs = msgspec.json.decode(listed.partition(b"\n")[0][:-1], type=list[RunSummary]) if is_listed else []
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        return []
+    return runs[-RUNS_MAX:]
 
 
 def check_name(name: str) -> None:
@@ -99,6 +133,9 @@ class Record:
         self._added = self._written = 0  # lines of this run
         self._failed: BaseException | None = None
         self._lock = asyncio.Lock()
+        self._earlier_runs: list[RunSummary] = []
+        self._run: RunSummary | None = None
+        self._clock_offset_s = 0.0  # from the event loop's time to the cluster's
         self.saving: dict[str, Saving] = {}
         self.repaired: dict[str, _Place] = {}
         self.undone: set[str] = set()
@@ -107,8 +144,14 @@ class Record:
     def exists(self) -> bool:
         return self._size > 0
 
+    def now(self) -> datetime:
+        """Returns the time of the cluster that stores the record. Requires `load`."""
+        return datetime.fromtimestamp(asyncio.get_running_loop().time() + self._clock_offset_s, UTC)
+
     async def load(self) -> None:
         """Raises RepairFailed if the space holds something else."""
+        now = datetime.fromisoformat(await (await self._store.home(self._name)).moment_text(timedelta()))
+        self._clock_offset_s = now.timestamp() - asyncio.get_running_loop().time()
         info = await if_there(self._store.space_info(self._name))
         if info is None:
             return
@@ -119,6 +162,7 @@ class Record:
         async for raw in _lines(self._space, self._size, info.size):
             try:
                 self._note(line_of(raw), len(raw) + 1)
+                self._earlier_runs = runs_in(raw) or self._earlier_runs
             except msgspec.MsgspecError as error:
                 raise RepairFailed(
                     f"space {self._name} has an invalid repair record at offset {self._size}: {error}"
@@ -168,6 +212,8 @@ class Record:
             if sum(map(len, raws)) + len(raw) > PIECE_BYTES:
                 break
             raws.append(raw)
+        self._count(self._waiting[: len(raws)])
+        raws[-1] = with_runs(raws[-1], [*self._earlier_runs, *filter(None, [self._run])][-RUNS_MAX:])
         try:
             self._lvc = (await space.tx([(self._size, head + b"".join(raws))], if_lvc=self._lvc)).lvc
         except (Conflict, StaleEpoch):
@@ -178,6 +224,14 @@ class Record:
         for raw in raws:
             self._note(self._waiting.pop(0), len(raw))
         self._written += len(raws)
+
+    def _count(self, lines: list[Line]) -> None:
+        """Adds the changed spaces among these lines to the summary of this run."""
+        for line in lines:
+            if isinstance(line, Repaired | Undone):
+                now_ms = round(self.now().timestamp() * 1000)
+                run = self._run or RunSummary(isinstance(line, Undone), now_ms, now_ms, self._lvc + 1, 0, [])
+                self._run = replace(run, at_ms=now_ms, spaces=run.spaces + 1, named=[*run.named, line.space][:NAMED])
 
 
 async def _lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:

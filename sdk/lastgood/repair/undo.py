@@ -8,13 +8,31 @@ from math import isfinite
 from typing import Any, Final, TypeAlias
 
 from lastgood.memento.exact import NUMBERS, decimal_of, number_of
+from lastgood.memento.frame import Memento
 from lastgood.repair.outcome import Leave
+from lastgood.repair.saved import Saved
 from lastgood.states.fields import ABSENT, is_same, text_of
 from lastgood.states.items import Places, match
 
 Path: TypeAlias = tuple[str, ...]
 
 _EXACT: Final = Context(prec=10_000, traps=[Inexact])
+
+
+class FieldChanged(Leave):
+    """A field that was changed has been changed again."""
+
+    def __init__(self, path: Path, hint: str = "") -> None:
+        self.field, self.hint = "/".join(path) or "the state", hint
+        super().__init__(f"{self.field} has changed since the repair{hint}")
+
+
+def without_change(old: Saved, new: Saved, now: Saved, sums: Sequence[Path]) -> Memento | None:
+    """Like `undone`, but also reverses a change of the schema version. Returns None if `now` stays the same."""
+    value = undone(old.value, new.value, now.value, sums)
+    return (
+        None if is_same(value, now.value) else (old if old.schema != new.schema == now.schema else now).holding(value)
+    )
 
 
 def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) -> Any:
@@ -39,8 +57,8 @@ def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) 
     if kind is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
         if any(len(one) == len(path) and all(a in ("*", b) for a, b in zip(one, path, strict=True)) for one in sums):
             return _sum(old, new, now, path)
-        raise _changed(path, " (if it is a counter, specify it with --add)")
-    raise _changed(path)
+        raise FieldChanged(path, " (if it is a counter, specify it with --add)")
+    raise FieldChanged(path)
 
 
 def _sum(old: Any, new: Any, now: Any, path: Path) -> Any:
@@ -50,16 +68,12 @@ def _sum(old: Any, new: Any, now: Any, path: Path) -> Any:
     try:
         total = _EXACT.add(decimal_of(now), _EXACT.subtract(decimal_of(old), decimal_of(new)))
     except Inexact:
-        raise _changed(path, ", and the sum has too many digits") from None
+        raise FieldChanged(path, ", and the sum has too many digits") from None
     if isfinite(total):
         return number_of(str(total) if total.as_tuple().exponent else f"{total}.0")
     if total.is_finite():
-        raise _changed(path, ", and the sum is too large for a float")
+        raise FieldChanged(path, ", and the sum is too large for a float")
     return float(total)
-
-
-def _changed(path: Path, hint: str = "") -> Leave:
-    return Leave(f"{'/'.join(path) or 'the state'} has changed since the repair{hint}")
 
 
 def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Sequence[Path], path: Path) -> list[Any]:
@@ -71,7 +85,7 @@ def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Seq
     for item, was, at in pairs:
         before = ABSENT if was is None else old[was]
         if at is None and not is_same(before, item):
-            raise _changed(path, ": an item that it added or changed is gone")
+            raise FieldChanged(path, ": an item that it added or changed is gone")
         if at is not None:
             kept[at] = was, undone(before, item, now[at], sums, (*path, str(at)))
     items = [(was, item) for was, item in kept.values() if item is not ABSENT]
@@ -79,13 +93,13 @@ def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Seq
     if order != sorted(order):  # the repair has moved items
         slots = [slot for slot, (was, _) in enumerate(items) if was is not None]
         if [items[slot][0] for slot in slots] != order:
-            raise _changed(path, ": its items are in another order")
+            raise FieldChanged(path, ": its items are in another order")
         for slot, one in zip(slots, sorted((items[slot] for slot in slots), key=lambda one: one[0] or 0), strict=True):
             items[slot] = one
     removed = sorted({*range(len(old))} - {was for _, was, _ in pairs})
     found = match([old[was] for was in removed], [item for was, item in items if was is None])
     if found is not None and found.is_by_id and any(at is not None for at in found.places):
-        raise _changed(path, ": an item that it removed is back")
+        raise FieldChanged(path, ": an item that it removed is back")
     for place in removed:  # behind the items that were before it
         slot = max((slot + 1 for slot, (was, _) in enumerate(items) if was is not None and was < place), default=0)
         items.insert(slot, (place, old[place]))

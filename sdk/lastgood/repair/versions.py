@@ -13,6 +13,7 @@ from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import ListVersions
 
 LISTED_MAX: Final = 64  # versions that are searched for rollbacks one by one
+FOLLOWING_SAVES_MAX: Final = 100  # versions after a repair in which its overwriting is looked for
 
 
 async def rollbacks(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
@@ -54,6 +55,19 @@ async def _versions(space: RepairHandle, after: int, upto: int) -> list[answers.
         return []
     found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
     return [one for one in found if one.lvc > after]
+
+
+async def first_saves(space: RepairHandle, after: int, upto: int) -> list[answers.Version] | None:
+    """Returns the first save of each client soon after a version, oldest first and without those of repairs. Returns
+    None if the next version is no longer known."""
+    versions = (await _versions(space, after, min(upto, after + FOLLOWING_SAVES_MAX)))[::-1]
+    if not versions or versions[0].lvc != after + 1:
+        return None
+    by_client: dict[tuple[str | None, ...], answers.Version] = {}
+    for version in versions:
+        if version.kind == "write" and not (version.tx_id or "").startswith(("repair:", "undo:")):
+            by_client.setdefault((version.by, version.program, version.address), version)
+    return [*by_client.values()]
 
 
 async def version_named(space: RepairHandle, tx_id: str, after: int, upto: int) -> int | None:

@@ -42,7 +42,7 @@ async def follow(leader: str | None, events: object = ()) -> int:
     feed = QuietFeed(5)
     answers = iter([[], events])
     machine = SimpleNamespace(event_seq=0, events=lambda *rest, **more: next(answers, []))
-    stream = await EventReads(None, machine=machine, feed=feed, replica=SimpleNamespace(leader=leader)).subscribe(
+    stream = await EventReads(None, None, machine=machine, feed=feed, replica=SimpleNamespace(leader=leader)).subscribe(
         GetEvents(index=0)
     )
     assert {piece async for piece in stream} == {b": position 0\n\n"}
@@ -82,12 +82,12 @@ async def test_from_now_on_begins_when_what_happened_before_is_applied() -> None
         replica=replica,
         config=SimpleNamespace(request_timeout_ms=1, repair_wait_ms=0),
     )
-    assert not isinstance(await built(EventReads, host, built(Barrier, host)).subscribe(GetEvents()), Answer)
+    assert not isinstance(await built(EventReads, host, built(Barrier, host), None).subscribe(GetEvents()), Answer)
     replica.installing = True
-    refused = await built(EventReads, host, built(Barrier, host)).subscribe(GetEvents())
+    refused = await built(EventReads, host, built(Barrier, host), None).subscribe(GetEvents())
     assert isinstance(refused, Answer) and refused.status == 503
     assert machine.asked == [9]
-    own = await built(EventReads, host, built(Barrier, host)).subscribe(
+    own = await built(EventReads, host, built(Barrier, host), None).subscribe(
         GetEvents(types="transfer.started,transfer.finished")
     )
     assert not isinstance(own, Answer), "a node tells of its own install"

@@ -12,6 +12,7 @@ import pytest
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
 from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.writing.gate import Gate
+from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX
 from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
@@ -276,6 +277,38 @@ def test_lost_leadership_answers_what_was_never_submitted() -> None:
     ticks.run()
     assert [reply.code for reply in replies] == ["no_leader"]
     assert len(consensus.proposed) == 1
+
+
+async def test_a_pause_ends_with_its_transaction_its_time_its_limit_or_the_leadership() -> None:
+    pipeline, consensus, _, ticks = make(in_flight=99)
+    replies: list[Any] = []
+
+    def submit(*writes: str) -> list[str | None]:
+        """Submits SPACE:TX_ID for each write, and returns the tx_ids that have been proposed since the last call."""
+        for space, tx_id in (write.split(":") for write in writes):
+            pipeline.submit(Tx(space, [(0, memoryview(b"x"))], tx_id=tx_id), 1, replies.append)
+        ticks.run()
+        pipeline.batcher.in_flight = 0
+        proposed, consensus.proposed[:] = [*consensus.proposed], []
+        return [tx.tx_id for raw, _ in proposed for tx in decode_command(raw).operations]  # type: ignore[union-attr]
+
+    pipeline.pauses.begin("room", "repair", 60)
+    assert submit("room:1", "other:2", "room:3") == ["2"]
+    assert submit("room:repair") == ["repair", "1", "3"]
+    assert submit("room:4") == ["4"]
+    pipeline.pauses.begin("room", "repair", 60)
+    assert submit("room:5") == []
+    pipeline.pauses.begin("room", "repair", 0)
+    assert submit("room:6") == ["5"], "no write waits for two pauses"
+    await asyncio.sleep(0.01)
+    assert submit() == ["6"]
+    pipeline.pauses.begin("room", "repair", 60)
+    pipeline.submit(Tx("room", [], tx_id="large"), WAITING_BYTES_MAX, replies.append)
+    assert not pipeline.pauses.by_space
+    assert all(pipeline.pauses.begin(f"room-{number}", "repair", 60) for number in range(PAUSED_SPACES_MAX))
+    assert not pipeline.pauses.begin("one-more", "repair", 60)
+    pipeline.lost_leadership()
+    assert not pipeline.pauses.by_space
 
 
 async def test_changes_of_held_spaces_wait_and_no_others_do() -> None:

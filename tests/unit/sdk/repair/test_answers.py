@@ -130,6 +130,39 @@ def test_a_language_that_tells_two_values_apart_can_change_one_into_the_other(ol
     assert exactly(found) == exactly({"turn": 1, "gold": new})
 
 
+@pytest.mark.parametrize("read", [json.loads, as_javascript])
+@pytest.mark.parametrize(
+    ("before", "now", "response", "stored"),
+    [
+        (1999, 19.99, 1999, 1999),
+        (4050, 60.49, 6049, 6049),
+        (1999, 1999.0, 1999, 1999),
+        (None, 19.99, 1999, 1999),
+        (2.5, 7.5, 5, 5.0),
+        (2.0, 0, 2.0, 2.0),
+        ({1, 2}, [], [1, 2], {1, 2}),
+        ({1, 2}, [3], [1, 2, 3], {1, 2, 3}),
+        ([2, 1], {3}, [2, 1, 1], [2, 1, 1]),
+        ({7: (1, 2)}, {"7": []}, {"7": [1, 2]}, {7: (1, 2)}),
+        (Decimal("1.10"), "bad", "2.20", Decimal("2.20")),
+    ],
+)
+def test_a_corrupted_type_does_not_override_the_repair(read, before, now, response, stored):
+    def state(value):
+        return {"turn": 1, "items": [{"id": "a", "field": value}]}
+
+    def change(now, *_):
+        now["items"][0]["field"] = read(json.dumps(response))
+
+    assert exactly(answered(state(now), change, state(before), read=read)) == exactly(state(stored))
+
+
+def test_an_untouched_field_keeps_a_type_that_has_changed_since_before():
+    before, now = {"gold": 1, "x": 0, "speed": 1.0, "at": (1.0, 2)}, {"gold": 9, "x": 3.0, "speed": 1, "at": [3.0, 2]}
+    repaired = answered(now, lambda now, *_: now.update(gold=1), before, read=as_javascript)
+    assert exactly(repaired) == exactly(now | {"gold": 1})
+
+
 def test_two_keys_with_one_text_are_not_merged():
     with pytest.raises(Leave, match="same text"):
         answered({1: "a", "1": "b", "gold": 1}, lambda now, *_: now.update(gold=2))

@@ -11,6 +11,16 @@ from lastgood.repair.saved import Saved
 GOLDEN = Path(__file__).resolve().parents[3] / "golden" / "sdk" / "repair-record.bin"
 
 
+def test_the_runs_at_the_end_of_a_record_are_read_and_written():
+    golden = GOLDEN.with_name("repair-record-runs.bin").read_bytes()
+    runs = [record.RunSummary(False, 1_800_000_000_000, 1_800_000_002_000, 2, 1, ["room-17"])]
+    assert golden == record.HEAD + record.with_runs(record.encoded(record.Unchanged("room-18")), runs)
+    assert record.runs_in(golden) == runs
+    assert record.line_of(golden.splitlines()[1]) == record.Unchanged("room-18")
+    for tail in (GOLDEN.read_bytes(), golden[:-9], golden.replace(b"1800000000000", b"-1"), b',"runs":["\xff"]}'):
+        assert record.runs_in(tail) == []
+
+
 def test_the_golden_record_is_read_and_written():
     head, *raws = GOLDEN.read_bytes().splitlines(keepends=True)
     lines = [*map(record.line_of, raws)]

@@ -1,0 +1,69 @@
+"""Finds the runs of repairs for `lastgood history` and the console.
+
+Repairs run in clients and leave no events. Instead, the end of each repair record lists its recent runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from heapq import nlargest
+from typing import Final
+
+from lastgood.answers import Happening, TouchedSpace
+from lastgood.api.events import NAMED
+from lastgood.repair import record
+from lastgood_server.cluster.answer import ProblemError, rfc3339
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.rollback.select import in_turns
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import LocalCorruption
+
+RECORDS_MAX: Final = 256  # only the most recently created ones are read
+
+
+class RepairRuns:
+    """Loop thread only."""
+
+    def __init__(self, reads: Reads, *, machine: StateMachine) -> None:
+        self._reads, self._machine = reads, machine
+        self._cached: dict[str, tuple[tuple[int, int], list[Happening]]] = {}  # by name, with the uid and version
+
+    async def entries(self) -> list[Happening]:
+        """Returns one entry for each run that changed a space, in no particular order."""
+        versions = self._machine.of_versions
+        names = await in_turns(self._machine.of_cluster.name_slices(record.PREFIX))
+        current = {}
+        for name in nlargest(RECORDS_MAX, names, key=lambda name: versions.uid_of(name) or 0):
+            with suppress(ProblemError, LocalCorruption):  # the history is needed most when something is wrong
+                current[name] = await self._of_record(name)
+        self._cached = current
+        return [entry for _, entries in current.values() for entry in entries]
+
+    async def _of_record(self, name: str) -> tuple[tuple[int, int], list[Happening]]:
+        pinned = self._machine.of_versions.pin_live(name, for_long=False)
+        if isinstance(pinned, Refusal):
+            return (0, 0), []
+        version = pinned.uid, pinned.lvc
+        if (cached := self._cached.get(name)) is not None and cached[0] == version:
+            return cached
+        runs = record.runs_in(pinned.read(max(0, pinned.size - record.RUNS_BYTES_MAX), pinned.size))
+        await asyncio.sleep(0)
+        return version, [await self._entry(name, run) for run in runs]
+
+    async def _entry(self, name: str, run: record.RunSummary) -> Happening:
+        _, _, token, program, address = await self._reads.origin(name, run.lvc, is_local=True)
+        spaces = run.named[0] if run.spaces == len(run.named) == 1 else f"{run.spaces:,} spaces"
+        return Happening(
+            at=rfc3339(run.at_ms) or "",
+            began=rfc3339(run.began_ms) or "",
+            kind="repair",
+            what=f"repair {name.removeprefix(record.PREFIX)} {'was undone in' if run.is_undo else 'changed'} {spaces}",
+            state="back" if run.is_undo else "done",
+            by=token,
+            spaces=run.spaces,
+            named=[*map(TouchedSpace, run.named[:NAMED])],
+            program=program,
+            address=address,
+        )

@@ -1,0 +1,68 @@
+"""Pauses the writes to a space, so that a slow read-modify-write, such as a repair, can win against a busy writer.
+
+Only the leader knows a pause, and it guarantees nothing: the conditions of a transaction still decide whether it
+commits. No operation waits for more than one pause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from lastgood_server.cluster.service.writing.batcher import Reply
+from lastgood_server.node.log.commands import LogOperation, spaces_of
+
+PAUSED_SPACES_MAX: Final = 256
+# A pause ends early when this many operations or bytes are waiting.
+WAITING_OPERATIONS_MAX: Final = 1_024
+WAITING_BYTES_MAX: Final = 16 << 20
+
+
+@dataclass
+class _Pause:
+    tx_id: str
+    timer: asyncio.TimerHandle
+    waiting: list[tuple[LogOperation, int, Reply]] = field(default_factory=list)
+    waiting_bytes: int = 0
+
+
+class Pauses:
+    """Loop thread only. `submit` queues an operation regardless of pauses."""
+
+    def __init__(self, submit: Callable[[LogOperation, int, Reply], None]) -> None:
+        self._submit = submit
+        self.by_space: dict[str, _Pause] = {}
+
+    def begin(self, space: str, tx_id: str, seconds: float) -> bool:
+        """Pauses a space until the transaction `tx_id` arrives or the time has passed. Ends an earlier pause of the
+        space. Returns False if too many spaces are paused."""
+        self.end(space)
+        if len(self.by_space) >= PAUSED_SPACES_MAX:
+            return False
+        self.by_space[space] = _Pause(tx_id, asyncio.get_running_loop().call_later(seconds, self.end, space))
+        return True
+
+    def submit(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
+        """Queues an operation, either now or when the pause of its space ends."""
+        space = next(filter(self.by_space.__contains__, spaces_of(operation)), None)
+        if space is None:
+            self._submit(operation, data_bytes, reply)
+            return
+        pause = self.by_space[space]
+        is_awaited = getattr(operation, "tx_id", None) == pause.tx_id
+        pause.waiting.insert(0 if is_awaited else len(pause.waiting), (operation, data_bytes, reply))
+        pause.waiting_bytes += data_bytes
+        if is_awaited or len(pause.waiting) >= WAITING_OPERATIONS_MAX or pause.waiting_bytes >= WAITING_BYTES_MAX:
+            self.end(space)
+
+    def end(self, space: str) -> None:
+        if (pause := self.by_space.pop(space, None)) is not None:
+            pause.timer.cancel()
+            for waiting in pause.waiting:
+                self._submit(*waiting)
+
+    def end_all(self) -> None:
+        for space in [*self.by_space]:
+            self.end(space)

@@ -1,0 +1,68 @@
+"""Decides how each attempt to save a busy space is made: normally, while other writes are paused, or as a merge."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from lastgood.errors import BadRequest, LastgoodError, NotFound
+from lastgood.repair.outcome import Leave
+from lastgood.repair.protocols import RepairHandle
+from lastgood.requests import PAUSE_S_MAX, PauseWrites
+
+ATTEMPTS_MAX: Final = 50
+UNPAUSED_ATTEMPTS: Final = 2  # before other writers are delayed
+PAUSED_ATTEMPTS_MAX: Final = 5
+PAUSE_S_MIN: Final = 0.25
+PAUSE_MARGIN: Final = 3  # a pause may last this many times as long as the previous attempt
+MERGE_HINT: Final = "--merge applies the script's changes to the newest state"
+
+
+class Race:
+    """The attempts to save one space. `script_s`: the shortest time that the user's code has needed for it."""
+
+    def __init__(self, space: RepairHandle, tx_id: str, script_s: float, *, may_merge: bool) -> None:
+        self._space, self._tx_id, self._may_merge = space, tx_id, may_merge
+        self.script_s = script_s
+        self.is_merging = False
+        self._lost = self._pauses = 0
+        self._attempt_s = 0.0
+        self._can_pause, self._is_paused = True, False
+
+    async def begin_attempt(self) -> None:
+        """Pauses other writers if they have won too often."""
+        if self._lost < UNPAUSED_ATTEMPTS and not self.is_merging:
+            return
+        needed_s = PAUSE_S_MIN if self.is_merging and not self._pauses else PAUSE_MARGIN * self._attempt_s
+        if self._can_pause:
+            try:
+                await self._pause(min(PAUSE_S_MAX, max(PAUSE_S_MIN, needed_s) * 2**self._pauses))
+            except (NotFound, BadRequest):  # nodes before 0.7.0
+                self._can_pause = False
+            else:
+                self._pauses, self._is_paused = self._pauses + 1, True
+
+    def lose(self, attempt_s: float) -> None:
+        """Records that another client saved first. Raises Leave if there is no point in another attempt."""
+        self._lost, self._attempt_s, self._is_paused = self._lost + 1, attempt_s, False
+        is_slow = self.script_s >= PAUSE_S_MAX and not self.is_merging
+        is_exhausted = self._pauses >= PAUSED_ATTEMPTS_MAX or self._lost >= ATTEMPTS_MAX
+        if self._may_merge and not self.is_merging and (is_slow or is_exhausted):
+            self.is_merging, self._lost, self._pauses = True, 0, 0
+        elif is_slow and self._lost >= UNPAUSED_ATTEMPTS:
+            raise Leave(
+                f"it is saved too often for a script that takes {self.script_s:.1f} s, because its saves can be "
+                f"delayed for at most {PAUSE_S_MAX:.0f} s ({MERGE_HINT})"
+            )
+        elif is_exhausted:
+            hint = f" ({MERGE_HINT})" if self.script_s * PAUSE_MARGIN >= PAUSE_S_MAX and not self.is_merging else ""
+            raise Leave(f"other clients saved it first, {self._lost} times in a row{hint}")
+
+    async def abandon(self) -> None:
+        """Ends the pause of an attempt that does not save. If this fails, the pause still expires."""
+        if self._is_paused:
+            with suppress(LastgoodError):
+                await self._pause(0)
+
+    async def _pause(self, seconds: float) -> None:
+        await self._space.store.ask(PauseWrites(space=self._space.name, tx_id=self._tx_id, seconds=seconds))
