@@ -12,7 +12,8 @@ const SHOWN = 20;
 const ms = (at) => at ? Date.parse(at) : clock.now();
 
 /** A deleted space has no page to link to. */
-const Name = ({ one }) => one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`;
+const Name = ({ one }) => html`${one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`}${
+  (one.deleted || one.restored) && html` <span class="dim">${one.deleted ? "deleted" : "restored"}</span>`}`;
 
 const Author = ({ one, onBack }) => html`<tr>
   <th scope="row">${one.program ?? "unknown"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
@@ -23,8 +24,7 @@ const Author = ({ one, onBack }) => html`<tr>
 </tr>`;
 
 const Space = ({ one }) => html`<tr>
-  <th scope="row"><${Name} one=${one} />
-    ${(one.deleted || one.restored) && html` <span class="dim">${one.deleted ? "deleted" : "restored"}</span>`}</th>
+  <th scope="row"><${Name} one=${one} /></th>
   <td class="number">${many(one.count, "change")}</td>
   <td><${Fields} ...${one} /></td>
 </tr>`;

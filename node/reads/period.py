@@ -33,12 +33,13 @@ class Life(NamedTuple):
 
 
 class Period:
-    """`until_ms`: None for now."""
+    """`until_ms`: None for now. `deleted_keys`: those of `key_slices` whose spaces are deleted."""
 
     def __init__(self, reader: Reader, since_ms: int, until_ms: int | None) -> None:
         self._registry = registry = reader.registry
         self._since = registry.clock.when(since_ms)
         self._until = LogTime(EVER) if until_ms is None else registry.clock.when(until_ms)
+        self.deleted_keys: set[str] = set()
 
     def key_slices(self, prefix: str) -> Iterator[list[str] | Refusal | None]:
         """Finds the keys of the spaces below a prefix, also of those that were deleted since. Refuses if there is
@@ -46,6 +47,7 @@ class Period:
         registry = self._registry
         deleted = yield from deleted_since(registry, prefix, self._since.has, self._since.at_ms)
         keys: list[str] = [Deleted(name, uid) for _, uid, name in deleted]
+        self.deleted_keys = set(keys)
         keys += yield from names_below(registry, prefix)
         yield keys or none_below(prefix)
 

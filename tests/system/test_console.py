@@ -529,6 +529,18 @@ async def test_changes_report_spaces_with_incomplete_history(page, endpoint):
 
 
 @pytest.mark.slow
+async def test_repairs_and_their_undos_are_listed(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("mended-1", create=True)
+        await room.save({"gold": 170})
+        await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="lvc:0")
+        await sign_in(page, endpoint, "read", "/#/happened")
+        await page.until(shown("repair tenfold changed mended-1"))
+        await store.undo_repair("tenfold")
+        await page.until(shown("repair tenfold was undone in mended-1"))
+
+
+@pytest.mark.slow
 async def test_a_key_goes_back_to_what_it_was(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for value in (MARKUP, "green"):

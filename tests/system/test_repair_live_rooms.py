@@ -13,7 +13,7 @@ import pytest
 import lastgood
 from lastgood.repair import races
 from lastgood.requests import CreateSnapshots, PauseWrites
-from tests.system.test_repair_rules import COUNTING, Scene, less
+from tests.system.repair_scene import COUNTING, Scene, less
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
@@ -84,8 +84,10 @@ async def test_a_pause_delays_other_saves_until_its_transaction_or_its_expiry(st
 
 
 @pytest.mark.parametrize("field", ["tick", "gold"])
-async def test_a_function_that_is_slower_than_any_pause_needs_merge(store, monkeypatch, field):
+@pytest.mark.parametrize("hopeless_saves", [0, 1_000], ids=["at once", "after attempts"])
+async def test_a_function_that_is_slower_than_any_pause_needs_merge(store, monkeypatch, field, hopeless_saves):
     monkeypatch.setattr(races, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(races, "HOPELESS_SAVES", hopeless_saves)
     scene, saves = await Scene(store).begin(1, tick=0), 0
     (room,) = scene.rooms
 

@@ -27,7 +27,6 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.period import Edge, Period
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import natural
-from lastgood_server.node.state.space_cache import Deleted
 
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
@@ -128,9 +127,9 @@ class ChangeReads:
             self._searches.start_one()
         named, seen = None if args.changed_by is msgspec.UNSET else args.changed_by, len(names)
         deletions = self._deletions(since_ms, until_ms)
-        deleted_names = {event.space for event in deletions.values()}
-        kept = [key for key in names if not isinstance(key, Deleted) and key not in deleted_names]
-        of_others = {} if named is None else await self._of_others(period, kept, since_ms, named)
+        of_others = {} if named is None else await self._of_others(period, names, since_ms, named)
+        for key in (*period.deleted_keys, *(event.space for event in deletions.values())):
+            of_others.pop(key, None)  # the named author may have deleted it
         names = [key for key in names if key not in of_others]
         changed, skipped = list[_Changed](), dict[str, str]()
         known = {at_ms: dict[str, int]() for at_ms in (since_ms, until_ms)}  # nearly all versions, found at once

@@ -740,7 +740,7 @@ PAUSE_S_MAX: Final = 3.0
     reach="named",
 )
 class PauseWrites(Request, kw_only=True):
-    """Briefly delays other writes to a space, so that a slow client can read it and save it without a conflict.
+    """Delays other writes to a space briefly, so that a slow client can read it and save it without a conflict.
 
     tx_id: Name of the caller's next transaction, which is applied before the delayed writes and ends the pause. It
         still needs a condition, because the pause may have ended before it arrives.

@@ -89,12 +89,14 @@ class _Now(NamedTuple):
     space: RepairHandle
     lvc: int
     state: Saved
+    read_s: float
 
 
 class _Made(NamedTuple):
-    """The latest result of `Make`, and the version that it is for. `old` is kept only if it may have to be merged."""
+    """The latest result of `Make`, for the version read at `read_s`. `old` is kept only for merging."""
 
     lvc: int
+    read_s: float
     new: Place
     old: Place | None
 
@@ -282,7 +284,7 @@ class Run:
 
     def _remember(self, plan: SpaceChange, now: _Now, new: Memento) -> None:
         old = None if self._merged_sums is None else self.spool.put(bytes(now.state.memento))
-        plan.made = _Made(now.lvc, self.spool.put(bytes(new)), old)
+        plan.made = _Made(now.lvc, now.read_s, self.spool.put(bytes(new)), old)
 
     async def _call_again(self, plan: SpaceChange, make: Make, now: _Now, new: Memento | None) -> None:
         """Tests on a few spaces whether the user's code gives the same response twice, as busy spaces require."""
@@ -327,7 +329,7 @@ class Run:
             await plan.check_epoch(space)
             plan.epoch = space.epoch
         check_size(len(found.data))
-        return _Now(space, found.lvc or 0, Saved(found.data))
+        return _Now(space, found.lvc or 0, Saved(found.data), asyncio.get_running_loop().time())
 
     async def _make(self, plan: SpaceChange, make: Make, now: _Now) -> Memento | None:
         """Returns the new state; None if the space needs no change."""
@@ -402,6 +404,9 @@ class Run:
         any more."""
         name, plan, clock = space.name, self._plans[space.name], asyncio.get_running_loop().time
         make: Make | None = None
+        may_call_again = not self._has_memory
+        if plan.made is not None:
+            race.expect((lvc - plan.made.lvc) / max(clock() - plan.made.read_s, 0.001))
         while True:
             async with self._turn:  # a state that waited for the user's code would be outdated more often
                 # Other writers can win from the read to the save, so as little as possible happens in between.
@@ -420,11 +425,18 @@ class Run:
                 space, saving = now.space, replace(saving, lvc=now.lvc)
                 if name in self._inherited:
                     self._inherited[name] = saving
-                is_merged = race.is_merging or self._has_memory
                 if plan.made is not None and plan.made.lvc == now.lvc:
                     new: Memento | None = Memento.from_bytes(self.spool.get(plan.made.new))
-                elif is_merged:
-                    new = self._merged(plan, now)
+                elif race.is_merging or self._has_memory:
+                    try:
+                        new = self._merged(plan, now)
+                    except Leave:  # the check may have been long ago, so a newer response gets one more chance
+                        if not may_call_again:
+                            raise
+                        await race.abandon()
+                        may_call_again = False
+                        if (new := await self._make(plan, make := make or plan.prepare(), now)) is not None:
+                            self._remember(plan, now, new)
                 else:
                     new = await self._make(plan, make := make or plan.prepare(), now)
             if new is None:
@@ -435,13 +447,10 @@ class Run:
             except (Conflict, StaleEpoch):
                 race.script_s, lvc = plan.make_s, -1
                 race.lose(clock() - began_s)
-                if race.is_merging and not is_merged:
-                    self._remember(plan, now, new)
                 continue
             self._saved += 1
             with suppress(Leave, RecursionError):  # these would pass for "not saved"
-                if plan.made is None or plan.made.lvc != now.lvc:
-                    self._show(now, new)
+                self._show(now, new)
             if self._is_undo:
                 return lines.Undone(name)
             return lines.Repaired(name, space.uid, written.lvc, lines.pack_states(now.state.memento, new))

@@ -15,6 +15,7 @@ UNPAUSED_ATTEMPTS: Final = 2  # before other writers are delayed
 PAUSED_ATTEMPTS_MAX: Final = 5
 PAUSE_S_MIN: Final = 0.25
 PAUSE_MARGIN: Final = 3  # a pause may last this many times as long as the previous attempt
+HOPELESS_SAVES: Final = 5  # expected during one call of the user's code
 MERGE_HINT: Final = "--merge applies the script's changes to the newest state"
 
 
@@ -28,6 +29,12 @@ class Race:
         self._lost = self._pauses = 0
         self._attempt_s = 0.0
         self._can_pause, self._is_paused = True, False
+
+    def expect(self, saves_per_s: float) -> None:
+        """Skips the attempts that a slow script would certainly lose. Raises Leave."""
+        if self.script_s >= PAUSE_S_MAX and saves_per_s * self.script_s >= HOPELESS_SAVES:
+            self._lost = UNPAUSED_ATTEMPTS
+            self.lose(0.0)
 
     async def begin_attempt(self) -> None:
         """Pauses other writers if they have won too often."""
@@ -61,6 +68,7 @@ class Race:
     async def abandon(self) -> None:
         """Ends the pause of an attempt that does not save. If this fails, the pause still expires."""
         if self._is_paused:
+            self._is_paused = False
             with suppress(LastgoodError):
                 await self._pause(0)
 
