@@ -43,7 +43,7 @@ VERSION_HEADERS: Final = {
     "X-Lastgood-Epoch": "Epoch of that version. Each rollback begins a new one.",
     "X-Lastgood-Index": "Index of the last log entry applied by the responding node.",
 }
-WITHOUT_VERSION: Final = frozenset({"deleteSpace", "deleteCopy", "takeTurn", "pauseWrites"})
+WITHOUT_VERSION: Final = frozenset({"deleteSpace", "deleteCopy", "takeTurn"})
 _TEMPLATE: Final = "#/components/schemas/{name}"
 _BINARY: Final[dict[str, Any]] = {"type": "string", "format": "binary"}
 _STRUCTS: Final[dict[str, type[msgspec.Struct]]] = {

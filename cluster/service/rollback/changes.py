@@ -195,7 +195,7 @@ class ChangeReads:
             for one, by_author in zip(some, counted, strict=True):
                 if UNKNOWN_AUTHOR in by_author and (missing := await self._missing(one.key, one.before, one.after)):
                     skipped[one.name] = missing.reason
-                if one.deletion is not None or (one.deleted and named is not None):
+                if one.deleted and (named is not None or (one.deletion and one.deletion[0] != UNKNOWN_AUTHOR)):
                     _add_deletion(by_author, one)
                 met.update(by_author)
                 meant = {author: its for author, its in by_author.items() if is_meant(author)}

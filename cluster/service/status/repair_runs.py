@@ -16,7 +16,6 @@ from lastgood.repair import record
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.select import in_turns
-from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption
 
@@ -42,9 +41,7 @@ class RepairRuns:
         return [entry for _, entries in current.values() for entry in entries]
 
     async def _of_record(self, name: str) -> tuple[tuple[int, int], list[Happening]]:
-        pinned = self._machine.of_versions.pin_live(name, for_long=False)
-        if isinstance(pinned, Refusal):
-            return (0, 0), []
+        pinned = await self._reads.pin(name, None, "stale")
         version = pinned.uid, pinned.lvc
         if (cached := self._cached.get(name)) is not None and cached[0] == version:
             return cached

@@ -100,15 +100,17 @@ class Writes:
         self._submit(joint, conditions.joint_answer, decided, data_bytes + overhead_bytes)
 
     def pause_writes(self, args: requests.PauseWrites, reply: Reply) -> None:
+        def answer(done: object) -> Answer:
+            return Answer(204, None, about=about_space(self._machine, args.space))
+
         pauses = self._pipeline.pauses
+        conditions.unwrap(self._machine.space(args.space))
         if not args.seconds:
             pauses.end(args.space)
-            reply(Answer(204, None))
-            return
-        conditions.unwrap(self._machine.space(args.space))
-        if pauses.begin(args.space, args.tx_id, args.seconds):
+            reply(answer(None))
+        elif pauses.begin(args.space, args.tx_id, args.seconds):
             # Once this operation is applied, so are all writes that were in flight when the pause began.
-            self._submit(ops.Tick(), lambda done: Answer(204, None), reply)
+            self._submit(ops.Tick(), answer, reply)
         else:
             reply(problem("rate_limited", f"writes to {PAUSED_SPACES_MAX} spaces are paused, which is the limit"))
 

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
@@ -403,15 +403,15 @@ class Run:
         """Saves a space that was at version `lvc` just now. Returns its line for the record; None if it needs no change
         any more."""
         name, plan, clock = space.name, self._plans[space.name], asyncio.get_running_loop().time
-        make: Make | None = None
+        prepared = cache(plan.prepare)
         may_call_again = not self._has_memory
         if plan.made is not None:
             race.expect((lvc - plan.made.lvc) / max(clock() - plan.made.read_s, 0.001))
         while True:
             async with self._turn:  # a state that waited for the user's code would be outdated more often
                 # Other writers can win from the read to the save, so as little as possible happens in between.
-                if make is None and (plan.made is None or plan.made.lvc != lvc):
-                    make = plan.prepare()
+                if plan.made is None or plan.made.lvc != lvc:
+                    prepared()
                 await race.begin_attempt()
                 began_s, now = clock(), await self._now(space, plan)
                 try:
@@ -435,10 +435,10 @@ class Run:
                             raise
                         await race.abandon()
                         may_call_again = False
-                        if (new := await self._make(plan, make := make or plan.prepare(), now)) is not None:
+                        if (new := await self._make(plan, prepared(), now)) is not None:
                             self._remember(plan, now, new)
                 else:
-                    new = await self._make(plan, make := make or plan.prepare(), now)
+                    new = await self._make(plan, prepared(), now)
             if new is None:
                 return None
             placed, writes = place(new, space.page_size, now.state.placed)
