@@ -51,7 +51,8 @@ def _merged_state(job: Job, only: Path, found: dict[Binding, bytes]) -> Merged:
     memento = with_state(memento, state)
     if placed is None:  # its program reads it with `Memento.from_bytes`
         return bytes(memento), mended, left_out
-    after, writes = place(memento, job.page_size, placed)
+    # A new layout would change every page, and the changed pages of all spaces must fit into one entry.
+    after, writes = place(memento, job.page_size, placed, keeps_pages=True)
     new = bytearray(job.content)
     for offset, data in writes:
         new.extend(bytes(max(0, offset - len(new))))

@@ -15,6 +15,7 @@ import pytest
 
 import lastgood.sqlite
 import lastgood.sync
+from benchmarks.game import Game
 from tests.system.contract_client import Client
 from tests.system.users import User
 
@@ -320,3 +321,17 @@ def test_the_log_ends_after_a_version(api: Client, space: str) -> None:
         ([], None),
     ]
     assert listed("after=1&from=lvc:5&limit=1") == ([5], 4)
+
+
+def test_state_that_nearly_fills_its_space_can_be_saved(api: Client) -> None:
+    """Its cells would need more than `max_pages`."""
+    game, path = Game(1, 30_000), "/v1/spaces/tight/state"
+    api.good("PUT", "/v1/spaces/tight", {"max_pages": 8})
+    for _ in range(5):
+        api.good("PUT", path, game.step())
+    assert api.good("GET", path) == game.state
+    with lastgood.sync.connect([*api.endpoints.values()]) as store:
+        room = store.space("tight-sdk", create=True, max_pages=6)
+        for _ in range(5):
+            room.save(game.step())
+        assert room.load() == game.state

@@ -441,7 +441,7 @@ class Run:
                     new = await self._make(plan, prepared(), now)
             if new is None:
                 return None
-            placed, writes = place(new, space.page_size, now.state.placed)
+            placed, writes = place(new, space.page_size, now.state.placed, size_max=space._size_max)
             try:
                 written = await space.tx(writes, size=placed.size, if_lvc=now.lvc, tx_id=self._tx_id)
             except (Conflict, StaleEpoch):
