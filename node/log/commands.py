@@ -222,6 +222,7 @@ class PurgeOp(Struct, array_like=True, tag="pu"):
 
 
 BACKUP_LABEL: Final = "backup"  # such snapshots end their entry, so that its index names their moment
+BACKUP_HOLDER: Final = re.compile(r"backup-[0-9a-f]{16}")  # the name under which `backup run` pins its snapshots
 
 
 class TakeSnapshotsOp(Struct, array_like=True, tag="sn"):

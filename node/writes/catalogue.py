@@ -11,6 +11,8 @@ from msgspec import UNSET
 
 from lastgood.api.operation import FLEET_STEP
 from lastgood_server.node.log.commands import (
+    BACKUP_HOLDER,
+    BACKUP_LABEL,
     CreateSpaceOp,
     DeleteCopyOp,
     DeleteSnapshotOp,
@@ -23,7 +25,13 @@ from lastgood_server.node.log.commands import (
     SetPolicyOp,
     TakeSnapshotsOp,
 )
-from lastgood_server.node.log.levels import BULK_OPERATIONS, FAIR_EVICTION, FLEET_OPERATIONS, UPDATE_HOLDERS
+from lastgood_server.node.log.levels import (
+    BULK_OPERATIONS,
+    DELETE_DURING_BACKUP,
+    FAIR_EVICTION,
+    FLEET_OPERATIONS,
+    UPDATE_HOLDERS,
+)
 from lastgood_server.node.log.results import (
     EventType,
     NoResult,
@@ -290,9 +298,13 @@ class Catalogue:
         elif (update := self.registry.update_over(space)) and not (wide and self.registry.can_cover(space)):
             full = ", and there is no room to keep that once it is deleted" if wide else ""
             yield in_progress(update, f"space {space.name!r}{full}")
-        elif space.pinned:
-            yield Refusal("pinned", f"{space.pinned} snapshots of space {space.name!r} are pinned")
+        elif blocking := space.pinned - len(of_backups := self._pinned_by_backups_only(space)):
+            yield Refusal("pinned", f"{blocking} snapshots of space {space.name!r} are pinned")
         else:
+            for snapshot in of_backups:  # no backup would remove these pins if the space were restored
+                space.set_pins(snapshot, frozenset())
+                if not snapshot.covered:
+                    settle_snapshot(space, snapshot, self.moment, self.registry.events)
             if not copy:
                 self.tell("space.deleted", space, lvc=space.lvc, epoch=space.epoch)
             if wide and not is_receiving(space.name):
@@ -301,6 +313,13 @@ class Catalogue:
             else:
                 yield from self.registry.remove_space(space)
             yield NoResult()
+
+    def _pinned_by_backups_only(self, space: SpaceState) -> list[SnapshotState]:
+        """Returns the pinned snapshots that do not prevent the deletion of their space."""
+        if not space.pinned or self.registry.level < DELETE_DURING_BACKUP:
+            return []
+        labelled = (space.snapshots[identity] for identity in space.labels.get(BACKUP_LABEL, ()))
+        return [snapshot for snapshot in labelled if snapshot.pins and all(map(BACKUP_HOLDER.fullmatch, snapshot.pins))]
 
     def set_aside(self, space: SpaceState, **why: int) -> Iterator[None]:
         """Marks a space as deleted, so that it can be restored as it is now. `why`: see `Registry.set_aside`."""

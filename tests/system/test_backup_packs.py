@@ -187,7 +187,7 @@ def test_a_pack_that_the_storage_refuses_stops_no_run(game, monkeypatch):
     game.play(1)
     game.back_up()
     refused, real = str(game.packs()[0]), storage._get
-    monkeypatch.setattr(storage, "_get", lambda path: real("/" if path == refused else path))
+    monkeypatch.setattr(storage, "_get", lambda path, check: real("/" if path == refused else path, check))
     assert len(game.saved("--keep-last", 2)) == 40
     monkeypatch.undo()
     assert game.lvcs(0) == [1, 1]

@@ -133,9 +133,16 @@ async def begin(
     needless = [one for one in cut if _holds(same.get(one.space), one, latest, full_every)]
     outcomes.update({one.space: Made(same[one.space].backup, False, True) for one in needless})
     cut = [one for one in cut if one.space not in outcomes]
+
+    async def pin_first(snapshot: lastgood.Snapshot) -> None:
+        if fresh[snapshot.space].uid != snapshot.uid:  # the space was recreated just before the moment
+            fresh[snapshot.space] = await store.space(snapshot.space)
+            check_same_space(fresh[snapshot.space].uid, snapshot)
+        await pin(fresh[snapshot.space], snapshot, holder)
+
     # Pins all snapshots before the first request to the repository, which may take minutes, while spaces drop old
     # snapshots.
-    pins = await asyncio.gather(*(pin(fresh[one.space], one, holder) for one in cut), return_exceptions=True)
+    pins = await asyncio.gather(*map(pin_first, cut), return_exceptions=True)
 
     async def announce(pinned: tuple[lastgood.Snapshot, BaseException | None]) -> None:
         snapshot, failure = pinned
@@ -154,6 +161,12 @@ async def begin(
     dropped = (_in_any_epoch(fresh[one.space], partial(fresh[one.space].delete_snapshot, one)) for one in needless)
     await asyncio.gather(*dropped, return_exceptions=True)  # if this fails, they expire
     return {name: outcomes[name] for name in dict.fromkeys(spaces)}
+
+
+def check_same_space(uid: int, snapshot: lastgood.Snapshot) -> None:
+    """Raises NotFound unless the snapshot belongs to the space with this uid, which has its name now."""
+    if uid != snapshot.uid:
+        raise lastgood.NotFound(f"space {snapshot.space!r} was deleted during the backup; run the command again")
 
 
 async def begin_full(
@@ -256,7 +269,7 @@ async def _in_any_epoch(handle: lastgood.Space, ask: Callable[[], Awaitable[obje
 
 def holder_of(repository: Repository) -> str:
     """Returns the name under which snapshots are pinned. It depends on the repository, so any client can continue
-    the backup."""
+    the backup. It must match BACKUP_HOLDER, or the pin would prevent the deletion of the space."""
     return f"backup-{hashlib.sha256(repository.objects.place.encode()).hexdigest()[:16]}"
 
 

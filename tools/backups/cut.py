@@ -20,6 +20,7 @@ MARKS: Final = 4  # small spaces of a cluster whose snapshots tell the moment; s
 AT_ONCE: Final = 16  # spaces processed at a time
 NAMED_MAX: Final = 10_000  # spaces in one request
 LISTED_MAX: Final = 1_024  # snapshots in its answer
+NAMED_TRIES_MAX: Final = 3  # requests that list the spaces; each fails if one of them has just been deleted
 SNAPSHOT_TTL_S: Final = 6 * 3600.0  # a killed run leaves them; those of backups that it has begun are pinned
 
 
@@ -31,8 +32,8 @@ class Cutter:
     """`small`: spaces of the moment that the caller reads in bulk. `prefix`: of the run, if it has one. `by_undo`: if
     possible they get no snapshots, for which every node would unpack each of them.
 
-    Afterwards `failed` has the spaces without a snapshot. `indexes` has the log index of the moment in each cluster,
-    and `times` its time, if known. `is_wide` tells whether all spaces with the prefix can be read, also new ones.
+    Afterwards `snapshots` has the result of `cut` by name, and `failed` the spaces without a snapshot. `indexes` has
+    the log index of the moment in each cluster, and `times` its time, if known.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class Cutter:
         self.times: dict[lastgood.Store, str] = {}
         self.failed: dict[str, Exception] = {}
         self.indexes: dict[lastgood.Store, int] = {}
-        self.is_wide = False
+        self.snapshots: dict[str, lastgood.Snapshot] = {}
 
     async def cut(self, spaces: Mapping[str, lastgood.Space]) -> list[lastgood.Snapshot]:
         """Takes all snapshots, and returns those of these spaces. A space that is being deleted does not stop the
@@ -52,7 +53,6 @@ class Cutter:
             small.setdefault(await self._store.home(name), []).append(name)
         marks = [name for some in small.values() for name in some[:: -(-len(some) // MARKS)]]
         self.by_undo = self.by_undo and len(spaces) + len(marks) <= LISTED_MAX
-        self.is_wide = self.by_undo and self._prefix is not None
         names, found = [*spaces, *(marks if self.by_undo else self._small)], list[lastgood.Snapshot]()
         homes = {self._store: names}
         if (fleet := await self._store.fleet()) is not None and fleet.down:
@@ -77,20 +77,23 @@ class Cutter:
                 found += await self._look_up(
                     [spaces[name] for name in some if name in spaces and name not in self.failed]
                 )
+        self.snapshots = {snapshot.space: snapshot for snapshot in found}
         return found
 
     async def _take(self, store: lastgood.Store, names: list[str]) -> lastgood.Cut | None:
+        tries = 0
         while names:
             below = common_prefix(names) if len(names) > NAMED_MAX else None
-            if self._small and self._prefix is not None and len(names) > LISTED_MAX:
-                below, self.is_wide = self._prefix, True  # one of so many names is often gone
+            is_last_try = (tries := tries + 1) > NAMED_TRIES_MAX
+            if self._prefix is not None and (is_last_try or (self._small and len(names) > LISTED_MAX)):
+                below, self.by_undo = self._prefix, False  # a deletion cannot make this request fail
             try:
                 return await store.snapshot_many(
                     names if below is None else None, prefix=below, label=LABEL, ttl_s=SNAPSHOT_TTL_S
                 )
             except lastgood.NotFound as error:
                 gone = set(names) - {info.name async for info in store.spaces(self._prefix or "")}
-                self.failed |= dict.fromkeys(gone or names, error)
+                self.failed |= dict.fromkeys(gone or (names if is_last_try else ()), error)
             except lastgood.LastgoodError as error:
                 self.failed |= dict.fromkeys(names, error)
             names = [name for name in names if name not in self.failed]

@@ -180,7 +180,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     `prefix`: prefix of these spaces, null if they were named. `space`: folder of the runs by the same cluster over the
     same spaces. `keep`: the rules by which old runs were deleted. `keys`: id of the backup of the keys, null if the
-    cluster had none; missing before 0.5.0. `deleted`: spaces whose backups were deleted on request.
+    cluster had none; missing before 0.5.0. `deleted`: spaces whose backups were deleted on request. `gone`: written
+    only by releases before 0.7.0, see `GoneSpaces`.
     """
 
     version: int
@@ -203,6 +204,26 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def owner(self) -> Owner:
         return Owner(self.cluster, self.cluster_key)
+
+
+class Withdrawal(msgspec.Struct, frozen=True, kw_only=True):
+    """Lists spaces that no longer belong to a run, because their backups were deleted. `id` and `space` are those of
+    the run."""
+
+    version: int
+    id: str
+    space: str
+    spaces: list[str]
+
+
+class GoneSpaces(msgspec.Struct, frozen=True, kw_only=True):
+    """Lists deleted spaces whose old backups have not expired yet. `id` begins with the earliest `since`. `space`:
+    folder of the runs that found them missing."""
+
+    version: int
+    id: str
+    space: str
+    gone: list[Gone]
 
 
 class Doom(msgspec.Struct, frozen=True, kw_only=True):
@@ -259,7 +280,10 @@ def new_id(now: datetime) -> str:
 def next_id(now: datetime, last: str | None) -> str:
     """Returns a new id that sorts after the last one, also if the clock was set back."""
     identity = new_id(now)
-    return identity if last is None or identity > last else new_id(moment_of(last[:16]) + timedelta(seconds=1))
+    if last is None or identity > last:
+        return identity
+    # Concurrent clients start from the same last id, and one would overwrite the other's object if they chose the same.
+    return new_id(moment_of(last[:16]) + timedelta(seconds=1, microseconds=secrets.randbelow(1_000_000)))
 
 
 def time_in(identity: str) -> datetime:

@@ -20,7 +20,17 @@ from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
 from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
-from lastgood_server.tools.backups.begin import Begun, Made, Now, holder_of, let_go, now_utc, without_base, working
+from lastgood_server.tools.backups.begin import (
+    Begun,
+    Made,
+    Now,
+    check_same_space,
+    holder_of,
+    let_go,
+    now_utc,
+    without_base,
+    working,
+)
 from lastgood_server.tools.backups.documents import VERSION, Backup, life_of, prefix_of, rfc3339, table_name
 from lastgood_server.tools.backups.objects import NoObject, Objects, ObjectTooLarge
 from lastgood_server.tools.backups.parts import PartsSource, open_parts, put_stream
@@ -95,6 +105,8 @@ async def _store(
 ) -> Backup:
     """Stores the missing objects: first the tables of digests, then the stream."""
     handle, intent = begun.handle, begun.intent
+    info = await handle.info()
+    check_same_space(info.uid, begun.snapshot)
     prefix = prefix_of(handle.name, intent.id)
     tables = await put_tables(repository.objects, prefix, rows_of(handle, begun.snapshot))
     place, packed = repository.objects.place, codec.name.lower()
@@ -104,7 +116,6 @@ async def _store(
         )
         teller.told.resumes = int(there > 0)
     head = outgoing.head
-    info = await handle.info()
     born, before = info.created, begun.base
     life = before.life if before is not None else life_of(await repository.backups(handle.name), head.uid, born)
     return Backup(

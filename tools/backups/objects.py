@@ -8,13 +8,15 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from lastgood_server.wal.disk import RealDisk
 
 OBJECT_BYTES_MAX: Final = 64 << 20
-"""Larger objects are not ours, and are not read into memory."""
+RUN_BYTES_MAX: Final = 4 << 30
+"""A run takes at most 200 bytes for each of up to ten million spaces. S3 accepts 5 GB in one request."""
 _STAGED: Final = ".staged-"
 _OLDEST: Final = ("spaces", "packs")  # one of these folders exists since the first backup
 _LISTED_AT_ONCE: Final = 1_000
@@ -31,11 +33,22 @@ class AlreadyThere(Exception):
 
 
 class ObjectTooLarge(Exception):
-    """The object is larger than any that this program stores."""
+    """The object exceeds `bytes_max`."""
 
 
 class StorageFailed(Exception):
     """The storage refused, or did not answer after several attempts. The text says what it answered."""
+
+
+def bytes_max(name: str) -> int:
+    """Returns the size limit of an object. It applies to writing and to reading, so whatever is stored can be read."""
+    return RUN_BYTES_MAX if name.startswith(("runs/", "withdrawn/")) else OBJECT_BYTES_MAX
+
+
+def check_size(place: str, name: str, nbytes: int) -> None:
+    """Raises ObjectTooLarge."""
+    if nbytes > bytes_max(name):
+        raise ObjectTooLarge(f"{place}: {name} has {nbytes} bytes; the limit is {bytes_max(name)}")
 
 
 class Found(NamedTuple):
@@ -106,9 +119,11 @@ class FolderObjects:
             raise StorageFailed(f"{self.place}: {error}") from error
 
     async def put(self, name: str, body: bytes) -> None:
+        check_size(self.place, name, len(body))
         await self._do(_put, self._path, self._file(name), body, os.rename)
 
     async def create(self, name: str, body: bytes) -> None:
+        check_size(self.place, name, len(body))
         try:
             await self._do(_put, self._path, self._file(name), body, _name_first, but=FileExistsError)
         except FileExistsError:
@@ -116,7 +131,7 @@ class FolderObjects:
 
     async def get(self, name: str) -> bytes:
         try:
-            return await self._do(_get, self._file(name), but=FileNotFoundError)
+            return await self._do(_get, self._file(name), partial(check_size, self.place, name), but=FileNotFoundError)
         except FileNotFoundError:
             raise NoObject(f"{self.place} has no {name}") from None
 
@@ -200,11 +215,9 @@ def _stage(root: str, folder: str) -> tuple[int, str]:
     raise FileNotFoundError(f"{folder} was removed {_TRIES_MAX} times while a file was being written to it")
 
 
-def _get(path: str) -> bytes:
+def _get(path: str, check: Callable[[int], None]) -> bytes:
     with open(path, "rb", buffering=0) as file:
-        nbytes = os.fstat(file.fileno()).st_size
-        if nbytes > OBJECT_BYTES_MAX:
-            raise ObjectTooLarge(f"{path} has {nbytes} bytes; the limit is {OBJECT_BYTES_MAX}")
+        check(os.fstat(file.fileno()).st_size)
         return file.readall()
 
 

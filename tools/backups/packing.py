@@ -98,8 +98,8 @@ class Packing:
         if not self.spaces:
             return
         new: Mapping[str, lastgood.SpaceInfo] = {}
-        if cutter.is_wide:
-            new = {one.name: one async for one in self._store.spaces(self._scope.prefix or "") if self._is_new(one)}
+        if self._scope.prefix is not None:
+            new = {one.name: one async for one in self._store.spaces(self._scope.prefix) if self._is_new(one)}
         writer, failure = PackWriter(self._packs, now), None
         counted = Counted(writer.id.encode(), sum(self._infos[name].size for name in self.spaces))
         async with told(self._store, "backup", counted, self._packs.objects.place, progress, codec="zstd") as teller:
@@ -110,7 +110,8 @@ class Packing:
                     tell(one.space, Made(one, False))
 
             missing, done_bytes = set(self.spaces), 0
-            async for info, found in self._read(cutter, [*(self._infos[name] for name in self.spaces), *new.values()]):
+            infos = [*(self._infos[name] for name in self.spaces), *new.values()]
+            async for info, found in self._read(cutter, infos, by_undo=cutter.by_undo):
                 if found.data is None and cutter.by_undo:
                     self.needs_snapshots = True
                     break
@@ -125,9 +126,7 @@ class Packing:
                     if (outcome := await self._unless_packed(info, found, now)) is not None:
                         tell(name, outcome)
                     else:
-                        content = Content(stored_policy(info.policy), found.data or b"")
-                        created = cutter.times.get(await self._store.home(name)) or rfc3339(now)
-                        stored(await writer.add(self._backup(writer.id, info, found, created, now), content))
+                        stored(await self._add(writer, cutter, info, found, now))
                 except lastgood.LastgoodError as error:
                     tell(name, error)
                 except StorageFailed as error:
@@ -141,6 +140,15 @@ class Packing:
                 if not cutter.by_undo:
                     tell(name, why)
 
+    async def save_deleted(self, cutter: Cutter, names: Set[str], now: datetime) -> list[Packed]:
+        """Stores spaces that were deleted after the moment, and returns their backups. The nodes can still serve the
+        snapshot of a deleted space, but only in bulk, and therefore only up to 256 KiB."""
+        writer, backups = PackWriter(self._packs, now), list[Packed]()
+        async for info, found in self._read(cutter, [self._infos[name] for name in names], by_undo=False):
+            if found.data is not None and root_of_data(found.data, info.page_size).hex() == found.root:
+                backups += await self._add(writer, cutter, info, found, now)
+        return backups + await writer.flush()
+
     def _is_new(self, info: lastgood.SpaceInfo) -> bool:
         known = self._infos.get(info.name)
         return known is None or (known.uid != info.uid and info.name in self.spaces)
@@ -153,8 +161,7 @@ class Packing:
         if self._scope.prefix is None or name not in self._infos or not isinstance(why, lastgood.NotFound):
             return why
         now = await if_there(self._store.space_info(name))
-        is_outside = cutter.is_wide or name in cutter.failed  # else the moment has another space of that name
-        if now is not None and (now.uid == self._infos[name].uid or not is_outside):
+        if now is not None and now.uid == self._infos[name].uid:
             return why
         del self._infos[name]
         return None
@@ -179,7 +186,7 @@ class Packing:
         return None
 
     async def _read(
-        self, cutter: Cutter, infos: Sequence[lastgood.SpaceInfo]
+        self, cutter: Cutter, infos: Sequence[lastgood.SpaceInfo], *, by_undo: bool
     ) -> AsyncIterator[tuple[lastgood.SpaceInfo, SpaceContent]]:
         """Yields the states of the moment, and deletes the snapshots whose bytes have come."""
         homes: dict[lastgood.Store, list[lastgood.SpaceInfo]] = {}
@@ -187,13 +194,11 @@ class Packing:
             if info.name not in cutter.failed:
                 homes.setdefault(await self._store.home(info.name), []).append(info)
         for home, left in homes.items():
-            if home not in (cutter.times if cutter.by_undo else cutter.indexes):
-                self.needs_snapshots |= cutter.by_undo
+            if home not in (cutter.times if by_undo else cutter.indexes):
+                self.needs_snapshots |= by_undo
                 continue
-            at_ms = round(moment_of(cutter.times[home]).timestamp() * 1000) if cutter.by_undo else None
-            asked = partial(
-                ReadContents, index=cutter.indexes[home], at_ms=at_ms, label=None if cutter.by_undo else LABEL
-            )
+            at_ms = round(moment_of(cutter.times[home]).timestamp() * 1000) if by_undo else None
+            asked = partial(ReadContents, index=cutter.indexes[home], at_ms=at_ms, label=None if by_undo else LABEL)
             while left:
                 uids = ",".join(str(info.uid) for info in left[:ASKED_MAX])
                 try:
@@ -212,14 +217,17 @@ class Packing:
                 for pair in found:
                     yield pair
 
-    def _backup(
-        self, identity: str, info: lastgood.SpaceInfo, found: SpaceContent, created: str, now: datetime
-    ) -> Packed:
+    async def _add(
+        self, writer: PackWriter, cutter: Cutter, info: lastgood.SpaceInfo, found: SpaceContent, now: datetime
+    ) -> list[Packed]:
+        """Adds a space to the pack, and returns the backups that were stored just now."""
+        created = cutter.times.get(await self._store.home(info.name)) or rfc3339(now)
         owner, size = self._scope.cluster, len(found.data or b"")
-        return Packed(
-            version=VERSION, id=identity, space=info.name, uid=info.uid, born=info.created, life=1,
+        backup = Packed(
+            version=VERSION, id=writer.id, space=info.name, uid=info.uid, born=info.created, life=1,
             snapshot=found.snapshot or 0, label=LABEL, lvc=found.lvc, epoch=info.epoch, created=created,
             finished=rfc3339(now), root=found.root or "", base=None, base_root=None, page_size=info.page_size,
             size=size, pages=-(-size // info.page_size), bytes=0, tables=0, cluster=owner.name, cluster_key=owner.key,
             max_pages=info.max_pages,
         )  # fmt: skip
+        return await writer.add(backup, Content(stored_policy(info.policy), found.data or b""))

@@ -28,7 +28,7 @@ from lastgood_server.tools.backups.pack_format import PACK_BYTES, weight
 from lastgood_server.tools.backups.packs import Packs, Unreadable, is_thin
 from lastgood_server.tools.backups.repository import AT_ONCE, PUT_MAX, Repository
 from lastgood_server.tools.backups.retention import Dated, Keep, kept
-from lastgood_server.tools.backups.runs import Named
+from lastgood_server.tools.backups.stored_runs import Named
 
 LIGHT_BYTES: Final = PACK_BYTES // 4
 JOINED_MIN: Final = 8  # so many light packs are joined

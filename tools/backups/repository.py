@@ -3,6 +3,8 @@
     spaces/<space>/<id>/part-… digests-… backup.json      a backup; backup.json is written last and makes it valid
     intents/<space>/<id>.json                              a client is making this backup, or was killed meanwhile
     runs/<runs>/<id>.json                                  a run: its cluster, its backups and its keys (`runs.py`)
+    withdrawn/<runs>/<id>-….json                           spaces whose backups were deleted from it (`stored_runs.py`)
+    gone/<runs>/<id>.json                                  spaces that the cluster no longer has (`deleting.py`)
     doomed/<space>/<id>.json                               a client is deleting the backups named here
     packs/<runs>/…                                         backups of small spaces, many in an object (`packs.py`)
 
@@ -21,6 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.tools.backups.documents import (
     IN_A_PACK,
@@ -346,6 +349,15 @@ class Repository:
     async def give_up(self, intent: Intent) -> None:
         """Removes the intent of a backup that won't be finished. The next `prune` deletes its parts."""
         await self.objects.delete(self._intent(intent.space, intent.id))
+
+    async def discard(self, space: str, snapshot: lastgood.Snapshot | None, now: datetime) -> None:
+        """Deletes the unfinished backups of a deleted space: those of `snapshot`, and all that were abandoned."""
+        for intent in await self.intents(space):
+            if snapshot is not None and intent.is_of(snapshot):
+                await self.give_up(intent)
+        lying = await self._lying(space)
+        if unfinished := (await self._look(space, now)).free(set(), lying)[1]:
+            await self.delete_free(space, set(), now, None, unfinished)
 
     def _intent(self, space: str, identity: str) -> str:
         return f"intents/{space}/{identity}.json"

@@ -29,12 +29,13 @@ from botocore.session import Session
 
 from lastgood_server.cluster.threads import REAL_THREADS
 from lastgood_server.tools.backups.objects import (
-    OBJECT_BYTES_MAX,
     AlreadyThere,
     Found,
     NoObject,
     ObjectTooLarge,
     StorageFailed,
+    bytes_max,
+    check_size,
 )
 
 T = TypeVar("T")
@@ -129,6 +130,8 @@ class S3:
         self._client.close()
 
     async def put(self, name: str, body: bytes, **condition: str) -> None:
+        check_size(self.place, name, len(body))
+
         def work() -> None:
             digest = b64encode(md5(body, usedforsecurity=False).digest()).decode()  # for buckets with locks
             # As a file it is sent in pieces, each with its own time limit.
@@ -145,13 +148,13 @@ class S3:
     async def get(self, name: str) -> bytes:
         def work() -> bytes:
             answer = self._client.get_object(**self._at(name))
-            length, body = answer.get("ContentLength"), answer["Body"]
-            if length is None or length <= OBJECT_BYTES_MAX:
-                raw: bytes = body.read(None if length else OBJECT_BYTES_MAX + 1)
-                if len(raw) <= OBJECT_BYTES_MAX:
+            length, body, limit = answer.get("ContentLength"), answer["Body"], bytes_max(name)
+            if length is None or length <= limit:
+                raw: bytes = body.read(None if length else limit + 1)
+                if len(raw) <= limit:
                     return raw
             body.close()
-            raise ObjectTooLarge(f"{self.place}: {name} has {length or 'more'} bytes; the limit is {OBJECT_BYTES_MAX}")
+            raise ObjectTooLarge(f"{self.place}: {name} has {length or 'more'} bytes; the limit is {limit}")
 
         return await self._ask(name, work, {404: NoObject})
 

@@ -13,11 +13,12 @@ from msgspec.structs import asdict
 import lastgood
 from lastgood.names import is_space_name
 from lastgood_server.cluster.transfer.frames import CODEC_NAMES
-from lastgood_server.tools.backups import runs
+from lastgood_server.tools.backups import deleting
 from lastgood_server.tools.backups.begin import now_utc
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Run
 from lastgood_server.tools.backups.repository import BackupList, Repository
 from lastgood_server.tools.backups.retention import Keep
+from lastgood_server.tools.backups.stored_runs import all_runs
 from lastgood_server.tools.cli.backup_report import at_place
 from lastgood_server.tools.cli.backup_restore import Restoring
 from lastgood_server.tools.cli.backup_run import Chosen, Rules, Saving
@@ -108,7 +109,7 @@ def run(
     """Back up the changes since the last backup, then prune old runs according to the --keep options.
 
     All spaces are saved as they were at one moment. An interrupted run is completed first. If a space fails, the others
-    are still saved, and the exit status is 1.
+    are still saved, and the exit status is 1. With --prefix, a space that is deleted during the run is not a failure.
     """
     if bool(spaces) == (prefix is not None):
         raise click.UsageError("specify space names or --prefix ('' for all spaces)")
@@ -168,7 +169,7 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
         if not (shelves or is_brief or is_bucket(place) or await repository.spaces()):
             raise NoBackup(f"{place} has no backup")
         if space is None and not as_json:
-            ran.extend([_row_of(run) async for _, run in runs.all_runs(repository) if isinstance(run, Run)])
+            ran.extend([_row_of(run) async for _, run in all_runs(repository) if isinstance(run, Run)])
         for packs in await repository.all_packs():
             for damage in packs.damaged.values():
                 click.echo(
@@ -231,7 +232,7 @@ def delete(place: str, ref: tuple[str, str | None], bucket: BucketOptions, as_js
 
     A backup that other backups depend on is not deleted. Other spaces in the same run are not affected.
     """
-    gone = _local(place, bucket, lambda repository: runs.delete(repository, *ref, now_utc()))
+    gone = _local(place, bucket, lambda repository: deleting.delete(repository, *ref, now_utc()))
     Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
 
 

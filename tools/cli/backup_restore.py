@@ -110,6 +110,8 @@ class Restoring:
             click.echo(f"warning: another run ({other.id}) has the only or a newer backup of {which}: {how}", err=True)
         if run is not None and (deleted := [name for name in run.deleted if name.startswith(prefix or "")]):
             click.echo(f"warning: the run's backup of {_some(deleted)} was deleted on request", err=True)
+        if run is not None and not run.spaces:
+            click.echo(f"warning: run {run.id} contains no spaces; use --at to select an earlier run", err=True)
         if saved is not None:
             await self._bring_keys(store, repository, saved, "")
         elif run and run.keys is UNSET and prefix is None and any(map(run.owner.has, await keys.owners(repository))):

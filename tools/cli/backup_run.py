@@ -15,7 +15,7 @@ import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups import keys, runs
+from lastgood_server.tools.backups import deleting, keys, runs
 from lastgood_server.tools.backups.begin import Begun, Made, begin, now_utc, owner_of
 from lastgood_server.tools.backups.cut import AT_ONCE, Cutter
 from lastgood_server.tools.backups.documents import Backup, Owner, Packed, Run
@@ -27,6 +27,7 @@ from lastgood_server.tools.backups.pruning import Pruning
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.backups.runs import Scope
+from lastgood_server.tools.backups.stored_runs import Named
 from lastgood_server.tools.cli.backup_report import LARGE_AT_ONCE, LARGE_BYTES, Report, at_place
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import paced, readable, size_text
@@ -36,6 +37,7 @@ from lastgood_server.tools.cli.send import (
     stopped,
 )
 from lastgood_server.tools.cli.update import tell_on_trial
+from lastgood_server.tools.streams.outgoing import WrongPage
 
 TURNS_MAX: Final = 3  # of one run: each finishes what killed runs have begun, and the last one saves the present
 
@@ -85,9 +87,10 @@ class Saving:
             # The run must not count, or the spaces of that cluster would seem to be deleted.
             self.report.failed.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
             click.echo(self.report.failed[-1].message, err=True)
-        elif not infos and prefix is not None:
+        elif not infos and prefix is not None and (last is None or last.space != scope.folder):
+            # Without an earlier run, the prefix may be misspelled. Otherwise all its spaces have been deleted.
             if not prefix and (saved := await self._save_keys(store, repository, scope.cluster)):
-                await self._prune_keys(repository, saved, runs.Named(repository), rules_changed=False)
+                await self._prune_keys(repository, saved, Named(repository), rules_changed=False)
                 await tell_backed_up(store, scope, repository.objects.place)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
@@ -166,6 +169,7 @@ class Saving:
             store, repository, names, full_every=self._rules.full_every, latest=latest, same=same, cutter=cutter
         )
         done: dict[str, Made] = {}
+        deleted: set[str] = set()
         large = asyncio.Semaphore(LARGE_AT_ONCE)
 
         def take(name: str, outcome: Outcome) -> None:
@@ -177,13 +181,24 @@ class Saving:
 
         async def end(name: str) -> None:
             made = begun[name]
+            snapshot = made.snapshot if isinstance(made, Begun) else cutter.snapshots.get(name)
             with self.report.telling(name):
-                if isinstance(made, Exception):
-                    raise made
-                if isinstance(made, Begun):
-                    async with large if made.snapshot.size > LARGE_BYTES else nullcontext():
-                        made = await make(store, repository, made, codec=self._codec, progress=progress.part(name))
-                take(name, made)
+                try:
+                    if isinstance(made, Exception):
+                        raise made
+                    if isinstance(made, Begun):
+                        async with large if made.snapshot.size > LARGE_BYTES else nullcontext():
+                            made = await make(store, repository, made, codec=self._codec, progress=progress.part(name))
+                    take(name, made)
+                except (lastgood.LastgoodError, WrongPage):  # reads by name may have reached a recreated space
+                    if (
+                        scope.prefix is None
+                        or name not in infos
+                        or await _exists(store, name, (snapshot or infos[name]).uid)
+                    ):
+                        raise
+                    deleted.add(name)
+                    await repository.discard(name, snapshot, now_utc())
 
         with paced(self._out, f"backup {self._place}") as report:
             progress = CombinedProgress(report)
@@ -191,6 +206,15 @@ class Saving:
                 await packing.save(cutter, now_utc(), progress.part(""), take)
             self._by_undo &= not packing.needs_snapshots
             await in_parallel(begun, AT_ONCE, end)
+        for backup in await packing.save_deleted(cutter, deleted, now_utc()):
+            take(backup.space, Made(backup, False))
+        for name in sorted(deleted - done.keys()):
+            del infos[name]
+            text = f"{name}: skipped, because it was deleted during the run"
+            self.report.line({"space": name, "skipped": True}, text, "deleted spaces skipped")
+        for name in unfinished - infos.keys():
+            if scope.prefix is not None and name.startswith(scope.prefix):  # a killed run had begun its backup
+                await repository.discard(name, None, now_utc())
         return done
 
     async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> Saved | None:
@@ -210,12 +234,13 @@ class Saving:
         saved: Saved | None,
     ) -> None:
         """Stores the complete run, and deletes old runs."""
-        gone, keep_s = await runs.deleted_spaces(repository, last, backups, now_utc()), self._rules.keep_deleted_s
-        expired = {} if keep_s is None else await runs.expire(repository, scope.cluster, gone, keep_s, now_utc())
-        for name, ids in expired.items():
-            text = f"{name} no longer exists: deleted {len(ids)}, kept the last"
-            self.report.line({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
-        await runs.note_run(repository, scope, last, backups, infos, self._rules.keep, now_utc(), gone, saved)
+        if last is not None:
+            await deleting.note_deleted_spaces(repository, scope, last, backups, now_utc())
+        await runs.note_run(repository, scope, last, backups, infos, self._rules.keep, now_utc(), saved)
+        if (keep_s := self._rules.keep_deleted_s) is not None:
+            async for name, ids in deleting.expire(repository, scope, backups, keep_s, now_utc()):
+                text = f"{name} no longer exists: deleted {len(ids)}, kept the last"
+                self.report.line({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
 
     async def _prune(self, pruning: Pruning, due: set[str]) -> None:
         """Deletes old backups that no run names, by the rules. An error here does not affect the new backups."""
@@ -234,7 +259,7 @@ class Saving:
         await in_parallel(sorted(due), AT_ONCE, prune)
 
     async def _prune_keys(
-        self, repository: Repository, saved: Saved | None, named: runs.Named, *, rules_changed: bool
+        self, repository: Repository, saved: Saved | None, named: Named, *, rules_changed: bool
     ) -> None:
         if saved is not None and (saved.fresh or rules_changed) and not self._rules.keep.everything:
             await keys.prune(repository, saved.backup, self._rules.keep, await named.runs())
@@ -247,6 +272,11 @@ class Saving:
             text = f"{one.space}: unchanged since backup {one.id}"
         document = {**asdict(one), "went_on": made.went_on, "unchanged": made.unchanged}
         self.report.line(document, text, "spaces unchanged" if made.unchanged else "spaces backed up")
+
+
+async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
+    info = await if_there(store.space_info(name))
+    return info is not None and info.uid == uid
 
 
 async def _has_changed(store: lastgood.Store, backup: Backup) -> bool:

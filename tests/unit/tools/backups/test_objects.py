@@ -127,12 +127,19 @@ async def test_a_bucket_that_can_not_say_yet_who_was_first_is_asked_again(server
     await s3.close()
 
 
-async def test_what_is_too_large_is_not_read(objects: Objects, monkeypatch: pytest.MonkeyPatch) -> None:
-    await objects.put("large", bytes(5000))
-    for module in ("lastgood_server.tools.backups.objects", "lastgood_server.tools.backups.s3"):
-        monkeypatch.setattr(f"{module}.OBJECT_BYTES_MAX", 4999)
-    with pytest.raises(ObjectTooLarge, match="5000"):
-        await objects.get("large")
+@pytest.mark.parametrize(("name", "limit"), [("large", "OBJECT_BYTES_MAX"), ("runs/a/large", "RUN_BYTES_MAX")])
+async def test_the_size_limit_is_the_same_for_writing_and_reading(
+    objects: Objects, monkeypatch: pytest.MonkeyPatch, name: str, limit: str
+) -> None:
+    monkeypatch.setattr(f"lastgood_server.tools.backups.objects.{limit}", 5000)
+    await objects.put(name, bytes(5000))
+    for write in (objects.put, objects.create):
+        with pytest.raises(ObjectTooLarge, match="5001 bytes; the limit is 5000"):
+            await write(name, bytes(5001))
+    assert await objects.get(name) == bytes(5000)
+    monkeypatch.setattr(f"lastgood_server.tools.backups.objects.{limit}", 4999)
+    with pytest.raises(ObjectTooLarge, match="5000 bytes; the limit is 4999"):
+        await objects.get(name)
 
 
 async def test_a_folder_is_not_left(tmp_path: Path) -> None:

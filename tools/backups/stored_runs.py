@@ -1,0 +1,153 @@
+"""Reads and writes the objects that describe runs.
+
+The object of a run is never changed: a client that rewrote it could overwrite the change of another client, or bring
+back a run that the retention rules have just deleted. Instead, a client that deletes backups stores a `Withdrawal`,
+and readers apply all withdrawals of the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence, Set
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+
+from lastgood_server.tools.backups.documents import VERSION, Run, Withdrawal, is_id, seal_document
+from lastgood_server.tools.backups.packs import ID_CHARS, Choice
+from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+
+RUNS_AT_ONCE: Final = 2
+
+
+async def put_run(repository: Repository, run: Run) -> None:
+    await repository.objects.put(run.name, seal_document(msgspec.json.encode(run)))
+
+
+async def run_names(repository: Repository, folder: str | None = None) -> list[str]:
+    """Lists the objects of runs, in each folder oldest first. Other files, such as Thumbs.db, are left out."""
+    names = [entry.name async for entry in repository.objects.find("runs/" if folder is None else f"runs/{folder}/")]
+    return [name for name in names if name.count("/") == 2 and is_id(name.split("/")[2].removesuffix(".json"))]
+
+
+async def read_runs(repository: Repository, names: Sequence[str]) -> tuple[list[Run], dict[str, DamagedStream]]:
+    """Returns these runs without their withdrawn spaces, and the errors of those that can't be read."""
+    runs, damaged = await repository.read_all(names, Run)
+    return [without(run, await withdrawn(repository, run)) for run in runs], damaged
+
+
+async def _read(repository: Repository, names: Sequence[str]) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
+    """Yields these runs, or why they can't be read. A few at a time, because each lists all its spaces."""
+    for start in range(0, len(names), RUNS_AT_ONCE):
+        runs, damaged = await read_runs(repository, names[start : start + RUNS_AT_ONCE])
+        for run in runs:
+            yield run.name, run
+        for damage in damaged.items():
+            yield damage
+
+
+async def all_runs(repository: Repository) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
+    """Yields the names of all runs, each with the run or with why it can't be read."""
+    async for name, run in _read(repository, await run_names(repository)):
+        yield name, run
+
+
+def without(run: Run, spaces: Set[str]) -> Run:
+    """Returns the run as it is after the backups of these spaces were deleted."""
+    if not spaces:
+        return run
+    remaining = {name: held for name, held in run.spaces.items() if name not in spaces}
+    return msgspec.structs.replace(run, spaces=remaining, deleted=sorted({*run.deleted, *spaces}))
+
+
+async def withdrawn(repository: Repository, run: Run) -> set[str]:
+    """Returns the spaces that have been withdrawn from a run."""
+    return (await _withdrawals(repository, run))[1]
+
+
+async def _withdrawals(repository: Repository, run: Run) -> tuple[list[str], set[str]]:
+    """Returns the names of a run's withdrawals, and their spaces. A corrupt withdrawal is ignored: `verify` then
+    reports its backups as missing, and `backup delete` withdraws them again."""
+    names: list[str] = []
+    while True:
+        before, names = names, [entry.name async for entry in repository.objects.find(_withdrawal_prefix(run))]
+        withdrawals, damaged = await repository.read_all(names, Withdrawal)
+        if len(withdrawals) + len(damaged) == len(names) or names == before:  # else another client has merged them
+            return names, {space for withdrawal in withdrawals for space in withdrawal.spaces}
+
+
+def _withdrawal_prefix(run: Run) -> str:
+    return f"withdrawn/{run.space}/{run.id}-"
+
+
+async def withdraw(repository: Repository, run: Run, spaces: Set[str]) -> None:
+    """Removes spaces from a run. The new withdrawal includes and replaces those that exist. It is named after its
+    content, so concurrent clients never overwrite each other's spaces."""
+    replaced, earlier = await _withdrawals(repository, run)
+    body = msgspec.json.encode(Withdrawal(version=VERSION, id=run.id, space=run.space, spaces=sorted(earlier | spaces)))
+    name = f"{_withdrawal_prefix(run)}{blake3(body).hexdigest(8)}.json"
+    await repository.objects.put(name, seal_document(body))
+    for old_name in sorted(set(replaced) - {name}):
+        await repository.objects.delete(old_name)
+
+
+async def sweep_withdrawals(repository: Repository, folder: str) -> None:
+    """Deletes the withdrawals of runs that no longer exist."""
+    prefix = f"withdrawn/{folder}/"
+    names = [entry.name async for entry in repository.objects.find(prefix)]  # listed first: they follow their runs
+    runs = set(await run_names(repository, folder)) if names else set()
+    for name in names:
+        if f"runs/{folder}/{name.removeprefix(prefix)[:ID_CHARS]}.json" not in runs:
+            await repository.objects.delete(name)
+
+
+class Named:
+    """Backups and keys that the runs of all clusters name. Each coroutine looks for new runs, and reads only those.
+
+    `edit` is applied to each run when it is first read. It returns what remains of the run, or None.
+    """
+
+    def __init__(self, repository: Repository, edit: Callable[[Run], Awaitable[Run | None]] | None = None) -> None:
+        self._repository, self._edit, self._reading = repository, edit, asyncio.Lock()
+        self._runs: dict[str, Run | None] = {}  # by name, without their spaces; None if it can't be read
+        self._backups: dict[str, dict[str, list[str]]] = {}  # by folder and space; sets would take too much memory
+
+    async def read(self) -> None:
+        """Raises NewerStream. A damaged run needs nothing, because it can't be restored."""
+        names = await run_names(self._repository)
+        async with self._reading:
+            async for name, stored in _read(self._repository, [name for name in names if name not in self._runs]):
+                if isinstance(stored, NewerStream):
+                    raise stored
+                run = await self._edit(stored) if self._edit is not None and isinstance(stored, Run) else stored
+                self._runs[name] = msgspec.structs.replace(run, spaces={}, gone=[]) if isinstance(run, Run) else None
+                spaces = self._backups.setdefault(name.split("/")[1], {})
+                for space, held in run.spaces.items() if isinstance(run, Run) else ():
+                    ids, identity = spaces.setdefault(space, []), sys.intern(held.backup)
+                    if not ids or ids[-1] is not identity:
+                        ids.append(identity)
+
+    def of(self, folder: str, space: str) -> Sequence[str]:
+        """Returns the backups of a space that the runs of one folder name."""
+        return self._backups.get(folder, {}).get(space, ())
+
+    def known(self, space: str) -> set[str]:
+        return {identity for spaces in self._backups.values() for identity in spaces.get(space, ())}
+
+    async def backups(self, space: str) -> set[str]:
+        await self.read()
+        return self.known(space)
+
+    async def choice(self, folder: str) -> Choice:
+        """Returns a function that tells whether a run names a backup in the packs of that folder."""
+        await self.read()
+        spaces = self._backups.get(folder, {})
+        return lambda one: one.id in spaces.get(one.space, ())
+
+    async def runs(self) -> list[Run]:
+        """Returns the runs without their spaces."""
+        await self.read()
+        return [run for run in self._runs.values() if run is not None]
