@@ -55,7 +55,10 @@ ADVICE: Final[dict[str, str]] = {
         "handling the request. Wait for the `Retry-After` interval, or try another node."
     ),
     "unknown_outcome": "Retry with the same `Idempotency-Key`. The request is applied at most once.",
-    "storage_full": "Free disk space: delete spaces or snapshots, unpin, or enlarge the disk.",
+    "storage_full": (
+        "If a disk is full, delete spaces or snapshots, unpin, or enlarge the disk. If the key-value store is full, "
+        "delete keys."
+    ),
 }
 
 HEAD: Final = """# Errors

@@ -225,7 +225,7 @@ COUNTERS: Final[dict[str, str]] = {
     "pages_repaired": "Corrupt pages repaired from a peer",
     "scrub_bytes": "Bytes that the scrub has read and checked",
     "scrub_passes": "Completed scrub passes",
-    "refused_full": "Requests refused because too few nodes had free disk space",
+    "refused_full": "Requests refused because too few nodes had free disk space or the key-value store was full",
     "unauthorized": "Requests without a valid token",
     "forbidden_by_role": "Requests refused because of the token's role or prefix restrictions",
     "tls_handshakes_failed": "Failed TLS handshakes",

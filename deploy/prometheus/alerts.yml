@@ -151,9 +151,9 @@ groups:
         expr: increase(lastgood_refused_full_total[2m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses writes: disks are full"
+          summary: "{{ $labels.job }} refuses writes: disks or the key-value store are full"
           description: >-
-            Run lastgood status to find the full disks. Free space on them, or delete snapshots and spaces. See
+            Run lastgood status to see what is full. Free disk space, or delete snapshots, spaces or keys. See
             docs/troubleshooting.md#a-disk-is-full
       # Writes continue while a quorum has disk space, but this node cannot take the place of one that fails.
       - alert: LastgoodDiskFull

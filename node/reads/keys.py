@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from lastgood_server.node.log.results import KeptKeys, KvRow, Refusal, UpdateInfo
 from lastgood_server.node.reads.reader import Reader
-from lastgood_server.node.tables.keys import KvChange
+from lastgood_server.node.tables.keys import BYTES_MAX, KEYS_MAX, KvChange
 from lastgood_server.node.tables.lineage import recoveries
 from lastgood_server.node.writes.keys import ROUTES, OldRows, before_change, changes, has_fleet_map, keys_then, past
 
@@ -31,6 +31,11 @@ class KeyReader(Reader):
     @property
     def newest_index(self) -> int:
         return self.registry.kv.meta.newest
+
+    @property
+    def used_ratio(self) -> float:
+        """How full the store is, by the number of keys or by their size, whichever is closer to its limit."""
+        return max(self.registry.kv.living / KEYS_MAX, self.registry.kv.bytes / BYTES_MAX)
 
     def is_before_recovery(self, index: int) -> bool:
         """Tells whether the cluster was recovered since that index."""

@@ -1,5 +1,6 @@
-"""Two clusters share a repository, through recoveries, older disks and killed runs. Every run in it restores whole and
-right, or `verify` fails."""
+"""Two clusters share a repository, through recoveries, older disks and killed runs. Rooms of 1 to 200 KB are created,
+deleted and recreated throughout, and backups are deleted during runs. Every run restores the state of its moment, or
+`verify` fails."""
 
 from __future__ import annotations
 
@@ -7,7 +8,8 @@ import asyncio
 import json
 import random
 import shutil
-from contextlib import ExitStack
+from collections import Counter
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -15,11 +17,14 @@ from typing import NamedTuple
 import pytest
 
 import lastgood
-from lastgood_server.tools.backups.documents import Run, decode_document
+from lastgood_server.tools.backups.deleting import delete
+from lastgood_server.tools.backups.documents import NoBackup, Run
 from lastgood_server.tools.backups.make import Chain
 from lastgood_server.tools.backups.parts import open_parts
 from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.stored_runs import all_runs
 from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.sinks import Pages
 from tests.system.recovering import recover
 from tests.system.users import User
@@ -27,11 +32,12 @@ from tests.unit.tools.streams.stored import Memory
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOMS = ("room-a", "room-b", "room-c")
+MATCHES = tuple(f"room-match-{number}" for number in range(8))
 SCOPES = (("--prefix", ""), ("--prefix", ""), ("--prefix", "room-"), ("room-a",))
 
 
 class Saved(NamedTuple):
-    """Contents of a cluster when a run began."""
+    """Contents of a cluster at the moment of a run."""
 
     rooms: dict[str, bytes]
     key: bytes | None
@@ -54,7 +60,7 @@ class Site:
     def state(self) -> tuple[dict[str, bytes], bytes | None]:
         with self.connect() as store:
             entry = store.kv.get("db/url")
-            return {name: store.space(name).read() for name in ROOMS}, entry and entry.value
+            return {info.name: store.space(info.name).read() for info in store.spaces()}, entry and entry.value
 
     def change_disks(self, rng: random.Random) -> str:
         """Goes back to the copy, or makes one and may recover."""
@@ -73,6 +79,18 @@ class Site:
         return how
 
 
+class Busy(Memory):
+    """A repository during whose requests the game and the operator are active."""
+
+    def __init__(self, history: History) -> None:
+        super().__init__(history.objects, random.Random(0), history.requests)
+        self.history = history
+
+    async def _turn(self) -> None:
+        await self.history.interfere(0.04)
+        await super()._turn()
+
+
 class History:
     """Plays it. The repository is in memory, and the clock of the runs goes on by a minute for each."""
 
@@ -83,13 +101,59 @@ class History:
         self.saved: dict[str, Saved] = {}  # by the name of the run's object
         self.is_damaged = False
         monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: self.now)
-        monkeypatch.setattr(
-            "lastgood_server.tools.cli.backup_report.open_objects",
-            lambda *_: Memory(self.objects, random.Random(0), self.requests),
-        )
+        monkeypatch.setattr("lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Busy(self))
+        self.game: lastgood.sync.Store | None = None  # connected during a run
+        self.site, self.moment = self.sites[0], self.sites[0].state()
+        self.closed: set[str] = set()  # during the present run
+        self.to_erase: list[str] = []  # rooms whose backups are deleted during the present run
+        self.erased: set[str] = set()
+        self.counts = Counter[str]()
+        take = lastgood.Store.snapshot_many
+
+        async def take_between_changes(store: lastgood.Store, *args, **options) -> lastgood.Cut:
+            for _ in range(3):
+                await self.interfere(0.3)
+            cut = await take(store, *args, **options)
+            self.moment = self.site.state()
+            await self.interfere(0.7)
+            return cut
+
+        monkeypatch.setattr(lastgood.Store, "snapshot_many", take_between_changes)
+
+    def play(self, store: lastgood.sync.Store) -> None:
+        """Creates, changes, deletes or recreates a room. None of this may fail."""
+        name = self.rng.choice(MATCHES)
+        action = self.rng.choice(["change", "delete", "recreate"]) if list(store.spaces(name)) else "create"
+        self.counts[action] += 1
+        if action in ("delete", "recreate"):
+            store.space(name).delete()
+            self.closed.add(name)
+        if action != "delete":
+            self.fill(store, name)
+
+    def fill(self, store: lastgood.sync.Store, name: str) -> None:
+        size = self.rng.choice([1_000, 5_000, 100_000, 150_000, 200_000])
+        store.space(name, create=True).tx([(0, self.rng.randbytes(size))], size=size)
+
+    async def interfere(self, probability: float) -> None:
+        if self.game is None or self.rng.random() >= probability:
+            return
+        self.play(self.game)
+        if self.to_erase and self.rng.random() < 0.4:
+            names, self.to_erase = self.to_erase, []
+            await asyncio.gather(*map(self.erase, names))
+
+    async def erase(self, name: str) -> None:
+        self.erased.add(name)
+        with suppress(NoBackup, DamagedStream):
+            await delete(Repository(Memory(self.objects, self.rng)), name, None, self.now)
+            self.counts["erase"] += 1
 
     def runs(self) -> dict[str, Run]:
-        return {name: decode_document(name, raw, Run) for name, raw in self.objects.items() if name.startswith("runs/")}
+        async def read() -> dict[str, Run]:
+            return {name: run async for name, run in all_runs(Repository(Memory(self.objects, random.Random(0))))}
+
+        return asyncio.run(read())
 
     def step(self) -> None:
         rng, site = self.rng, self.rng.choices(self.sites, [3, 1])[0]
@@ -105,6 +169,15 @@ class History:
                 store.space(name).write(0, rng.randbytes(8))
             if site is self.sites[0] and rng.random() < 0.5:  # the other cluster has no keys
                 store.kv.put("db/url", rng.randbytes(8))
+            for _ in range(4):
+                self.play(store)
+            idle = [info.name for info in store.spaces("room-idle-")]
+            for name in set(idle) & self.erased:
+                store.space(name).delete()
+            idle = [name for name in idle if name not in self.erased]
+            for _ in range(2 - len(idle)):
+                self.fill(store, f"room-idle-{rng.randrange(1 << 30)}")
+            self.to_erase = idle if rng.random() < 0.5 else []
         self.back_up(site)
 
     def full_backups(self) -> list[str]:
@@ -116,16 +189,24 @@ class History:
     def back_up(self, site: Site) -> None:
         scope, is_killed = self.rng.choice(SCOPES), self.rng.random() < 0.3
         self.now += timedelta(minutes=1)
-        saved, before = Saved(*site.state(), self.now), self.runs()
+        self.site, self.moment, self.closed = site, site.state(), set()
+        rooms_before, before, erased_before = set(self.moment[0]), self.runs(), set(self.erased)
         self.requests = self.rng.randrange(self.rng.choice([30, 120])) if is_killed else 1 << 30
-        done = site.user.invoke("backup", "run", "repo", *scope, "--keep-last", 2, "--full-every", 2)
-        self.requests = 1 << 30
+        rules = "--keep-last", 2, "--full-every", 2, "--keep-deleted", "3m"
+        with site.connect() as self.game:
+            done = site.user.invoke("backup", "run", "repo", *scope, *rules)
+        self.game, self.requests, saved = None, 1 << 30, Saved(*self.moment, self.now)
         print(self.now, self.sites.index(site), scope, "killed" * is_killed, done.output)
-        assert is_killed or done.exit_code == 0, done.exception
+        is_killed |= self.erased != erased_before and "run the command again" in done.output
+        assert is_killed or done.exit_code == 0, (done.exception, done.stderr)
         for name, run in self.runs().items():
             if name not in before:
                 self.saved[name], site.newest = saved, []
                 assert self.contents(run) == {space: saved.rooms[space] for space in run.spaces}, "a new run is whole"
+                required = rooms_before - self.closed - self.erased if run.prefix is not None else {"room-a"}
+                assert required <= run.spaces.keys() and self.erased.issuperset(run.deleted)
+                assert len(self.objects[name]) < 400 + 100 * len(saved.rooms), "its size depends only on its rooms"
+                self.counts["saved after deletion"] += len(self.closed & run.spaces.keys())
         site.newest += [saved.rooms["room-a"]] if site.newest or not is_killed else []
         if site.newest and not self.is_damaged:
             site.user.run("backup", "restore", "repo", "room-a", "--space", "copy", "--replace")
@@ -134,7 +215,7 @@ class History:
                 store.space("copy").delete()
 
     def contents(self, run: Run) -> dict[str, bytes | None]:
-        """Returns the first bytes of each backup of a run, None where its chain is broken."""
+        """Returns the content of each backup of a run, None where its chain is broken."""
 
         async def read(space: str, identity: str) -> bytes | None:
             repository = Repository(Memory(self.objects, random.Random(0)))
@@ -150,7 +231,16 @@ class History:
             if chain[0].base is not None:
                 return None
             source = Chain([await open_parts(repository.objects, one.prefix) for one in chain])
-            return [item.frame.data[:8] async for item in source.items(0) if isinstance(item, Pages)][-1]
+            content, page_size = bytearray(), source.head.page_size
+            async for item in source.items(0):
+                content = content.ljust(item.size, b"\0")
+                if isinstance(item, Pages):
+                    pages = (page for first, count in item.frame.runs for page in range(first, first + count))
+                    for at, page in enumerate(pages):
+                        data = item.frame.data[at * page_size : (at + 1) * page_size]
+                        content[page * page_size : (page + 1) * page_size] = data
+                del content[item.size :]
+            return bytes(content)
 
         return {space: asyncio.run(read(space, held.backup)) for space, held in run.spaces.items()}
 
@@ -168,9 +258,12 @@ class History:
             saved = self.saved[name]
             with self.spare.connect() as store:
                 store.kv.delete("db/url")
+                for info in list(store.spaces("room-match-")) + list(store.spaces("room-idle-")):
+                    store.space(info.name).delete()
             which = "--cluster", runs[name].cluster_key, "--at", (saved.at + timedelta(seconds=30)).isoformat()
             self.spare.user.run("backup", "restore", "repo", "--all", "--replace", *which)
-            assert self.spare.state() == saved[:2], f"spaces and keys of {name}"
+            rooms = {space: saved.rooms[space] for space in runs[name].spaces}
+            assert self.spare.state() == (rooms, saved.key), f"spaces and keys of {name}"
 
 
 @pytest.mark.parametrize(("seed", "packed_from"), [(0, 16), (4, 2), (5, 1)])
@@ -184,4 +277,5 @@ def test_every_run_restores_whole_and_right(
         for _ in range(20):
             history.step()
             history.check()
-        assert any(name.endswith(".pack") for name in history.objects) == (packed_from <= len(ROOMS))
+        assert any(name.endswith(".pack") for name in history.objects) or packed_from > len(ROOMS)
+        assert all(history.counts[event] for event in ("create", "delete", "recreate", "erase", "saved after deletion"))

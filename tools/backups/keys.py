@@ -8,6 +8,7 @@ Keys are few and small compared to spaces, so each backup has all of them. A run
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -16,12 +17,12 @@ from blake3 import blake3
 from msgspec import UNSET
 
 import lastgood
-from lastgood.answers import Found
+from lastgood.answers import Found, KeyChange, KeyEntry
 from lastgood.api.fleet import is_map
 from lastgood.api.keys import KEY_STEPS_MAX
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood.connection.calls import if_there
-from lastgood.requests import KeyStep
+from lastgood.requests import KeyStep, ListKeys
 from lastgood_server.tools.backups.documents import (
     VERSION,
     NoBackup,
@@ -40,6 +41,8 @@ from lastgood_server.tools.streams.format import DamagedStream
 FOLDER: Final = "keys/"
 PART_BYTES: Final = 8 << 20
 STEPS_BYTES: Final = 512 << 10  # values restored in one request
+READ_TRIES_MAX: Final = 5
+CHANGES_ASKED: Final = (2, 8, 32, 128, 512, 1000)  # few at first, because each comes with its value
 _ROW_BYTES: Final = 32
 _Rows = list[tuple[str, bytes, int]]  # key, value, flags
 
@@ -102,7 +105,7 @@ async def save(
     folder = _folder(owner.folder)
     before, _ = await _shelf(repository, f"{folder}/")
     try:
-        found = await if_there(store.kv.list(""))
+        found = await if_there(_read_all(store))
     except lastgood.Forbidden:
         raise lastgood.Forbidden("a backup run reads all keys, so it requires an unrestricted token") from None
     if found is not None and any(one.key == FLEET_MAP and is_map(one.value) for one in found.entries):
@@ -127,6 +130,47 @@ async def save(
         await repository.objects.put(name, msgspec.msgpack.encode(rows))
     await repository.objects.put(f"{made.prefix}keys.json", seal_document(msgspec.json.encode(made)))
     return Saved(made, True)
+
+
+async def _read_all(store: lastgood.Store) -> Found:
+    """Returns all keys as of one moment, even if they fill several responses and keep changing."""
+    for _ in range(READ_TRIES_MAX):
+        with suppress(lastgood.TooLarge):
+            return await store.kv.list("")
+        with suppress(lastgood.TooLarge):
+            if (found := await _read_while_changing(store)) is not None:
+                return found
+    raise lastgood.TooLarge("the keys change faster than they can be read; run the command again")
+
+
+async def _read_while_changing(store: lastgood.Store) -> Found | None:
+    """Reads the keys page by page, and after each page applies the changes that were made in the meantime. Returns None
+    if there were too many. The indexes of single keys are not meaningful."""
+    page: Found = await store.ask(ListKeys(prefix="", after=""))
+    index, entries = page.index, {entry.key: entry for entry in page.entries}
+    while page.entries:
+        page = await store.ask(ListKeys(prefix="", after=page.entries[-1].key))
+        entries |= {entry.key: entry for entry in page.entries}
+        if page.index != index:
+            if (changes := await _changes_after(store, index)) is None:
+                return None
+            index = page.index
+            for change in changes:
+                index = max(index, change.index)
+                if change.value is None:
+                    entries.pop(change.key, None)
+                else:
+                    entries[change.key] = KeyEntry(change.key, change.value, change.flags, 0, 0)
+    return Found(index, [entries[key] for key in sorted(entries)])
+
+
+async def _changes_after(store: lastgood.Store, index: int) -> list[KeyChange] | None:
+    """Returns all changes of keys after `index`, oldest first, or None if one response cannot hold them."""
+    for limit in CHANGES_ASKED:
+        changes = await store.kv.history("", limit=limit)
+        if changes and changes[-1].index <= index:
+            return [change for change in reversed(changes) if change.index > index]
+    return None
 
 
 async def _is_whole(repository: Repository, saved: KeysBackup) -> bool:

@@ -280,6 +280,6 @@ async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
 
 
 async def _has_changed(store: lastgood.Store, backup: Backup) -> bool:
-    """Tells whether the space has changed since the backup."""
+    """Tells whether the space has changed since the backup, or has been deleted."""
     now = await if_there(store.space_info(backup.space))
-    return now is not None and (now.uid, now.lvc) != (backup.uid, backup.lvc)
+    return now is None or (now.uid, now.lvc) != (backup.uid, backup.lvc)

@@ -47,7 +47,9 @@ _policy_options = together(
     click.option(
         "--labelled", type=click.IntRange(1, 65536), help="Number of labelled snapshots to keep.  [default: 64]"
     ),
-    click.option("--ttl-s", "--ttl", type=Duration(1), help="Delete snapshots after this duration.  [default: never]"),
+    click.option(
+        "--ttl-s", "--ttl", type=Duration(1), help="Delete new snapshots after this duration.  [default: never]"
+    ),
     click.option("--undo-bytes", type=BYTES, help="Size of the undo log.  [default: 64 MiB]"),
     click.option(
         "--conditional/--no-conditional", default=None, help="Refuse writes without a condition.  [default: no]"
@@ -116,6 +118,7 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     """Change the policy of a space. Omitted settings keep their values.
 
     --interval-s 0 disables periodic snapshots. Lowering --ring or --labelled deletes excess snapshots immediately.
+    --ttl and --no-ttl apply only to new snapshots; existing snapshots keep their expiry.
     """
     given: dict[str, float | None] = {key: value for key, value in policy.items() if value is not None}
     if no_ttl and "ttl_s" in given:
@@ -126,6 +129,8 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
         raise click.UsageError("specify a setting to change, such as --ring 32")
     changed = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**given)))  # type: ignore[arg-type]
     client.out.document(changed, lambda: _show(client.out, changed))
+    if "ttl_s" in given:
+        client.out.say("The new TTL applies only to future snapshots. Existing snapshots are not affected.")
 
 
 @space.command("list", epilog="\b\nExample:\n  lastgood space list --prefix room-\n  lastgood space list --sort writes")

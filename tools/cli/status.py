@@ -14,6 +14,8 @@ import click
 import msgspec
 
 import lastgood
+from lastgood_server.node.tables.keys import BYTES_MAX as KEYS_BYTES_MAX
+from lastgood_server.node.tables.keys import KEYS_MAX
 from lastgood_server.tools.cli.client import Client, client_options, failure, first
 from lastgood_server.tools.cli.edge import Job
 from lastgood_server.tools.cli.history_copy import state_of, why_incomplete
@@ -34,6 +36,7 @@ from lastgood_server.tools.localfiles import Secrets
 from lastgood_server.tools.probe import why_not_ready
 
 SOON_S: Final = 86_400  # warn if a disk will be full by then
+KEYS_FULL_RATIO: Final = 0.95  # from here on, one large transaction can exceed the limit
 CLOCK_S: Final = 5
 KEPT: Final = "all_spaces_have for_the_last limited_by reason"
 REASONS: Final = {
@@ -213,10 +216,24 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         yield f"{node_id}: has refused its token file and still uses the previous tokens; see its log"
     for node_id in sorted({*cluster.tokens_differ} - {*cluster.tokens_refused}):
         yield f"{node_id}: its token file differs from those of the other nodes, so a revoked token may still work"
-    if cluster.refused_full:
-        yield f"{cluster.refused_full} requests refused within five minutes: too few nodes have free disk space"
+    yield from _storage_warnings(cluster)
     if cluster.refused_busy:
         yield f"{cluster.refused_busy} requests refused within five minutes: there were too many at once"
+
+
+def _storage_warnings(cluster: lastgood.ClusterStatus) -> Iterator[str]:
+    """Nodes count the requests that a full disk or a full key-value store refused together, so the cause is taken from
+    what is full now."""
+    causes = (
+        ["too few nodes have free disk space"] if any(node.disk and node.disk.full for node in cluster.nodes) else []
+    )
+    if (used_ratio := cluster.keys_used_ratio or 0) >= KEYS_FULL_RATIO:
+        causes.append("the key-value store is full")
+        limits = f"{KEYS_MAX:,} keys and {KEYS_BYTES_MAX >> 20} MiB"
+        yield f"the key-value store is {used_ratio:.0%} full (the limits are {limits}): delete keys with `kv delete`"
+    if cluster.refused_full:
+        cause = ", or ".join(causes) or "disks or the key-value store were full"
+        yield f"{cluster.refused_full} requests refused within five minutes: {cause}"
 
 
 @click.command(epilog="\b\nExample:\n  lastgood safe-to-restart n2 && ssh db2 systemctl restart lastgood")

@@ -169,6 +169,7 @@ class Views:
                     "archive_minutes_s": minutes[0],
                     "archive_minutes_space": minutes[1],
                     "archive_reasons": {name: reason for name, reason in reasons.items() if reason},
+                    "keys_used_ratio": round(self._machine.of_keys.used_ratio, 4),
                     "tokens_refused": sorted(node for node, one in tokens.items() if one.endswith(REFUSED)),
                 },
             )

@@ -139,7 +139,8 @@ class ClusterStatus(Struct, frozen=True):
     commit_index: Index of the last log entry that a quorum has stored on disk.
     nodes: All members.
     cluster_version: Feature level that all members agreed on.
-    refused_full: Requests that the leader refused in the last five minutes because too few nodes had free disk space.
+    refused_full: Requests that the leader refused in the last five minutes because too few nodes had free disk space
+        or the key-value store was full.
     refused_busy: Requests that the leader refused in the last five minutes because it was overloaded.
     archive_s: Seconds of history retained for all spaces at one-second resolution, at most a day; null if there is no
         archive.
@@ -156,6 +157,8 @@ class ClusterStatus(Struct, frozen=True):
     tokens_refused: Nodes that cannot load their token file and still use the previous tokens.
     archive_reasons: Why retention is shorter than its maximum, for each of `changes`, `seconds` and `minutes` to which
         that applies: `archive_full`, `disk_full`, `write_rate`, `gap`, `max_age`, `upgrade` or `unavailable`.
+    keys_used_ratio: How full the key-value store is, from 0 to 1, by the number of keys or by their size; null if the
+        node runs a release before 0.7.0.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -182,6 +185,7 @@ class ClusterStatus(Struct, frozen=True):
     archive_minutes_space: str | None = None
     tokens_refused: list[str] = []
     archive_reasons: dict[str, str] = {}
+    keys_used_ratio: float | None = None
 
 
 @operation("GET", "/v1/cluster", Role.READ, ClusterStatus, reach="anyone")

@@ -14,13 +14,14 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PinSnapshotOp,
     RaiseLevel,
+    RestoreSpaceOp,
     RollbackOp,
     SetPolicyOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, UPDATE_HOLDERS, Build
+from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, LEVEL, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
 from lastgood_server.node.snapshots.take import REMOVED_MAX
@@ -212,3 +213,25 @@ def test_a_label_that_somebody_deleted_does_not_come_to_mean_something_else() ->
     rig.one(Tick())
     space = rig.machine.registry.by_name["a"]
     assert space.knows("@14:05") and space.knows("@ttl") and not space.knows("@9:30")
+
+
+@pytest.mark.parametrize(
+    ("level", "label", "holders", "is_deleted"),
+    [
+        (DELETE_DURING_BACKUP, "backup", ["backup-0123456789abcdef", "backup-fedcba9876543210"], True),
+        (DELETE_DURING_BACKUP, "backup", ["backup-0123456789abcdef", "zoe"], False),
+        (DELETE_DURING_BACKUP, "backup", ["backup-before-launch"], False),
+        (DELETE_DURING_BACKUP, "mine", ["backup-0123456789abcdef"], False),
+        (DELETE_DURING_BACKUP - 1, "backup", ["backup-0123456789abcdef"], False),
+    ],
+)
+def test_only_the_pins_of_backups_allow_deleting_a_space(rig, level, label, holders, is_deleted):
+    rig.apply(RaiseLevel(Build(level, "test")))
+    rig.apply(CreateSpaceOp("a"), TakeSnapshotsOp(["a"], label=label, ttl_ms=5_000))
+    rig.apply(*(PinSnapshotOp("a", "1", holder) for holder in holders))
+    assert getattr(rig.one(DeleteSpaceOp("a")), "code", None) == (None if is_deleted else "pinned")
+    rig.apply(RestoreSpaceOp("a"))
+    assert [info.pins for info in rig.machine.snapshots("a", limit=9)] == [[] if is_deleted else holders]
+    rig.now_ms += 6_000
+    rig.apply(Tick())
+    assert ids(rig) == ([] if is_deleted else [1])
