@@ -108,6 +108,7 @@ class History:
         self.to_erase: list[str] = []  # rooms whose backups are deleted during the present run
         self.erased: set[str] = set()
         self.counts = Counter[str]()
+        self.traffic_rng = random.Random(rng.random())  # its use depends on timing, which must not change the steps
         take = lastgood.Store.snapshot_many
 
         async def take_between_changes(store: lastgood.Store, *args, **options) -> lastgood.Cut:
@@ -122,8 +123,8 @@ class History:
 
     def play(self, store: lastgood.sync.Store) -> None:
         """Creates, changes, deletes or recreates a room. None of this may fail."""
-        name = self.rng.choice(MATCHES)
-        action = self.rng.choice(["change", "delete", "recreate"]) if list(store.spaces(name)) else "create"
+        name = self.traffic_rng.choice(MATCHES)
+        action = self.traffic_rng.choice(["change", "delete", "recreate"]) if list(store.spaces(name)) else "create"
         self.counts[action] += 1
         if action in ("delete", "recreate"):
             store.space(name).delete()
@@ -132,21 +133,21 @@ class History:
             self.fill(store, name)
 
     def fill(self, store: lastgood.sync.Store, name: str) -> None:
-        size = self.rng.choice([1_000, 5_000, 100_000, 150_000, 200_000])
-        store.space(name, create=True).tx([(0, self.rng.randbytes(size))], size=size)
+        size = self.traffic_rng.choice([1_000, 5_000, 100_000, 150_000, 200_000])
+        store.space(name, create=True).tx([(0, self.traffic_rng.randbytes(size))], size=size)
 
     async def interfere(self, probability: float) -> None:
-        if self.game is None or self.rng.random() >= probability:
+        if self.game is None or self.traffic_rng.random() >= probability:
             return
         self.play(self.game)
-        if self.to_erase and self.rng.random() < 0.4:
+        if self.to_erase and self.traffic_rng.random() < 0.4:
             names, self.to_erase = self.to_erase, []
             await asyncio.gather(*map(self.erase, names))
 
     async def erase(self, name: str) -> None:
         self.erased.add(name)
         with suppress(NoBackup, DamagedStream):
-            await delete(Repository(Memory(self.objects, self.rng)), name, None, self.now)
+            await delete(Repository(Memory(self.objects, self.traffic_rng)), name, None, self.now)
             self.counts["erase"] += 1
 
     def runs(self) -> dict[str, Run]:
@@ -160,7 +161,7 @@ class History:
         if rng.random() < 0.2:
             print(site.change_disks(rng))
         elif rng.random() < 0.08 and (full := self.full_backups()):
-            lost = rng.choice(full).removesuffix("backup.json")
+            lost = self.traffic_rng.choice(full).removesuffix("backup.json")
             for name in [name for name in self.objects if name.startswith(lost)]:
                 del self.objects[name]
             self.is_damaged = True
@@ -176,7 +177,7 @@ class History:
                 store.space(name).delete()
             idle = [name for name in idle if name not in self.erased]
             for _ in range(2 - len(idle)):
-                self.fill(store, f"room-idle-{rng.randrange(1 << 30)}")
+                self.fill(store, f"room-idle-{self.traffic_rng.randrange(1 << 30)}")
             self.to_erase = idle if rng.random() < 0.5 else []
         self.back_up(site)
 
@@ -254,7 +255,7 @@ class History:
         if runs and (broken or not self.is_damaged):
             self.spare.user.run("backup", "verify", "repo", code=1 if broken else 0)
         if whole := sorted(name for name, run in runs.items() if run.prefix == "" and name not in broken):
-            name = self.rng.choice(whole)
+            name = self.traffic_rng.choice(whole)
             saved = self.saved[name]
             with self.spare.connect() as store:
                 store.kv.delete("db/url")

@@ -65,7 +65,7 @@ class Packing:
             async for one in self._packs.find({name: held[name].backup for name in alike - apart}, checked):
                 self._same[one.space] = Made(one, False, True)
             changed -= self._same.keys()
-            await self._go_on(changed, max((one.backup for one in held.values() if not one.depth), default=""))
+            await self._go_on(changed, "" if last is None else last.id)
         self.spaces = set(self._same)
         if len(changed) >= CHANGED_MIN:
             # Each unchanged space with objects of its own costs every run some requests.
@@ -77,10 +77,11 @@ class Packing:
         return all([await if_there(home.ask(asked)) for home in {await self._store.home(name) for name in names}])
 
     async def _go_on(self, names: Set[str], after: str) -> None:
-        """Finds backups of the present state that killed runs have stored."""
+        """Finds backups of the present state that killed runs have stored since the run `after`. An older one must
+        not be reused after a return to older disks, because the backups of the lost changes would seem newer."""
 
         def is_present(one: Packed) -> bool:
-            if one.space not in names or one.space in self._same:
+            if one.id <= after or one.space not in names or one.space in self._same:
                 return False
             info = self._infos[one.space]
             return (one.uid, one.born, one.lvc, one.max_pages) == (info.uid, info.created, info.lvc, info.max_pages)

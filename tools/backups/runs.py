@@ -132,7 +132,10 @@ async def note_run(
         if name in reused:
             spaces[name] = before[name]
         else:
-            depth = 0 if isinstance(backup, Packed) else len(await repository.lineage(name, backup.id))
+            try:
+                depth = 0 if isinstance(backup, Packed) else len(await repository.lineage(name, backup.id))
+            except NoBackup as error:
+                raise NoBackup(f"{error}; it was deleted concurrently, so run the command again") from None
             spaces[name] = SpaceInRun(backup.id, depth, facts_of(msgspec.structs.replace(infos[name], lvc=backup.lvc)))
     run = Run(
         version=VERSION,
