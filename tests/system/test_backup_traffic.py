@@ -18,7 +18,7 @@ from lastgood_server.tools.backups.objects import FolderObjects
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.stored_runs import all_runs
 from lastgood_server.tools.cli import backup_run
-from tests.system.test_backup_packs import Game
+from tests.system.backed_up_game import Game
 from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory
 
@@ -27,9 +27,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def game(running, tmp_path):
-    game = Game(User(running, tmp_path))
-    game.prefix = f"traffic-{game.prefix}"
-    return game
+    return Game(User(running, tmp_path))
 
 
 @pytest.fixture
@@ -197,8 +195,11 @@ def test_a_delete_does_not_bring_back_a_run_that_retention_has_removed(game, mon
     objects = objects_of(game)
     (run_name,) = (name for name in objects if name.startswith("runs/"))
 
+    to_prune = [run_name]
+
     async def prune(*_):
-        objects.pop(run_name, None)
+        if to_prune:
+            del objects[to_prune.pop()]
 
     with monkeypatch.context() as patch:
         before_each_call(patch, Memory, "put", prune)
