@@ -39,6 +39,8 @@ def changed(client: Client, prefix: str, since: str, until: str | None, by: str 
         whose = f" by {by!r}" if by else ""
         deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
         changes = f"{found.count:,} change{'' if found.count == 1 else 's'}"
+        if by and found.deleted and not found.count:
+            changes = "no changes other than deletions"
         out.say(f"{changes}{whose} in {found.changed:,} of {found.seen:,} spaces{deleted}")
         if not found.changed:
             tell_other_authors(out, found.other_authors or [])

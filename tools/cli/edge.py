@@ -368,7 +368,7 @@ def watch(job: Job) -> None:
             except (Refused, OSError) as error:  # an OSError is of the command or the disk
                 now, why = f"waits: {error}", ""
             if now != trouble:
-                say(now + why or "goes on", sys.stderr)
+                say(now + why or "resumed", sys.stderr)
                 trouble = now
             time.sleep(max(0.0, began_s + job.every_s - time.monotonic()))
 

@@ -412,7 +412,7 @@ class StateSync:
             self._resume(run, saved, 0 if back is None else back.from_lvc)
         else:
             self._install(self._host._charge.code, saved)
-        _log.warning("%s: the game follows what somebody else has made of the room: %s", self.room.name, why)
+        _log.warning("%s: reloading the state, which another client has changed (%s)", self.room.name, why)
 
     def _run_of(self, lineage: Lineage | None, back: Rollback | None) -> _Run | None:
         """Returns the past period that a state belongs to, or None if the running version is to continue.

@@ -16,6 +16,9 @@ class RepairHandle(Handle, Writer, Protocol):
     page_size: int
     owner: int | None
 
+    @property
+    def _size_max(self) -> int: ...
+
     async def read(
         self, offset: int = ..., length: int | None = ..., *, at_lvc: int | None = ..., snapshot: int | None = ...
     ) -> bytes: ...
