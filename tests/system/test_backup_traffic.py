@@ -235,3 +235,19 @@ def test_a_large_key_store_that_keeps_changing_is_saved_as_of_one_moment(game, s
         store.kv.delete(key)
     game.backup("restore", "--keys", "")
     assert {entry.key: entry.value for entry in store.kv.list("").entries} == expected
+
+
+@pytest.mark.parametrize("rooms", [3, 20])
+def test_backups_of_a_recreated_room_are_deleted_together_on_request(game, store, rooms):
+    for turn in range(3):
+        game.play(turn, range(rooms))
+        game.back_up()
+        store.space(game.name(1)).delete()
+    assert "--recreated-too" in game.backup("delete", game.name(1), code=1)
+    assert len(game.lvcs(1)) == 3
+    game.backup("delete", game.name(1), "--recreated-too")
+    game.backup("list", game.name(1), code=1)
+    game.backup("verify")
+    game.play(9, [0, 2])
+    game.backup("restore", "--all", "--replace")
+    assert game.turns(range(3)) == [2, None, 2]

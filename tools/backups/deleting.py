@@ -133,7 +133,9 @@ def _expired_ids(record: Gone, backups: Sequence[Backup], owner: Owner, present:
     return {backup.id for backup in own} - closure({last.id, own[-1].id}, {one.id: one.base for one in backups})
 
 
-async def delete(repository: Repository, space: str, identity: str | None, now: datetime) -> list[str]:
+async def delete(
+    repository: Repository, space: str, identity: str | None, now: datetime, *, recreated_too: bool = False
+) -> list[str]:
     """Deletes one backup, or all of the only space with this name, and takes them out of the runs; also those that are
     gone already. Returns their ids. Raises what `Repository.deletable` raises."""
     backups, damaged = shelf = await repository.whole_shelf(space)
@@ -147,7 +149,8 @@ async def delete(repository: Repository, space: str, identity: str | None, now: 
     if identity in lost or (identity is None and lost and not backups):
         old = lost if identity is None else {identity}
     else:
-        old = await repository.deletable(space, identity, now) | (lost if identity is None else set())
+        old = await repository.deletable(space, identity, now, recreated_too=recreated_too)
+        old |= lost if identity is None else set()
     named = _withdrawing(repository, {space: old}, None)
     deleted = (await _delete(repository, {space: old}, {space: shelf}, named, now))[space]
     for packs in all_packs:

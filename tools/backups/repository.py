@@ -404,19 +404,34 @@ class Repository:
             raise DamagedStream(f"no old backup was deleted, because {identity} may depend on any of them: {error}")
         return [one.id for one in reversed(seen.backups) if one.id in old]
 
-    async def deletable(self, space: str, identity: str | None, now: datetime) -> set[str]:
-        """Returns the id of one backup, or those of all of the only space with this name, for `delete_free`.
+    async def deletable(
+        self, space: str, identity: str | None, now: datetime, *, recreated_too: bool = False
+    ) -> set[str]:
+        """Returns the id of one backup, or those of all of the only space with this name, for `delete_free`. With
+        `recreated_too`, several spaces of one cluster may have had the name.
 
         Raises NoBackup, SeveralSpaces, DamagedStream, and StillNeeded if others build on it.
         """
         seen = (await self._look(space, now))._replace(backups=(await self.whole_shelf(space)).backups)
         # A recovered cluster has the same spaces as its predecessor.
         one_cluster = next((one.owner for one in seen.backups if one.owner), None)
-        is_one_space = len({one.origin for one in seen.backups}) == 1
-        chosen = await self.backup(space, identity, owner=one_cluster if is_one_space else None)
-        old = {one.id for one in seen.backups if one.origin == chosen.origin and identity in (None, one.id)}
+        origins = {one.origin for one in seen.backups}
+        is_one_cluster = one_cluster is None or all(one.may_be_of(one_cluster) for one in seen.backups)
+        if identity is None and len(origins) > 1 and is_one_cluster:
+            if not recreated_too:
+                raise SeveralSpaces(
+                    f"{self.objects.place} has backups of {len(origins)} different spaces named {space}; add "
+                    f"--recreated-too to delete all of them, or specify one backup as {space}@BACKUP"
+                )
+            chosen, old = seen.backups[-1], {one.id for one in seen.backups}
+        else:
+            chosen = await self.backup(space, identity, owner=one_cluster if len(origins) == 1 else None)
+            old = {one.id for one in seen.backups if one.origin == chosen.origin and identity in (None, one.id)}
         if seen.free(old, set())[0] != old:
-            raise StillNeeded(f"another backup of {space} builds on {chosen.id}, or may do so: nothing was deleted")
+            raise StillNeeded(
+                f"another backup of {space} builds on {chosen.id}, or may do so: nothing was deleted. If a backup run "
+                "is in progress, repeat the command afterward"
+            )
         return old
 
     async def delete_free(

@@ -225,14 +225,17 @@ def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions
 @backup.command("delete", epilog="\b\nExample:\n  lastgood backup delete /srv/backups old-world")
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("ref", metavar="SPACE[@BACKUP]", type=REF)
+@click.option("--recreated-too", is_flag=True, help="Delete the backups of every space that has had this name.")
 @bucket_options
 @json_option
-def delete(place: str, ref: tuple[str, str | None], bucket: BucketOptions, as_json: bool) -> None:
+def delete(place: str, ref: tuple[str, str | None], recreated_too: bool, bucket: BucketOptions, as_json: bool) -> None:
     """Delete one backup, or all backups of a space, including the last. Does not require a cluster.
 
     A backup that other backups depend on is not deleted. Other spaces in the same run are not affected.
     """
-    gone = _local(place, bucket, lambda repository: deleting.delete(repository, *ref, now_utc()))
+    gone = _local(
+        place, bucket, lambda repository: deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too)
+    )
     Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
 
 

@@ -142,8 +142,9 @@ async def test_unchanged_pages_of_changed_rooms_are_not_sent(world, tmp_path, ca
     save(first, random.Random(1), range(20))
     receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
     save(first, random.Random(2), range(20))
-    await receiver.install(Sender(first, calls, world), 1)
-    (row,) = receiver.registry.rows()
+    await receiver.install(sender := Sender(first, calls, world), 1)
+    (row,), (sent,) = receiver.registry.rows(), sender.registry.rows()
+    assert sent.done_bytes == pytest.approx(row.total_bytes, abs=10)
     assert not unpacked and 20 * 4_096 <= row.total_bytes < 20 * 2 * 4_096
     same(receiver.node, first)
 
