@@ -67,7 +67,7 @@ export function warnings({ nodes, others: apart, archive_space: space, archive_s
     found.push(`${id}: its token file differs from those of the other nodes, so a revoked token may still work`);
   }
   const { refused_full: full, refused_busy: busy } = cluster;
-  const causes = cluster.nodes.some((node) => node.disk?.full) ? ["too few nodes have free disk space"] : [];
+  const causes = nodes.some((node) => node.disk?.full) ? ["too few nodes have free disk space"] : [];
   if (cluster.keys_used_ratio >= 0.95) causes.push("the key-value store is full");
   const cause = causes.join(", or ") || "disks or the key-value store were full";
   if (full) found.push(`${full} requests refused within five minutes: ${cause}`);

@@ -87,7 +87,8 @@ def has_repaired(url: str, pages: float) -> None:
 
 
 def flipped(page: bytes) -> bytes:
-    return page[:1000] + bytes([page[1000] ^ 16]) + page[1001:]
+    """The byte is not in the spare room of a cell, which no read of a state uses."""
+    return page[:900] + bytes([page[900] ^ 16]) + page[901:]
 
 
 @pytest.fixture
