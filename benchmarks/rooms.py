@@ -26,7 +26,6 @@ import lastgood
 from benchmarks import grpc_load, http_load
 from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
-from benchmarks.game import Game
 from benchmarks.harness import (
     Report,
     leader_of,
@@ -38,6 +37,7 @@ from benchmarks.harness import (
     timed,
 )
 from lastgood.files import in_parallel
+from lastgood_server.chaos.game_day.game import Game
 from lastgood_server.tools.local import LocalCluster
 
 CLIENTS = 64

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import random
 import signal
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,8 @@ from lastgood_server.tools.probe import ask, cluster_view
 # A run reports how long each took.
 RECOVERY_S_MAX = 60.0
 CUTS = ("cut-off", "cut", "deaf", "mute", "chain", "ring", "flapping")  # faults that a heal ends
+# The first argument is recorded as the author of a command's changes.
+CLI_COMMAND = (sys.executable, "-Pc", "import sys, lastgood_server; sys.argv[0] = 'lastgood'; lastgood_server.main()")
 FILL_SPACE = "chaos-fill"
 FILL_CHUNK = 256 * 1024
 FILL_SPAN = 96 * FILL_CHUNK
@@ -70,6 +74,7 @@ class ArenaDrill:
         self.door = door
         self.seconds = seconds
         self.result = result
+        self.cli_command: Sequence[str] = CLI_COMMAND
         self.rng = random.Random(f"nemesis/{seed}")
         self.notes: dict[str, str] = {}
         self.failures: list[str] = []
@@ -120,9 +125,10 @@ class ArenaDrill:
     async def new_leader(self, *, besides: tuple[str, ...]) -> str | None:
         """Waits for a leader other than those, asking only nodes other than those."""
         asked = [self.cluster.node(node_id).http for node_id in self.ids if node_id not in besides]
+        view_of = partial(cluster_view, trust=self.cluster.trust(), timeout_s=0.5)
         deadline = time.monotonic() + RECOVERY_S_MAX
         while time.monotonic() < deadline:
-            views = await asyncio.gather(*(asyncio.to_thread(cluster_view, url, timeout_s=0.5) for url in asked))
+            views = await asyncio.gather(*(asyncio.to_thread(view_of, url) for url in asked))
             known = [view for view in views if view and view.get("leader") and view["leader"] not in besides]
             if known:
                 return str(max(known, key=lambda view: view.get("term") or 0)["leader"])
@@ -184,7 +190,8 @@ class ArenaDrill:
         return self.cluster.pid_of(node_id)
 
     async def view(self, node_id: str) -> dict[str, Any] | None:
-        return await asyncio.to_thread(cluster_view, self.cluster.node(node_id).http, timeout_s=1.0)
+        url = self.cluster.node(node_id).http
+        return await asyncio.to_thread(cluster_view, url, trust=self.cluster.trust(), timeout_s=1.0)
 
     async def transfers(self, node_id: str) -> list[dict[str, Any]]:
         """`GET /v1/transfers` of this node; empty when it does not answer."""
@@ -193,7 +200,8 @@ class ArenaDrill:
 
     async def ask(self, node_id: str, path: str) -> Any:
         """The JSON that exactly this node answers to a GET, None when it answers none."""
-        answer = await asyncio.to_thread(ask, self.cluster.node(node_id).http, path, timeout_s=2.0)
+        url = self.cluster.node(node_id).http
+        answer = await asyncio.to_thread(ask, url, path, trust=self.cluster.trust(), timeout_s=2.0)
         return answer[1] if answer is not None and answer[0] == 200 else None
 
     # ------------------------------------------------------------------ network

@@ -1,22 +1,30 @@
 """One node with a planted bug, so that the judges of real clusters can show that they find it. The product has none.
 
 python -m lastgood_server.chaos.planted NAME --config FILE
+python -m lastgood_server.chaos.planted NAME COMMAND...    (runs the command line with the bug)
 """
 
 from __future__ import annotations
 
 import runpy
 import sys
+from collections.abc import Iterator
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from lastgood_server import main
 from lastgood_server.chaos.drill import FILL_SPACE
 from lastgood_server.chaos.sim.cluster import plants
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster.transfer.fetcher import Fetcher
-from lastgood_server.node.log.commands import Tx, decode_command, encode_command
+from lastgood_server.node.apply.applier import Applier
+from lastgood_server.node.log.commands import JointTx, Tx, decode_command, encode_command
+from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
+from lastgood_server.tools.cli import backup_run
 
 DIFFERS: Final = "differs-"  # transactions of such an id are those that `state-differs` writes wrongly
 
@@ -54,12 +62,39 @@ def wrong_page(patches: Patches) -> None:
     patches.set(Fetcher, "_finish", corrupt)
 
 
+def half_a_trade(patches: Patches) -> None:
+    """The first part of an atomic save is applied even if another part is refused."""
+    joint_tx = Applier._joint_tx
+
+    def apply_first_part(self: Applier, joint: JointTx, position: int) -> Iterator[Any]:
+        for result in joint_tx(self, joint, position):
+            if isinstance(result, Refusal):
+                list(joint_tx(self, replace(joint, parts=joint.parts[:1]), position))
+            yield result
+
+    patches.set(Applier, "_joint_tx", apply_first_part)
+
+
+def closed_room_fails_backup(patches: Patches) -> None:
+    """A backup run treats a space that was deleted during the run as a failure."""
+
+    async def exists(*_: Any) -> bool:
+        return True
+
+    patches.set(backup_run, "_exists", exists)
+
+
 PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
     "state-differs": state_differs,
     "wrong-page": wrong_page,
+    "half-a-trade": half_a_trade,
+    "closed-room-fails-backup": closed_room_fails_backup,
 }
 
 
 if __name__ == "__main__":
     PLANTS[sys.argv.pop(1)](Patches())
+    if sys.argv[1] != "--config":
+        sys.argv[0] = "lastgood"
+        main()
     runpy.run_module("lastgood_server.cluster.node_main", run_name="__main__", alter_sys=True)

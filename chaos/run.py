@@ -24,7 +24,7 @@ from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, i
 from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.machines.shim import ShimError
 from lastgood_server.chaos.network.links import BaseFabric, FabricError
-from lastgood_server.chaos.network.proxied import Fabric
+from lastgood_server.chaos.network.proxied import Fabric, SharedFabric
 from lastgood_server.chaos.scenarios.base import Scenario
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.history import append
@@ -85,6 +85,7 @@ class _Stage:
     report: Report
     history: Path
     out: Callable[[str], None]
+    plant: str | None
 
 
 def run_scenario(
@@ -122,12 +123,12 @@ def run_scenario(
         with _built(scenario, root, create, nodes=nodes, seed=seed, report=report) as (cluster, fabric, machines):
             history = (cluster.folder if result is None else result) / "history.jsonl"
             history.unlink(missing_ok=True)
-            stage = _Stage(scenario, cluster, fabric, machines, timeline, seconds, report, history, out)
+            stage = _Stage(scenario, cluster, fabric, machines, timeline, seconds, report, history, out, plant)
             out(f"{timeline.seconds():7.2f} s  starting {nodes} nodes")
             try:
                 cluster.start()
                 cluster.wait_ready()
-                asyncio.run(_hurt_and_judge(stage))
+                asyncio.run(_run_own_clients(stage) if scenario.own_clients else _hurt_and_judge(stage))
             finally:
                 _record_logs(stage)
                 if machines is not None:
@@ -150,8 +151,8 @@ def _built(
     """A cluster that has not been started, on proxies or on machines."""
     settings = dict(scenario.settings)
     if scenario.needs is None:
-        with Fabric() as fabric:
-            cluster = create(settings=settings, peers_of=fabric.peers_of)
+        with SharedFabric() if scenario.own_clients else Fabric() as fabric:
+            cluster = create(settings=settings, peers_of=fabric.peers_of, secure=scenario.own_clients)
             fabric.start()
             yield cluster, fabric, None
         return
@@ -180,22 +181,9 @@ async def _hurt_and_judge(stage: _Stage) -> None:
         await workload.prepare()
         judge = Judge(door, workload.spaces)
         stage.history.unlink(missing_ok=True)
-        arena = ArenaDrill(
-            cluster,
-            stage.fabric,
-            workload,
-            door=door,
-            seconds=stage.seconds,
-            seed=report.seed,
-            out=stage.out,
-            machines=stage.machines,
-            timeline=timeline,
-            missing=report.missing,
-            result=report.result,
-        )
+        arena = _arena(stage, workload, door)
         if scenario.rolling:
             arena.cut_history = lambda: _cut(stage, arena, judge)
-        arena.say(f"{scenario.name}: {scenario.about}; seed {report.seed}, {len(urls)} nodes")
         for name, reason in report.missing.items():
             arena.say(f"not possible here: {capabilities.CAPABILITIES[name]}: {reason}")
         clients = asyncio.create_task(workload.run())
@@ -225,9 +213,49 @@ async def _hurt_and_judge(stage: _Stage) -> None:
             report.findings.append(Finding("goes on under faults", gap <= scenario.gap_s_max, detail))
         report.findings += await judge.findings()
         report.notes |= await _transfers(arena)
-        report.notes |= arena.notes
-        report.findings += arena.findings
-        report.findings += [Finding("the scenario's own checks", False, text) for text in arena.failures]
+        _add_findings(arena, report)
+
+
+async def _run_own_clients(stage: _Stage) -> None:
+    """The scenario's clients record their operations in the workload, which itself stays idle."""
+    cluster = stage.cluster
+    async with JudgeClient({node.id: node.http for node in cluster.nodes}, trust=cluster.trust()) as door:
+        workload = Workload(door, seed=stage.report.seed)
+        arena = _arena(stage, workload, door)
+        if stage.plant is not None:
+            arena.cli_command = (*PLANTED_COMMAND, stage.plant)
+        sampler = asyncio.create_task(Sampler(door, workload, stage.timeline).run())
+        try:
+            await stage.scenario.run(arena)
+        finally:
+            sampler.cancel()
+            append(stage.history, workload.history.ops, origin=stage.timeline.started)
+            _add_findings(arena, stage.report)
+
+
+def _arena(stage: _Stage, workload: Workload, door: JudgeClient) -> ArenaDrill:
+    report = stage.report
+    arena = ArenaDrill(
+        stage.cluster,
+        stage.fabric,
+        workload,
+        door=door,
+        seconds=stage.seconds,
+        seed=report.seed,
+        out=stage.out,
+        machines=stage.machines,
+        timeline=stage.timeline,
+        missing=report.missing,
+        result=report.result,
+    )
+    arena.say(f"{stage.scenario.name}: {stage.scenario.about}; seed {report.seed}, {len(door.urls)} nodes")
+    return arena
+
+
+def _add_findings(arena: ArenaDrill, report: Report) -> None:
+    report.notes |= arena.notes
+    report.findings += arena.findings
+    report.findings += [Finding("the scenario's own checks", False, text) for text in arena.failures]
 
 
 async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:

@@ -156,7 +156,7 @@ class LocalCluster:
         with folder_lock(self.folder):
             self._settle()
             number = 1 + max(int(node_id[1:]) for node_id in self.ids if node_id[1:].isdigit())
-            if number > NODES_MAX:
+            if len(self.ids) >= NODES_MAX:
                 raise LocalClusterError(f"a local cluster has 1 to {NODES_MAX} nodes")
             scheme = self._file.nodes[0].http.partition(":")[0]
             others = self._node_ports()

@@ -38,6 +38,10 @@ class JudgeReply:
         known = CODES.get(self.code)
         return self.outcome != "ok" and (known is None or known.retryable or not known.outcome_known)
 
+    @property
+    def etag(self) -> str:
+        return (self.headers or {}).get("ETag", "")
+
     def header_int(self, name: str) -> int:
         return int((self.headers or {})[name])
 
@@ -66,20 +70,20 @@ class JudgeClient:
     async def get(
         self, node: str, path: str, *, params: Mapping[str, str] | None = None, timeout_s: float | None = None
     ) -> JudgeReply:
-        return await self._attempt("GET", node, path, params=params, timeout_s=timeout_s)
+        return await self.request("GET", node, path, params=params, timeout_s=timeout_s)
 
     async def put(self, node: str, path: str, body: Any) -> JudgeReply:
-        return await self._attempt("PUT", node, path, body=body)
+        return await self.request("PUT", node, path, body=body)
 
     async def delete(self, node: str, path: str) -> JudgeReply:
-        return await self._attempt("DELETE", node, path)
+        return await self.request("DELETE", node, path)
 
     async def post(
         self, node: str, path: str, body: Any, *, key: str | None = None, timeout_s: float | None = None
     ) -> JudgeReply:
-        return await self._attempt("POST", node, path, body=body, key=key, timeout_s=timeout_s)
+        return await self.request("POST", node, path, body=body, key=key, timeout_s=timeout_s)
 
-    async def _attempt(
+    async def request(
         self,
         method: str,
         node: str,
@@ -89,17 +93,20 @@ class JudgeClient:
         body: Any = None,
         key: str | None = None,
         timeout_s: float | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> JudgeReply:
+        if node not in self.urls:  # it has just been removed from the cluster
+            return JudgeReply("refused", code="unreachable")
         if self._session is None:
             raise RuntimeError("a JudgeClient is used as `async with`")
-        headers = {} if key is None else {"Idempotency-Key": key}
+        headers = dict(headers or {}) | ({} if key is None else {"Idempotency-Key": key})
         content = None
         if body is not None:
             # Bytes are bin in msgpack, which transactions may come in and larger ones have to.
             packed = "writes" in body
             headers["Content-Type"] = "application/msgpack" if packed else "application/json"
             # As a file: aiohttp warns of large bytes.
-            content = io.BytesIO(msgspec.msgpack.encode(body) if packed else json.dumps(body).encode())
+            content = io.BytesIO(msgspec.msgpack.encode(body) if packed else msgspec.json.encode(body))
         timeout = self._timeout if timeout_s is None else aiohttp.ClientTimeout(total=timeout_s)
         try:
             async with self._session.request(

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, Carrier, FabricError
+from lastgood_server.chaos.network.proxy import ANY_NODE
 from lastgood_server.cluster.config import Peer
 from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_ports
 from lastgood_server.tools.localfiles import LocalNode
 
-__all__ = ["LISTENERS", "Fabric", "FabricError"]
+__all__ = ["LISTENERS", "Fabric", "FabricError", "SharedFabric"]
 
 
 def bound_socket() -> socket.socket:
@@ -67,7 +68,7 @@ class Fabric(BaseFabric):
         return peers
 
     def _link(self, dialer: str, node: LocalNode, listener: str) -> str:
-        target = {"raft": node.raft, "bulk": node.bulk, "http": node.http.removeprefix("http://")}[listener]
+        target = {"raft": node.raft, "bulk": node.bulk, "http": node.http.partition("://")[2]}[listener]
         host, _, target_port = target.rpartition(":")
         sock = bound_socket()
         self._sockets.append(sock)
@@ -173,3 +174,33 @@ class Fabric(BaseFabric):
         if self._proxies is None:
             raise FabricError("the proxy process does not run")
         return self._proxies.ask(request)
+
+
+class SharedFabric(Fabric):
+    """Gives each node one set of proxy addresses that all others dial, as `lastgood members add` requires. The proxies
+    find out which node has dialled, so the rules still apply to pairs of nodes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._addresses: dict[str, Peer] = {}
+
+    def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
+        return [
+            Peer(node.id, node.raft, node.bulk, node.http) if node.id == node_id else self.address_of(node)
+            for node in nodes
+        ]
+
+    def address_of(self, node: LocalNode) -> Peer:
+        """Returns the proxy addresses of a node, and creates its proxies if necessary."""
+        if node.id not in self._addresses:
+            self.nodes.append(node.id)
+            raft, bulk, http = (self._link(ANY_NODE, node, listener) for listener in LISTENERS)
+            self._addresses[node.id] = Peer(node.id, raft, bulk, f"{node.http.partition(':')[0]}://{http}")
+            links = self._links[-len(LISTENERS) :]
+            for link, sock in zip(links, self._sockets, strict=True):
+                # A proxy process that is already running cannot inherit a socket, so it binds the port again.
+                link |= {"fd": None, "port": sock.getsockname()[1], "data": node.data}
+            self._release()
+            if self._proxies is not None:
+                self._ask({"links": links})
+        return self._addresses[node.id]

@@ -21,9 +21,12 @@ import sys
 from collections import deque
 from typing import Any
 
+from lastgood_server.chaos.network.dialers import dialer_of
+
 HELD_BYTES_MAX = 1 << 20  # more is left in the sender's socket, which then feels the cut
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close with RST
 HOST = "127.0.0.1"
+ANY_NODE = "*"  # the dialer of a link that all nodes share
 
 
 class ProxyFlow:
@@ -267,15 +270,24 @@ class ProxyLink:
         return near
 
     async def _connect(self, near: Side) -> None:
+        up, down = self._up, self._down
+        if self.dialer == ANY_NODE:
+            while near.transport is None:
+                await asyncio.sleep(0)
+            ports = (near.transport.get_extra_info("peername") or ("", 0))[1], self._reserved.getsockname()[1]
+            dialer = await asyncio.to_thread(dialer_of, *ports, dict(self._net.data_directories)) or ANY_NODE
+            up = self._net.flow(dialer, self.target, self.listener)
+            down = self._net.flow(self.target, dialer, self.listener)
+            if up.cut or down.cut:
+                near.reset()
+                return
         try:
             _, far = await self._net.loop.create_connection(lambda: Side(self), *self._address)
         except OSError:
             near.reset()
             return
-        up = Pipe(self._net, self._up, near, far)
-        down = Pipe(self._net, self._down, far, near)
-        near.join(far, up)
-        far.join(near, down)
+        near.join(far, Pipe(self._net, up, near, far))
+        far.join(near, Pipe(self._net, down, far, near))
 
     def reset(self) -> None:
         for side in tuple(self.sides):
@@ -289,6 +301,7 @@ class Net:
         self.loop = loop
         self._flows: dict[tuple[str, str, str], ProxyFlow] = {}
         self._links: list[ProxyLink] = []
+        self.data_directories: dict[str, str] = {}  # of the nodes with shared links
         self._tasks: set[asyncio.Task[None]] = set()
 
     def flow(self, src: str, dst: str, listener: str) -> ProxyFlow:
@@ -300,6 +313,9 @@ class Net:
     async def handle(self, request: dict[str, Any]) -> dict[str, Any]:
         """One request of the control pipe."""
         for row in request.get("links", ()):
+            if row["dialer"] == ANY_NODE:
+                self.data_directories[row["target"]] = row["data"]
+                row["fd"] = socket.create_server((HOST, row["port"])).detach()
             link = ProxyLink(self, row["dialer"], row["target"], row["listener"], row["fd"], tuple(row["address"]))
             self._links.append(link)
             await link.listen()

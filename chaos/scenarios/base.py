@@ -25,6 +25,7 @@ class Scenario:
     needs: frozenset[str] | None = None  # capabilities (chaos/capabilities.py); None: runs on proxies, anywhere
     rolling: bool = False  # the scenario cuts the history at quiet points, and it is judged piece by piece
     seconds: float = 20.0  # default duration
+    own_clients: bool = False  # the scenario has its own clients and verdict, and a cluster with TLS and tokens
 
 
 # Writes so large that journals roll over and a node that was away for some seconds has to install.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 Outcome = Literal["ok", "fail", "info"]
-Kind = Literal["write", "read", "pastread", "snapshot", "snapread", "rollback", "fence"]
+Kind = Literal["write", "read", "pastread", "snapshot", "snapread", "rollback", "fence", "trade", "open", "close"]
 
 
 @dataclass(slots=True)

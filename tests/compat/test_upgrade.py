@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 import lastgood
-from benchmarks.game import Game
+from lastgood_server.chaos.game_day.game import Game
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster

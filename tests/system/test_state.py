@@ -15,7 +15,7 @@ import pytest
 
 import lastgood.sqlite
 import lastgood.sync
-from benchmarks.game import Game
+from lastgood_server.chaos.game_day.game import Game
 from tests.system.contract_client import Client
 from tests.system.users import User
 

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.game import Game
 from lastgood.memento import placing
 from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import payload_in, place, read_placed
+from lastgood_server.chaos.game_day.game import Game
 
 PAGE = 4096
 GOLDEN = Path(__file__).parents[3] / "golden" / "sdk" / "state-cells.bin"

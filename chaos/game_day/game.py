@@ -20,6 +20,13 @@ class Game:
         players = max(1, round((nbytes - len(msgspec.json.encode(self.state))) / PLAYER_BYTES))
         self.state["players"] = [self._player() for _ in range(players)]
 
+    @classmethod
+    def resume(cls, state: dict[str, Any], rng: random.Random) -> Game:
+        """Returns a game that continues from a saved state, and modifies it in place."""
+        game = cls.__new__(cls)
+        game.state, game._rng = state, rng
+        return game
+
     def _player(self) -> dict[str, Any]:
         rng = self._rng
         player = {"id": rng.randbytes(6).hex(), **{axis: rng.randrange(100_000) / 100 for axis in "xy"}}

@@ -1,0 +1,1 @@
+"""The `game-day` scenario: a realistic game service runs through faults, maintenance and two bad deploys."""

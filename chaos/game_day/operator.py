@@ -1,0 +1,72 @@
+"""Runs the operator's commands, and decides whether a fault excuses their failure."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, STDOUT
+from typing import Final
+
+from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.tools.local import LocalCluster
+
+COMMAND_S_MAX: Final = 300.0
+ATTEMPTS_MAX: Final = 4
+
+
+class EventFailed(RuntimeError):
+    """An event of the scenario could not be completed."""
+
+
+class Operator:
+    """`outage_ended` is when the cluster recovered from the last kill, or infinity while it has not."""
+
+    def __init__(self, arena: ArenaDrill) -> None:
+        self._arena = arena
+        self.outage_ended = 0.0
+
+    async def attempt(
+        self, *arguments: str, token_file: Path | None = None, cluster: LocalCluster | None = None
+    ) -> tuple[int, str]:
+        """Returns the exit status and the output of a command. The default token has the `admin` role."""
+        cluster = cluster or self._arena.cluster
+        trust = cluster.trust()
+        settings = {
+            "LASTGOOD_ENDPOINTS": ",".join(cluster.endpoints),
+            "LASTGOOD_CACERT": trust.cafile or "",
+            "LASTGOOD_TOKEN_FILE": str(token_file or trust.token_file or ""),
+        }
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("LASTGOOD_")}
+        environment |= {name: value for name, value in settings.items() if value}
+        process = await asyncio.create_subprocess_exec(
+            *self._arena.cli_command, *arguments, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
+        )
+        try:
+            output, _ = await asyncio.wait_for(process.communicate(), COMMAND_S_MAX)
+        except TimeoutError:
+            raise EventFailed(f"`lastgood {' '.join(arguments)}` did not end in {COMMAND_S_MAX:g} s") from None
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+        return await process.wait(), output.decode()
+
+    async def run(self, *arguments: str, token_file: Path | None = None, done_if: str | None = None) -> str:
+        """Repeats a command that failed while nodes were being killed. Any other failure raises EventFailed.
+
+        `done_if` is part of the error message that means that an earlier attempt has succeeded.
+        """
+        for attempt in range(ATTEMPTS_MAX):
+            began = time.monotonic()
+            status, output = await self.attempt(*arguments, token_file=token_file)
+            if status == 0 or (attempt and done_if and done_if in output):
+                return output
+            if self.outage_ended < began:
+                break
+            self._arena.say(f"`{' '.join(arguments[:2])}` failed during an outage: {output.strip()[-200:]!r}")
+            while self.outage_ended == math.inf:
+                await asyncio.sleep(0.1)
+        raise EventFailed(f"`lastgood {' '.join(arguments)}` exited with {status}:\n{output[-2000:]}")

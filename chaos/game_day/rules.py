@@ -1,0 +1,56 @@
+"""The rules of the game, as deterministic functions. The clients play by them, and the verdict replays them."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from typing import Any, Final, Literal
+
+import msgspec
+
+from lastgood_server.chaos.game_day.game import Game
+
+State = dict[str, Any]
+Field = Literal["hp", "xp"]
+FIELDS: Final[tuple[Field, ...]] = ("hp", "xp")  # those that faulty versions corrupt
+ITEMS_PER_ROOM: Final = 4
+REWARD: Final = 10
+OVERPAYMENT: Final = 90
+
+
+def new_room(room_id: str, move: int, size_bytes: int) -> State:
+    """`room_id` distinguishes the rooms that have had the same name. `move` identifies the save of a state."""
+    state = Game(move, size_bytes).state
+    for player in state["players"]:
+        player |= {"xp": 0, "quests": 0}
+    return state | {"id": room_id, "move": move, "vault": [f"{room_id}/{item}" for item in range(ITEMS_PER_ROOM)]}
+
+
+def apply(state: State, move: int, action: str, item: str = "") -> tuple[int, int]:
+    """Performs a move. Returns the position of the player who completed a quest, and that player's previous `hp`.
+
+    The action is `play`, one side of a trade (`give` or `take`), or the field that a faulty version corrupts.
+    """
+    rng = random.Random(move)
+    Game.resume(state, rng).step()
+    state["move"] = move
+    if action == "give":
+        state["vault"].remove(item)
+    elif action == "take":
+        state["vault"].append(item)
+    position = rng.randrange(len(state["players"]))
+    player = state["players"][position]
+    previous_hp = player["hp"]
+    player["hp"] = min(previous_hp, 0) - 1 if previous_hp < 0 or action == "hp" else rng.randrange(101)
+    player["quests"] += 1
+    player["xp"] += REWARD + (OVERPAYMENT if action == "xp" else 0)
+    return position, previous_hp
+
+
+def totals(state: State) -> dict[Field, int]:
+    """Returns sums that show whether a rollback or a repair has changed the state."""
+    return {field: sum(player[field] for player in state["players"]) for field in FIELDS}
+
+
+def digest(state: State) -> bytes:
+    return hashlib.sha256(msgspec.json.encode(state, order="sorted")).digest()

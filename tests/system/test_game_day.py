@@ -1,0 +1,37 @@
+"""The game day passes, and fails if one of the mechanisms that it is meant to test is disabled."""
+
+import pytest
+
+from lastgood_server.chaos.report.page import render
+from lastgood_server.chaos.report.reading import read_run
+from lastgood_server.chaos.run import run_scenario
+from lastgood_server.chaos.scenarios import SCENARIOS
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1500)]
+
+
+def violations(tmp_path, seconds, plant=None):
+    directories = {"folder": tmp_path / "cluster", "result": tmp_path / "result"}
+    report = run_scenario(SCENARIOS["game-day"], seconds=seconds, seed=7, out=print, plant=plant, **directories)
+    return "\n".join(f"{finding.name}: {finding.detail}" for finding in report.findings if not finding.holds)
+
+
+@pytest.mark.promise(of="durability")
+def test_game_day_passes(tmp_path):
+    assert violations(tmp_path, 300) == ""
+    page = render(read_run(tmp_path / "result"))
+    assert ">HOLDS<" in page
+    assert "backups are consistent" in page
+
+
+@pytest.mark.promise(of="detection")
+@pytest.mark.parametrize(
+    ("plant", "evidence"),
+    [
+        ("gaps-stay-empty", "history"),
+        ("half-a-trade", "took effect in only one of"),
+        ("closed-room-fails-backup", "`lastgood backup run"),
+    ],
+)
+def test_game_day_fails_with_a_planted_bug(tmp_path, plant, evidence):
+    assert evidence in violations(tmp_path, 60, plant)

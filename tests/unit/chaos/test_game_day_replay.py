@@ -1,0 +1,105 @@
+"""The verdict of the game day, on small records that contain one fault each."""
+
+import copy
+import time
+
+import pytest
+
+from lastgood_server.chaos.game_day import replay, rules
+from lastgood_server.chaos.game_day.record import BackupRun, Deploy, Record, Room, Sighting
+from lastgood_server.chaos.verdict.history import Op
+
+
+class Game:
+    """Two rooms in a store without faults."""
+
+    def __init__(self):
+        self.record, self.versions = Record(), {}
+        for name in "ab":
+            now = time.monotonic()
+            op = Op(0, "open", name, {}, now, now, "ok")
+            move = self.record.new_move(op, "good", "open")
+            op.args["moves"] = [move.id]
+            self.record.rooms[name] = Room(name, move, 2_000)
+            self.versions[name] = [rules.new_room(name, move.id, 2_000)]
+
+    def play(self, names, program="good", stored_in=None, outcome="ok"):
+        op = Op(0, "write", names, {}, time.monotonic(), outcome=outcome)
+        states = {name: copy.deepcopy(self.versions[name][-1]) for name in names}
+        self.record.play(op, program, list(states.values()))
+        for name in names if stored_in is None else stored_in:
+            self.versions[name].append(states[name])
+        op.returned = time.monotonic()
+
+    def sighting(self, name, lvc):
+        return Sighting.of(self.versions[name][lvc - 1], time.monotonic(), lvc=lvc)
+
+    def failed_checks(self):
+        for name, room in self.record.rooms.items():
+            room.final = self.sighting(name, len(self.versions[name]))
+        return {check for check, problems in replay.Replay(self.record).problems.items() if problems}
+
+
+@pytest.mark.parametrize(
+    ("names", "stored_in", "outcome", "expected"),
+    [
+        ("ab", "ab", "ok", set()),
+        ("ab", "ab", "info", set()),
+        ("ab", "", "info", set()),
+        ("a", "", "ok", {replay.ONCE}),
+        ("a", "aa", "ok", {replay.ONCE}),
+        ("a", "a", "fail", {replay.ONCE}),
+        ("ab", "a", "info", {replay.TRADES}),
+    ],
+)
+def test_operations_take_effect_as_their_outcomes_say(names, stored_in, outcome, expected):
+    game = Game()
+    game.play(names, stored_in=stored_in, outcome=outcome)
+    game.play("a")
+    assert game.failed_checks() == expected
+
+
+@pytest.mark.parametrize("field", rules.FIELDS)
+@pytest.mark.parametrize("error", [0, 1, None], ids=["exact", "inexact", "omitted"])
+def test_a_remedy_must_be_exact(field, error):
+    game = Game()
+    deploy = game.record.deploys["bad"] = Deploy("bad", field)
+    game.play("a", "bad")
+    deploy.remedy_began = time.monotonic()
+    if error is not None:
+        good, corrected = game.versions["a"][0], copy.deepcopy(game.versions["a"][1])
+        for before, player in zip(good["players"], corrected["players"], strict=True):
+            player[field] = before["hp"] if field == "hp" else rules.REWARD * player["quests"]
+        corrected["players"][0][field] += error
+        game.versions["a"].append(corrected)
+    deploy.remedy_ended = time.monotonic()
+    assert game.failed_checks() - {replay.ONCE} == (set() if error == 0 else {replay.REMEDY[field]})
+
+
+@pytest.mark.parametrize(("lvc", "program", "is_right"), [(2, "good", True), (1, "good", False), (2, "other", False)])
+def test_an_old_version_needs_the_right_content_and_author(lvc, program, is_right):
+    game = Game()
+    game.play("a")
+    sighting = game.sighting("a", 2)
+    sighting.lvc, sighting.author = lvc, (program, "game")
+    game.record.old_versions.append(sighting)
+    assert game.failed_checks() == (set() if is_right else {replay.HISTORY})
+
+
+@pytest.mark.parametrize(
+    ("lvcs", "is_consistent"),
+    [
+        ({"a": 2, "b": 1}, True),
+        ({"a": 3, "b": 3}, True),
+        ({"a": 1, "b": 2}, False),  # b changed after a
+        ({"a": 3, "b": 2}, False),  # half of the trade
+        ({"a": 3}, False),
+    ],
+)
+def test_a_backup_needs_states_that_existed_together(lvcs, is_consistent):
+    game = Game()
+    began = time.monotonic()
+    for names in ("a", "b", "ab"):
+        game.play(names)
+    game.record.backups["run"] = BackupRun(began, time.monotonic(), [game.sighting(*row) for row in lvcs.items()])
+    assert game.failed_checks() == (set() if is_consistent else {replay.BACKUPS})
