@@ -14,7 +14,7 @@ from typing import Final
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.tools.local import LocalCluster
 
-COMMAND_S_MAX: Final = 300.0
+COMMAND_S_MAX: Final = 900.0  # only detects a hang; a rollback takes minutes on an overloaded machine
 ATTEMPTS_MAX: Final = 4
 
 
