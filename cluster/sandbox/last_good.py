@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from time import perf_counter
 from typing import Any, Final
@@ -85,11 +86,13 @@ class _Search:
     def __init__(self, job: Job, question: Question, bad: list[Binding], until_s: float) -> None:
         self.found: dict[Binding, bytes] = {}  # newest good content for each group
         self.used: list[int] = []
+        self.good: dict[int, list[int]] = {}
         self.paused_at: int | None = None
         self.parts: list[
             tuple[bytes, bytes]
         ] = []  # before and after each rollback of a part that a found one is within
         older, wanted = OlderStates(question, job.content, bad), question.groups(dict.fromkeys(bad, True))
+        groups, positions = [*wanted], {group: position for position, group in enumerate(wanted)}
         newer, passed, ahead = job.content, dict[int, tuple[int, bytes, bytes]](), sorted(job.parts)
         for number, (step, content) in enumerate(zip(job.steps, job.older(), strict=True)):
             if number > job.known and perf_counter() > until_s:
@@ -99,7 +102,12 @@ class _Search:
                 made, to = ahead.pop()
                 passed[made] = to, content, newer
             newer = content
-            if job.counts(step.lvc) and (good := older.good(content, wanted)):
+            if number < job.known:  # judging these again could use up the time of every task
+                good = [groups[position] for position in job.good.get(step.lvc, ()) if groups[position] in wanted]
+            else:
+                good = older.good(content, wanted) if job.counts(step.lvc) else []
+            if good:
+                self.good[step.lvc] = [positions[group] for group in good]
                 self.found |= dict.fromkeys(good, content)
                 self.used.append(number)
                 self.parts += [passed.pop(made)[1:] for made, (to, *_) in [*passed.items()] if to < step.lvc]
@@ -114,29 +122,39 @@ def _made(job: Job, question: Question, until_s: float) -> Made:
     bad = [binding for binding, is_bad in question.judge(job.content).items() if is_bad]
     if not bad:
         return Made([], same=True)
-    groups, only = [*question.groups(dict.fromkeys(bad, True))], question.only
+    groups = [*question.groups(dict.fromkeys(bad, True))]
     if job.then is not None:
-        found, used, parts = dict.fromkeys(groups, job.then), [], []
-    else:
-        search = _Search(job, question, bad, until_s)
-        found, used, parts = search.found, search.used, search.parts
-        if search.paused_at is not None:
-            return Made(used, paused_at=search.paused_at)
+        return _new_content(job, question, groups, dict.fromkeys(groups, job.then))
+    search = _Search(job, question, bad, until_s)
+    if search.paused_at is not None:
+        return Made(search.used, paused_at=search.paused_at, good=search.good)
+    return replace(_new_content(job, question, groups, search.found, search.parts), used=search.used, good=search.good)
+
+
+def _new_content(
+    job: Job,
+    question: Question,
+    groups: list[Binding],
+    found: dict[Binding, bytes],
+    parts: Sequence[tuple[bytes, bytes]] = (),
+) -> Made:
+    """Combines the present content with the good ones. For `found` and `parts`, see `_Search`."""
+    only = question.only
     if not found:
-        return Made(used, without=_texts(job, question, groups), has_part=_has_part(question, [job.content]))
+        return Made([], without=_texts(job, question, groups), has_part=_has_part(question, [job.content]))
     new, mended, left_out = next(iter(found.values())), set(found), ""
     try:
         if only is not None:
             new, mended, left_out = merged(job, only, found, question.reader)
     except (*UNREADABLE, apsw.Error, ValueError) as error:
-        return Made(used, without=_texts(job, question, groups), why=str(error))
+        return Made([], without=_texts(job, question, groups), why=str(error))
     missing = _texts(job, question, [group for group in groups if group not in mended])
     if not mended:
         has_part = _has_part(question, [job.content, *dict.fromkeys(found.values())])
-        return Made(used, without=missing, why=left_out or NOT_THERE, has_part=has_part)
+        return Made([], without=missing, why=left_out or NOT_THERE, has_part=has_part)
     if any(_returns(question, *both, job.content, new) for both in parts):
-        return Made(used, without=_texts(job, question, groups), why=RETURNS)
-    made = _told(job, question, new, Made(used, without=missing, left_out=left_out))
+        return Made([], without=_texts(job, question, groups), why=RETURNS)
+    made = _told(job, question, new, Made([], without=missing, left_out=left_out))
     return replace(made, why=SAME) if made.same and question.is_conditional and not left_out else made
 
 

@@ -266,7 +266,7 @@ class Plan:
     async def _goes_on(self, past: StepsBack, made: Made) -> bool:
         """Prepares the next part of a search, for members without a good value so far. False: it has ended."""
         if made.paused_at is not None:
-            past.examined(made.paused_at, made.used)
+            past.examined(made.paused_at, made)
             return True
         if past.then is not None or not made.without or made.why is not None:
             return False
@@ -278,7 +278,7 @@ class Plan:
         steps = len(past.steps)
         if not await past.read_more(self._reads):
             return False
-        past.examined(steps, made.used)
+        past.examined(steps, made)
         return True
 
     # ------------------------------------------------------------ new contents

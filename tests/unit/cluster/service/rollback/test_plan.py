@@ -9,7 +9,7 @@ import pytest
 
 from lastgood import requests
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox import last_good, tasks
+from lastgood_server.cluster.sandbox import judges, last_good, tasks
 from lastgood_server.cluster.sandbox.process import TimeIsUp
 from lastgood_server.cluster.service.rollback import plan, report, submit
 from lastgood_server.cluster.service.saved.decoding import Share
@@ -134,6 +134,20 @@ async def test_no_state_that_was_rolled_back_counts_as_good(rooms, only) -> None
     leader.one(AbortUpdateOp(1))
     await leader.ask(where="gold < 0", only=only)
     assert leader.load("a1") == {"gold": 17}
+
+
+async def test_a_search_that_is_paused_judges_each_version_once(rooms, monkeypatch) -> None:
+    """Each player has a different last good version. Judging those again after each pause took quadratic time."""
+    judged, good = [], judges.OlderStates.good
+    monkeypatch.setattr(judges.OlderStates, "good", lambda *args: judged.append(args) or good(*args))
+    monkeypatch.setattr(last_good, "PAUSE_AFTER_S", 0)
+    leader, gold = rooms(["a1"]), {f"p{number}": number for number in range(30)}
+    leader.save("a1", {"gold": gold})
+    for count in range(1, 31):
+        leader.save("a1", {"gold": gold | dict.fromkeys(list(gold)[:count], -1)})
+    await leader.ask(where="gold/* < 0", only="gold/*")
+    assert leader.load("a1") == {"gold": gold}
+    assert len(judged) == 30
 
 
 async def test_content_that_only_programs_can_read_stays(rooms) -> None:
