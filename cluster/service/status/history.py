@@ -72,7 +72,8 @@ async def recent_activity(
     """Returns the newest entries, newest first. `events`: replicated ones; `own`: those of this node; both oldest
     first."""
     newest = [*events][::-1]
-    summary = _Summary(updates, limit, {event.index: [] for event in newest if event.type == "spaces.rolled_back"})
+    of_many_spaces = [event.index for event in newest if event.type == "spaces.rolled_back"]
+    summary = _Summary(updates, limit, {index: [] for index in of_many_spaces}, _undos(reversed(newest)))
     for number, event in enumerate(newest, 1):
         summary.add(event)
         if number % EVENTS_A_TICK == 0:
@@ -85,22 +86,39 @@ async def recent_activity(
     return [row.answer() for row in rows[:limit]]
 
 
+def _undos(events: Iterable[EventRecord]) -> set[int]:
+    """Returns the `seq` of each rollback that restores changes which the previous rollback of its space reverted.
+    Reversing an undo counts as a rollback again. `events` are ordered oldest first."""
+    undos: set[int] = set()
+    newest: dict[str, EventRecord] = {}
+    for event in events:
+        if event.type == "rollback.confirmed":
+            previous, newest[event.space] = newest.get(event.space), event
+            if previous is None or previous.seq in undos:
+                continue
+            if previous.body["to_lvc"] < event.body["to_lvc"] <= previous.body["from_lvc"]:
+                undos.add(event.seq)
+    return undos
+
+
 class _Summary:
     """Makes entries of the replicated events, which `add` gets newest first."""
 
-    def __init__(self, infos: list[UpdateInfo], limit: int, rolled_back: dict[int, list[TouchedSpace]]) -> None:
+    def __init__(
+        self, infos: list[UpdateInfo], limit: int, rolled_back: dict[int, list[TouchedSpace]], undos: set[int]
+    ) -> None:
         """`rolled_back`: index of each rollback of many spaces -> list for the first of these spaces."""
         self.updates = {info.id: _row_of(info) for info in infos}
         self.rows: list[_Row] = []  # entries other than updates
         self.taken_back: list[_Row] = []  # updates that were rolled back later
         self._limit = limit
-        self._named = rolled_back
+        self._named, self._undos = rolled_back, undos
         self._rollbacks: dict[int, _Row] = {}  # log index -> entry of a rollback of many spaces
         # Snapshots that later rollbacks of many spaces went back to. A rollback whose own snapshot is here was undone.
         self._went_to: set[str] = set()
         self.absences: list[tuple[str, int]] = []  # members, and when they came back
         self._series: _Row | None = None  # rollbacks or deletions of one space each, by one author
-        self._cause: tuple[object, ...] = ()  # of the series: kind, author and reason
+        self._cause: tuple[object, ...] = ()  # of the series: kind, whether it is an undo, author and reason
         self._series_spaces: set[str] = set()
         self._infos = infos
         self._releases = [(info, kept) for info in infos if (kept := _route_of(info)) is not None]
@@ -196,7 +214,7 @@ class _Summary:
             self._rollbacks[event.index] = row
 
     def _add_to_series(self, event: EventRecord, kind: str, did: str, state: str) -> _Row | None:
-        cause = did, *map(event.body.get, ("by", "program", "reason"))
+        cause = did, event.seq in self._undos, *map(event.body.get, ("by", "program", "reason"))
         row = self._series
         if row is None or self._cause != cause or row.began - event.at_ms > ONE_CAUSE_MS:
             row = self._series = self._add(kind, f"{event.space} {did}", event, state)

@@ -76,15 +76,28 @@ async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
     for name in ROOMS:
         rig.now_ms += 5_000  # a slow script
         rig.one(RollbackOp(name, to_lvc=0, ident=ANN, reason="wrong scores"))
-    rig.one(RollbackOp(ROOMS[-1], to_lvc=1, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
+    rig.one(RollbackOp(ROOMS[-1], to_lvc=0, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
     rig.one(RollbackOp("room-0", to_lvc=1, ident=WithCaller("bob"), reason="they were right"))
     assert [(row.what, row.by, row.undone) for row in await told(rig)] == [
         ("room-0 was rolled back", "bob", 1),
-        ("8 spaces were rolled back", "ann", 9),
+        ("8 spaces were rolled back", "ann", 10),
     ]
     assert len(await told(rig, limit=1)) == 1
     left = [snapshot.id for snapshot in rig.machine.snapshots(ROOMS[-1]) if snapshot.reason == "rollback"]
     assert (await told(rig))[1].named[0].back == min(left)  # what was there before the first of both
+
+
+async def test_a_rollback_and_its_undo_are_separate_rows(rig: Rig) -> None:
+    def roll_back(targets: list[int]) -> list[int]:
+        rig.now_ms += 1_000
+        return [rig.one(RollbackOp(name, str(to))).left_snapshot for name, to in zip(ROOMS, targets, strict=False)]
+
+    first = [rig.one(RollbackOp(name, to_lvc=0)).left_snapshot for name in ROOMS[:2]]
+    undo = roll_back(first)
+    redo = roll_back(undo)
+    rows = await told(rig)
+    assert [row.what for row in rows] == ["2 spaces were rolled back"] * 3
+    assert [[one.back for one in row.named[::-1]] for row in rows] == [redo, undo, first]
 
 
 async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
