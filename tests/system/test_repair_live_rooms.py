@@ -232,6 +232,18 @@ async def test_reverted_repairs_are_reported_and_not_repeated(store):
     assert [(await room.load())["gold"] for room in (overwritten, earning, idle)] == [100, 605, 100]
 
 
+async def test_an_undo_without_add_reports_an_overwritten_repair(store):
+    scene = await Scene(store).begin(3)
+    overwritten, corrected, playing = scene.rooms
+    await scene.repair()
+    for room, gold in ((overwritten, 100), (corrected, 100), (corrected, 10), (playing, 15)):
+        await (await store.space(room.name)).save({"gold": gold, "tick": 1})
+    done = await store.undo_repair(scene.name)
+    assert done.left[overwritten.name] == "a save by game 1.0 (lvc:4) appears to have overwritten the repair"
+    assert "--add" in done.left[playing.name]
+    assert await scene.gold() == [100, 100, 15]
+
+
 # ------------------------------------------------------------ schema versions
 
 

@@ -130,9 +130,11 @@ async def undo(
             return make
 
         await check_epoch(space)
-        if sums:  # a counter would get back a delta that it has already lost
+        if info.lvc != lvc and not info.policy.conditional:
             repaired = RepairedFields(*(Saved(state).shown for state in lines.unpack_states(line.states)))
-            if why := await overwritten(space, info, lvc, repaired):
+            # A counter can have its repaired value by chance, and would get back a delta that it has already lost.
+            may_be_lost = sums or not repaired.is_intact(Saved(await space.read()).shown)
+            if may_be_lost and (why := await overwritten(space, info, lvc, repaired)):
                 raise Leave(why)
         return SpaceChange(prepare, check_epoch, info.uid, info.epoch)
 
