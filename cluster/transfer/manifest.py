@@ -70,7 +70,7 @@ CHUNK_BYTES: Final = 256 * 1024  # most raw bytes of one chunk
 META: Final = 0  # purpose of a chunk: a part of the encoded state without pages
 UNDO: Final = 1  # purpose of a chunk: undo records of the spaces' windows
 PAGE_SHIFTS: Final = range(12, 17)
-MANIFEST_BYTES_MAX: Final = 1 << 30
+MANIFEST_BYTES_MAX: Final = 1 << 30  # the receiver stores it in one frame, see PAYLOAD_BYTES_MAX in wal/frame.py
 
 
 _LEAF_ROW: Final = Layout("<16s16sQIBxH")
@@ -105,6 +105,10 @@ class Manifest(msgspec.Struct, frozen=True, eq=False):
     leaves: np.ndarray
     chunks: np.ndarray
     digest: bytes
+
+    @property
+    def encoded_bytes(self) -> int:
+        return DIGEST_BYTES + HEAD.size + self.leaves.nbytes + self.chunks.nbytes
 
     def leaf_rows(self) -> Iterator[tuple[bytes, bytes, int, int, int, int]]:
         """Yields digest, metadata digest, uid, leaf number, log2 of the page size and pages of each leaf."""

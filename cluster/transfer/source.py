@@ -25,6 +25,7 @@ from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
     CHUNK_ROW,
     LEAF_ROW,
+    MANIFEST_BYTES_MAX,
     META,
     PAGE_SHIFTS,
     UNDO,
@@ -242,6 +243,13 @@ class StateSource:
             leaves=np.frombuffer(b"".join(book.rows), LEAF_ROW),
             chunks=chunks.rows,
         )
+        if manifest.encoded_bytes > MANIFEST_BYTES_MAX:
+            reason = (
+                f"its manifest has {manifest.encoded_bytes:,} bytes, but the limit is {MANIFEST_BYTES_MAX:,}; "
+                "delete snapshots or spaces"
+            )
+            log.warning("transfer.source_failed", reason=reason)
+            raise Unavailable(reason)
         made = PinnedCheckpoint(manifest, book.leaves, chunks, self._threads)
         made.undo_hold, made.changes, made.has_blocks = taken.undo_hold, taken.changes, bool(blocks.uids)
         return made

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from lastgood_server.cluster.transfer.manifest import UNDO
+from lastgood_server.cluster.transfer.manifest import UNDO, encode_manifest
 from lastgood_server.cluster.transfer.source import StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import LoopCalls
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -27,6 +27,19 @@ def here(tmp_path) -> DurableNode:
 
 def source_of(here: DurableNode, tmp_path, on_loop: Callable[[Callable[[], Any]], Any]) -> StateSource:
     return StateSource(machine=here.machine, on_loop=on_loop, term_at=lambda index: 1, undo=here.storage.undo)
+
+
+def test_a_manifest_that_the_receiver_would_reject_is_not_served(here: DurableNode, tmp_path, monkeypatch) -> None:
+    def manifest_bytes() -> int:
+        return len(encode_manifest(source_of(here, tmp_path, lambda work: work()).choose(1).manifest))
+
+    here.apply(Tx("a", [(0, memoryview(b"x"))]), now_ms=2)
+    limit, nbytes = "lastgood_server.cluster.transfer.source.MANIFEST_BYTES_MAX", manifest_bytes()
+    monkeypatch.setattr(limit, nbytes)
+    assert manifest_bytes() == nbytes
+    monkeypatch.setattr(limit, nbytes - 1)
+    with pytest.raises(Unavailable, match=f"manifest has {nbytes} bytes.*delete snapshots"):
+        manifest_bytes()
 
 
 def test_undo_records_stay_while_a_state_names_them_and_later_ones_do_not(here: DurableNode, tmp_path) -> None:
