@@ -32,5 +32,6 @@ def test_setting_a_ttl_says_that_existing_snapshots_are_not_affected(running, tm
     user.run("snapshot", "create", "ttl")
     assert notice in user.run("space", "set", "ttl", "--ttl", "1h")
     assert [snapshot["expires"] for snapshot in user.json("snapshot", "list", "ttl")] == [None]
-    assert notice in user.run("space", "set", "ttl", "--no-ttl")
+    assert f"Future snapshots will not expire. {notice}" in user.run("space", "set", "ttl", "--no-ttl")
+    assert "--no-ttl" in user.invoke("space", "set", "ttl", "--ttl", "0").output
     assert notice not in user.run("space", "set", "ttl", "--ring", "5")

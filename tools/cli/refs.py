@@ -6,7 +6,7 @@ import shlex
 import shutil
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import click
 
@@ -67,6 +67,16 @@ class Duration(click.ParamType[Any]):
         if not self._least_s <= seconds <= self._most_s:
             self.fail(f"{text!r} is not between {self._least_s:g} and {self._most_s:g} seconds", param, ctx)
         return seconds
+
+
+class Ttl(Duration):
+    """The lifetime of a snapshot in the policy of a space."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+
+    def fail(self, message: str, param: click.Parameter | None = None, ctx: click.Context | None = None) -> NoReturn:
+        super().fail(f"{message}; to disable expiry, use `lastgood space set NAME --no-ttl`", param, ctx)
 
 
 def when(fits: Callable[[str], object]) -> Callable[[str], str | None]:

@@ -13,7 +13,7 @@ import msgspec
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first, together
 from lastgood_server.tools.cli.output import Output, moment, named, size_text
-from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration
+from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration, Ttl
 
 
 @click.group(epilog="\b\nExample:\n  lastgood space create room-17 --page-size 8192")
@@ -47,9 +47,7 @@ _policy_options = together(
     click.option(
         "--labelled", type=click.IntRange(1, 65536), help="Number of labelled snapshots to keep.  [default: 64]"
     ),
-    click.option(
-        "--ttl-s", "--ttl", type=Duration(1), help="Delete new snapshots after this duration.  [default: never]"
-    ),
+    click.option("--ttl-s", "--ttl", type=Ttl(), help="Delete new snapshots after this duration.  [default: never]"),
     click.option("--undo-bytes", type=BYTES, help="Size of the undo log.  [default: 64 MiB]"),
     click.option(
         "--conditional/--no-conditional", default=None, help="Refuse writes without a condition.  [default: no]"
@@ -130,7 +128,8 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     changed = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**given)))  # type: ignore[arg-type]
     client.out.document(changed, lambda: _show(client.out, changed))
     if "ttl_s" in given:
-        client.out.say("The new TTL applies only to future snapshots. Existing snapshots are not affected.")
+        effect = "Future snapshots will not expire" if no_ttl else "The new TTL applies only to future snapshots"
+        client.out.say(f"{effect}. Existing snapshots are not affected.")
 
 
 @space.command("list", epilog="\b\nExample:\n  lastgood space list --prefix room-\n  lastgood space list --sort writes")
