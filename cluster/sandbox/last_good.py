@@ -25,6 +25,7 @@ from lastgood.states.items import Rows, items_of, match
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
 from lastgood_server.cluster.sandbox.judges import UNREADABLE, OlderStates, Question, decoded
+from lastgood_server.cluster.sandbox.new_json import TOO_MANY_DIGITS, exceeds_digits
 from lastgood_server.cluster.sandbox.parts import merged
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.tasks import (
@@ -78,6 +79,10 @@ def do(task: Task) -> bytes:
             return msgspec.msgpack.encode([_made(job, question, until_s) for job in task.jobs])
     except ConditionError as error:
         raise StateRefusal("bad_request", str(error)) from error
+    except ValueError as error:
+        if exceeds_digits(error):
+            raise StateRefusal("bad_request", TOO_MANY_DIGITS) from error
+        raise
 
 
 class _Search:
@@ -219,6 +224,10 @@ def _differing(old: bytes, new: bytes, before: Any, after: Any) -> tuple[list[Fi
         return [replace(one, before=_portable(one.before), after=_portable(one.after)) for one in found], more
     except RecursionError:
         return [], False
+    except ValueError as error:
+        if exceeds_digits(error):
+            return [], False
+        raise
 
 
 def _portable(value: Any) -> Any:

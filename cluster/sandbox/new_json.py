@@ -20,6 +20,10 @@ BLOCK_BYTES: Final = 500  # an integer with twice as many digits fills one of th
 AT_ONCE_BYTES_MAX: Final = 6 << 10  # the usual text of this length takes 0.05 ms; the slowest, of `5e-324`, 5 ms
 SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
 DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
+TOO_MANY_DIGITS: Final = (
+    f"the state contains an integer of more than {DIGITS_MAX:,} digits, which cannot be converted to JSON; "
+    "load the state with the Python SDK, and save the integer as bytes or a string"
+)
 
 _HIGH, _LOW = rb"[dD][89abAB][0-9a-fA-F]{2}", rb"[dD][c-fC-F][0-9a-fA-F]{2}"
 _HALVES: Final = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LOW, _HIGH, _LOW)).sub
@@ -94,6 +98,11 @@ def _compact(json: bytes) -> bytes:
 
 # ------------------------------------------------------------------
 # Errors.
+
+
+def exceeds_digits(error: ValueError) -> bool:
+    """Tells whether Python refused to print an integer of more than DIGITS_MAX digits, which the SDK can save."""
+    return "integer string conversion" in str(error)
 
 
 def _wrong(json: bytes, error: ValueError) -> ValueError:

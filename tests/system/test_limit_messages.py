@@ -26,6 +26,19 @@ def test_status_reports_a_full_key_store_instead_of_full_disks(running, tmp_path
         assert "disks or the key-value store were full" in user.invoke("status").output
 
 
+def test_an_integer_too_long_for_json_is_explained_and_can_be_rolled_back(running, tmp_path):
+    user, state = User(running, tmp_path), {"key": 10**4300, "gold": -1}
+    with lastgood.sync.connect(running.endpoints) as store:
+        room = store.space("digits-1", create=True)
+        room.save({"key": 1, "gold": 5})
+        room.save(state)
+        assert room.load() == state
+        assert "more than 4,300 digits" in user.invoke("state", "show", room.name).output
+        assert room.name in user.run("changed", "--prefix", "digits-", "--since", "1m ago")
+        user.run("rollback", "--prefix", "digits-", "--where", "gold < 0")
+        assert room.load() == {"key": 1, "gold": 5}
+
+
 def test_setting_a_ttl_says_that_existing_snapshots_are_not_affected(running, tmp_path):
     user, notice = User(running, tmp_path), "Existing snapshots are not affected"
     user.run("space", "create", "ttl")
