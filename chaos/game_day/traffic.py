@@ -23,6 +23,8 @@ PREFIX: Final = "room-"
 PROGRAM: Final = "game 1.0"
 NAMES: Final = [f"{PREFIX}{number}" for number in range(240)]
 BUSY, POPULAR, SHORT_LIVED, ACTIVE = NAMES[:4], NAMES[2:12], NAMES[10:60], NAMES[:180]  # the others are idle
+# Backups copy large rooms one by one and pack the others, so both kinds must close during a run.
+LARGE: Final = SHORT_LIVED[-8:]
 SIZES_BYTES: Final = (1_000, 200_000)
 REQUEST_TIMEOUT_S: Final = 10.0
 # Normal results when rooms are shared, closed and rolled back, or when the cluster has no quorum.
@@ -60,7 +62,8 @@ class Traffic:
             *((partial(self._serve, name), 0.0) for name in BUSY),
             *[(partial(self._change, rooms), 0.2 * rooms) for rooms in (1, 1, 1, 2)],
             *[(partial(self._change_over_http, rooms), 0.2 * rooms) for rooms in (1, 1, 1, 2)],
-            *((partial(self._reopen, SHORT_LIVED[half::2]), 1.0) for half in (0, 1)),
+            (partial(self._reopen, LARGE), 0.5),
+            (partial(self._reopen, SHORT_LIVED[: -len(LARGE)]), 0.5),
             (self._look_back, 0.2),
         ]
 
@@ -146,7 +149,7 @@ class Traffic:
 
     async def _open(self, name: str) -> None:
         smallest, largest = SIZES_BYTES
-        size_bytes = int(smallest * (largest / smallest) ** self._rng.random())
+        size_bytes = int(smallest * (largest / smallest) ** self._rng.uniform(0.95 if name in LARGE else 0, 1))
         if name in BUSY:  # every run has busy rooms of all sizes
             size_bytes = (largest, 20_000, 5_000, smallest)[BUSY.index(name)]
         with self._operation("open", [name], "http") as op:
