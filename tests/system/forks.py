@@ -80,10 +80,12 @@ class Forked:
         self._server = server()
         self.pid: int = self._server.ask([list(arguments), dict(env)], log)
         self.returncode: int | None = None
+        self._polling = threading.Lock()  # a child can be reaped only once
 
     def poll(self) -> int | None:
-        if self.returncode is None:
-            self.returncode = self._server.ask(self.pid)
+        with self._polling:
+            if self.returncode is None:
+                self.returncode = self._server.ask(self.pid)
         return self.returncode
 
     def wait(self, timeout: float) -> int:
