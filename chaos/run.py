@@ -86,6 +86,7 @@ class _Stage:
     history: Path
     out: Callable[[str], None]
     plant: str | None
+    may_end: set[str] = field(default_factory=set)  # nodes that an interrupted scenario had stopped
 
 
 def run_scenario(
@@ -229,6 +230,7 @@ async def _run_own_clients(stage: _Stage) -> None:
             await stage.scenario.run(arena)
         finally:
             sampler.cancel()
+            stage.may_end = arena.may_end
             append(stage.history, workload.history.ops, origin=stage.timeline.started)
             _add_findings(arena, stage.report)
 
@@ -330,7 +332,7 @@ def _record_logs(stage: _Stage) -> None:
     """A node that ended by itself is a failure, whatever the clients saw."""
     cluster, result = stage.cluster, stage.report.result
     for node_id in cluster.ids:
-        if cluster.pid_of(node_id) is None:
+        if cluster.pid_of(node_id) is None and node_id not in stage.may_end:
             stage.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
             stage.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
         if result is not None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill, NobodyLeads
 from lastgood_server.chaos.game_day import replay, rules
 from lastgood_server.chaos.game_day.backups import RUNS_KEPT, Backups
 from lastgood_server.chaos.game_day.incidents import Incidents
@@ -25,6 +25,7 @@ from lastgood_server.chaos.game_day.record import Deploy, Record, Sighting
 from lastgood_server.chaos.game_day.traffic import BUSY, PREFIX, REQUEST_TIMEOUT_S, Traffic
 from lastgood_server.chaos.verdict.judge import Finding, patiently
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
+from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.localfiles import TOKENS
 
 Event = tuple[str, Callable[[], Awaitable[None]]]
@@ -32,7 +33,7 @@ ROUND_S: Final = 300.0  # a longer run repeats all events
 DEPLOY_S: Final = 10.0
 BACKUP_PAUSE_S: Final = 15.0
 VERSIONS_PER_NODE: Final = 400
-EVENTS_PER_ROUND: Final = {"partition": 1, "replacement": 3, "leader kill": 2, "kill of all": 1, "bad deploy": 2}
+EVENTS_PER_ROUND: Final = {"partition": 1, "leader kill": 2, "kill of all": 1, "bad deploy": 2}
 SAMPLES_MIN: Final = {
     replay.ONCE: (1_000, "acknowledged saves"),
     replay.TRADES: (50, "trades"),
@@ -84,9 +85,11 @@ class GameDay:
             await self._backups.restore_retained()
             await self._sample_old_versions()
             arena.findings.append(await self._compare_nodes())
-        except* EventFailed as failures:
-            for failure in failures.exceptions:
-                arena.fail(str(failure))
+        except* (EventFailed, NobodyLeads, LocalClusterError) as failures:
+            failure: BaseException = failures
+            while isinstance(failure, BaseExceptionGroup):
+                failure = failure.exceptions[0]
+            arena.fail(str(failure))
         else:
             self._judge(rounds)
 
@@ -120,7 +123,10 @@ class GameDay:
             for events, latest in sequences:
                 times = sorted(began + rng.uniform(0.03, latest) * round_s for _ in events)
                 schedules.append(list(zip(times, rng.sample(events, len(events)), strict=True)))
-            await asyncio.gather(*map(run_in_turn, schedules), asyncio.sleep(round_s))
+            async with asyncio.TaskGroup() as group:
+                for schedule in schedules:
+                    group.create_task(run_in_turn(schedule))
+                await asyncio.sleep(round_s)
 
     async def _bad_deploy(self, deploy: Deploy, remedy_due: float) -> None:
         arena, incidents_before = self._arena, self._incident_count()
@@ -205,7 +211,8 @@ class GameDay:
         arena, result = self._arena, replay.Replay(self._record)
         ops = arena.workload.history.ops
         succeeded = Counter(f"{op.kind} ({op.node})" for op in ops if op.outcome == "ok")
-        is_complete = self._completed == {name: count * rounds for name, count in EVENTS_PER_ROUND.items()}
+        per_round = EVENTS_PER_ROUND | {"replacement": len(arena.ids)}
+        is_complete = self._completed == {name: count * rounds for name, count in per_round.items()}
         is_complete &= len(succeeded) == 7 and min(succeeded.values()) >= 20  # each kind of operation and client
         arena.findings.append(Finding("every event happened", is_complete, _listed(self._completed + succeeded)))
         for name, (samples_min, unit) in SAMPLES_MIN.items():

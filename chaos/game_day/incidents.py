@@ -9,14 +9,15 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar, cast
 
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.cluster.config import load_config
-from lastgood_server.tools.local import write_config
+from lastgood_server.tools.local import NODES_MAX, write_config
 from lastgood_server.tools.probe import ready_checks
 
 T = TypeVar("T")
@@ -37,13 +38,12 @@ class Incidents:
     def __init__(self, arena: ArenaDrill, operator: Operator, update_endpoints: Callable[[], None]) -> None:
         self._arena, self._operator, self._update_endpoints = arena, operator, update_endpoints
         self._cluster, self._fabric = arena.cluster, cast("SharedFabric", arena.fabric)
-        self._processes = asyncio.Lock()  # held while nodes are being stopped or started
+        self._processes = asyncio.Lock()
 
     async def kill(self, *, everyone: bool) -> None:
         arena = self._arena
-        async with self._processes:
+        async with self._changing_processes():
             victims = arena.ids if everyone else [await arena.leader()]
-            self._require_running()
             self._operator.outage_ended = math.inf
             arena.say(f"kill -9 of {', '.join(victims)}")
             if everyone:
@@ -91,9 +91,10 @@ class Incidents:
         """Follows "Replacing a node" in docs/operations.md."""
         arena, cluster = self._arena, self._cluster
         arena.say(f"replacing {old_id}")
+        reuse_id |= len(arena.ids) == NODES_MAX
         if reuse_id:
             await self._remove_member(old_id)
-        async with self._processes:
+        async with self._changing_processes():
             if reuse_id:
                 await self._erase(old_id)
             new_id = old_id if reuse_id else cluster.add_node()
@@ -107,7 +108,7 @@ class Incidents:
         self._update_endpoints()
         if not reuse_id:
             await self._remove_member(old_id)
-            async with self._processes:
+            async with self._changing_processes():
                 await self._erase(old_id)
                 cluster.forget(old_id)
             self._update_endpoints()
@@ -118,7 +119,6 @@ class Incidents:
         await self._operator.run("members", "remove", node_id, done_if="not a member")
 
     async def _erase(self, node_id: str) -> None:
-        self._require_running()
         await asyncio.to_thread(self._cluster.stop, [node_id])
         await asyncio.to_thread(shutil.rmtree, self._cluster.node(node_id).data)
 
@@ -129,10 +129,15 @@ class Incidents:
 
         await until(is_complete, "every member to have the complete history")
 
-    def _require_running(self) -> None:
-        """A restart would hide that a node has crashed."""
-        for node_id in self._arena.ended():
-            raise EventFailed(f"{node_id} exited unexpectedly:\n{self._cluster.log_tail(node_id)}")
+    @asynccontextmanager
+    async def _changing_processes(self) -> AsyncIterator[None]:
+        """Lets one event at a time stop or start nodes. First checks for crashes, which a start would hide."""
+        async with self._processes:
+            for node_id in self._arena.ended():
+                raise EventFailed(f"{node_id} exited unexpectedly:\n{self._cluster.log_tail(node_id)}")
+            self._arena.may_end.update(self._arena.ids)
+            yield
+            self._arena.may_end.clear()
 
     async def _respond(self, node_ids: list[str]) -> bool:
         urls, trust = [self._cluster.node(node_id).http for node_id in node_ids], self._cluster.trust()

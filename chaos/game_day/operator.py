@@ -69,4 +69,4 @@ class Operator:
             self._arena.say(f"`{' '.join(arguments[:2])}` failed during an outage: {output.strip()[-200:]!r}")
             while self.outage_ended == math.inf:
                 await asyncio.sleep(0.1)
-        raise EventFailed(f"`lastgood {' '.join(arguments)}` exited with {status}:\n{output[-2000:]}")
+        raise EventFailed(f"`lastgood {' '.join(arguments)}` exited with {status}:\n{output[-1000:]}")
