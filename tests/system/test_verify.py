@@ -83,7 +83,7 @@ def test_archive_is_verified_without_being_modified(started) -> None:
     with lastgood.sync.connect(cluster.endpoints) as store:
         world = store.space("world", create=True)
         for _ in range(4):
-            world.write(0, os.urandom(300_000))
+            world.write(0, os.urandom(500_000))
             time.sleep(1.1)  # large states are sampled once per second
     cluster.stop()
     data = Path(cluster.node("n1").data)
