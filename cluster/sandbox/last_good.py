@@ -159,7 +159,8 @@ def _new_content(
         return Made([], without=missing, why=left_out or NOT_THERE, has_part=has_part)
     if any(_returns(question, *both, job.content, new) for both in parts):
         return Made([], without=_texts(job, question, groups), why=RETURNS)
-    made = _told(job, question, new, Made([], without=missing, left_out=left_out))
+    is_combined = job.then is None and len(found) > 1 and True not in question.judge(new).values()
+    made = _told(job, question, new, Made([], without=missing, left_out=left_out, is_combined=is_combined))
     return replace(made, why=SAME) if made.same and question.is_conditional and not left_out else made
 
 

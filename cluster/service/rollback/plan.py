@@ -322,7 +322,7 @@ class Plan:
         replacement = ops.Replacement(now.uid, now.lvc, lvc, made.size, tuple(made.pages), made.content, whole)
         self.rows[now.uid] = Row(now, replacement, at_ms, made, undone)
         if now.lvc - min(lvc, past.oldest) > STEPS[0] and self._shortcut_bytes < SHORTCUT_BYTES_MAX:
-            before, self._shortcuts[now.uid] = self._shortcuts.get(now.uid), past.shortened(made.used, made.without)
+            before, self._shortcuts[now.uid] = self._shortcuts.get(now.uid), past.shortened(made)
             self._shortcut_bytes += self._shortcuts[now.uid].nbytes - (0 if before is None else before.nbytes)
 
     def _without_good(self, past: StepsBack, without: list[str]) -> str:

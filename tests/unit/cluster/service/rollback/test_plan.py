@@ -136,18 +136,37 @@ async def test_no_state_that_was_rolled_back_counts_as_good(rooms, only) -> None
     assert leader.load("a1") == {"gold": 17}
 
 
-async def test_a_search_that_is_paused_judges_each_version_once(rooms, monkeypatch) -> None:
-    """Each player has a different last good version. Judging those again after each pause took quadratic time."""
+@pytest.fixture
+def corrupted_in_turn(rooms, monkeypatch):
+    """Returns a leader whose 30 players have different last good versions, their gold, and the versions judged."""
     judged, good = [], judges.OlderStates.good
-    monkeypatch.setattr(judges.OlderStates, "good", lambda *args: judged.append(args) or good(*args))
-    monkeypatch.setattr(last_good, "PAUSE_AFTER_S", 0)
+    monkeypatch.setattr(judges.OlderStates, "good", lambda *args: judged.append(args[1]) or good(*args))
     leader, gold = rooms(["a1"]), {f"p{number}": number for number in range(30)}
-    leader.save("a1", {"gold": gold})
-    for count in range(1, 31):
+    for count in range(31):
         leader.save("a1", {"gold": gold | dict.fromkeys(list(gold)[:count], -1)})
+    return leader, gold, judged
+
+
+async def test_a_search_that_is_paused_judges_each_version_once(corrupted_in_turn, monkeypatch) -> None:
+    leader, gold, judged = corrupted_in_turn
+    monkeypatch.setattr(last_good, "PAUSE_AFTER_S", 0)
     await leader.ask(where="gold/* < 0", only="gold/*")
     assert leader.load("a1") == {"gold": gold}
     assert len(judged) == 30
+
+
+async def test_a_concurrent_save_does_not_repeat_the_search_for_each_player(corrupted_in_turn) -> None:
+    leader, gold, judged = corrupted_in_turn
+    saves = [{"p3": 77, "new": 5}, {"p3": -1, "new": -1}]
+
+    def play() -> None:
+        while judged and saves:
+            leader.save("a1", {"gold": leader.load("a1")["gold"] | saves.pop(0)})
+
+    leader.between = play
+    await leader.ask(where="gold/* < 0", only="gold/*")
+    assert leader.load("a1") == {"gold": gold | {"p3": 77, "new": 5}}
+    assert len(judged) == 30 + 3  # two newer versions, and one with the good values of the other players
 
 
 async def test_content_that_only_programs_can_read_stays(rooms) -> None:
