@@ -114,7 +114,8 @@ class JudgeClient:
             ) as response:
                 return _reply(response.status, await response.read(), response.headers)
         except aiohttp.ClientConnectorError:
-            return JudgeReply("refused", code="unreachable")
+            # If a connection breaks, aiohttp retries these methods once, so the node may have received the request.
+            return JudgeReply("unknown" if method in ("PUT", "DELETE") else "refused", code="unreachable")
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             return JudgeReply("unknown", code=type(error).__name__)
 

@@ -21,7 +21,7 @@ from lastgood_server.tools.local import NODES_MAX, write_config
 from lastgood_server.tools.probe import ready_checks
 
 T = TypeVar("T")
-WAIT_S_MAX: Final = 180.0
+WAIT_S_MAX: Final = 900.0  # only detects a hang; late in a long run, copying the history takes minutes
 TRANSFER_BYTES_PER_S: Final = 200_000  # slow enough to cut the transfer in the middle
 
 
