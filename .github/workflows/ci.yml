@@ -35,6 +35,7 @@ jobs:
           - system-1
           - system-2
           - system-3
+          - game-day
           - sqlite
           - sqlite-suites
           - install
