@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.chaos.scenarios import game_day, machines, nemesis, proxies, transfer
+from lastgood_server.chaos.scenarios import machines, nemesis, proxies, transfer
 from lastgood_server.chaos.scenarios.base import SMALL, Scenario
 
 __all__ = ["SCENARIOS", "SMALL", "Scenario"]
@@ -14,7 +14,6 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     for scenario in (
         *proxies.SCENARIOS,
         *transfer.SCENARIOS,
-        *game_day.SCENARIOS,
         *machines.SCENARIOS,
         *nemesis.SCENARIOS,
     )

@@ -8,6 +8,7 @@ from typing import Final
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import Who
+from lastgood_server.chaos.game_day.day import ROUND_S, game_day
 from lastgood_server.chaos.scenarios.base import PADDED, SMALL, Scenario
 from lastgood_server.chaos.scenarios.machines import again_and_again
 from lastgood_server.chaos.scenarios.nemesis import draw, start
@@ -57,4 +58,13 @@ SCENARIOS = (
     _scenario("kill-all", "SIGKILL to all nodes at once", _fault("kill-all", None, DOWN_S), gap_s_max=None),
     Scenario("calm", "injects no faults, as a baseline", calm, SMALL, PADDED, gap_s_max=5.0, hurts=False),
     Scenario("mixed", "kills, pauses, cuts and slow links at random", mixed, SMALL, PADDED, gap_s_max=20.0),
+    Scenario(
+        "game-day",
+        "a game service during partitions, kills, replacements, backups and bad deploys",
+        game_day,
+        # The journal and the undo log cover only seconds of the traffic, so that transfers and the archive are needed.
+        {**SMALL, "journal_bytes_max": 2 << 20, "undo_bytes_total": 4 << 20},
+        seconds=ROUND_S,
+        own_clients=True,
+    ),
 )
