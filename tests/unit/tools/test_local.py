@@ -136,6 +136,16 @@ def test_a_new_node_gets_no_port_of_one_that_is_stopped(tmp_path, monkeypatch):
     assert len({at.rpartition(":")[2] for node in cluster.nodes for at in (node.http, node.raft, node.bulk)}) == 9
 
 
+def test_the_node_limit_counts_current_nodes_and_not_replaced_ones(tmp_path):
+    cluster = LocalCluster.create(tmp_path / "c", nodes=local.NODES_MAX, command=DUMMY)
+    with pytest.raises(LocalClusterError, match="1 to 9 nodes"):
+        cluster.add_node()
+    for old_id, new_id in (("n1", "n10"), ("n2", "n11")):
+        cluster.forget(old_id)
+        assert cluster.add_node() == new_id
+    assert LocalCluster(cluster.folder, command=DUMMY).ids == [f"n{number}" for number in range(3, 12)]
+
+
 def test_another_name_of_the_folder_is_no_copy(cluster, tmp_path):
     (tmp_path / "link").symlink_to(cluster.folder)
     linked = LocalCluster(tmp_path / "link", command=DUMMY)
