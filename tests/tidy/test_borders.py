@@ -91,3 +91,10 @@ def test_circles_of_imports_are_small(package):
 def test_the_node_imports_no_addition():
     addition = re.compile(r"lastgood\.(routes|fleet|hotswap|arena|sqlite|repair)")
     assert list(filter(addition.match, imported_by(inside("node")))) == []
+
+
+def test_sdk_tests_do_not_import_the_server():
+    """The installation tests run them in an environment that has only the SDK."""
+    paths = (ROOT / "tests" / "unit" / "sdk").rglob("*.py")
+    server_import = re.compile(r"^\s*(from|import) lastgood_server\b", re.MULTILINE)
+    assert [path.name for path in paths if server_import.search(path.read_text())] == []
