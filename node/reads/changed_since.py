@@ -183,6 +183,6 @@ def _changed_ms(registry: Registry, space: SpaceState) -> Generator[None, None, 
     if len(window):
         for _ in registry.book.read_ahead(window, lvc):
             yield None
-    if lvc > window.from_lvc:
+    if lvc > window.from_lvc and space.uid in registry.by_uid:
         return registry.book.read(window, lvc).head.at_ms
     return inf if space.lvc else 0

@@ -6,10 +6,14 @@ import asyncio
 import gc
 import weakref
 from collections import Counter
+from functools import partial
 
+import pytest
+
+from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.cluster.threads import SLICE_S
-from lastgood_server.node.log.commands import CreateSpaceOp
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp
 from tests.unit.cluster.service.rollback.leader import PAGE, Leader
 
 
@@ -57,3 +61,20 @@ async def test_long_reads_together_hold_the_loop_no_longer_than_one(tmp_path, mo
     leader.close()
     assert slices_by_tick.total() == 4000
     assert 100 <= max(slices_by_tick.values()) < 160  # in the tick in which a read ends, another may have all of it
+
+
+async def test_older_states_never_come_from_a_new_space_with_the_same_name(tmp_path) -> None:
+    leader = Leader(tmp_path)
+    leader.one(CreateSpaceOp("room"))
+    for turn in range(3):
+        leader.save("room", {"old": turn})
+    pinned = await leader.reads.pin("room", "lvc:3", "linearizable")
+    leader.one(DeleteSpaceOp("room"))
+    leader.one(CreateSpaceOp("room"))
+    for turn in range(5):
+        leader.save("room", {"new": turn})
+    for read in (partial(leader.reads.back_from, pinned), partial(leader.reads.step_back_to, pinned, 2, "stale")):
+        with pytest.raises(ProblemError) as raised:
+            await read()
+        assert raised.value.answer.status == 404
+    leader.close()

@@ -9,8 +9,10 @@ import pytest
 from lastgood_server.node.log.commands import (
     AdoptOp,
     CreateSpaceOp,
+    DeleteCopyOp,
     DeleteSpaceOp,
     OpenUpdateOp,
+    RaiseLevel,
     RollbackOp,
     StagePart,
     TakeSnapshotsOp,
@@ -18,10 +20,12 @@ from lastgood_server.node.log.commands import (
     Tx,
     encode_command,
 )
+from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import SPARE_BYTES
 from lastgood_server.node.pages.page_table import BATCH_LEAVES
+from lastgood_server.node.reads import changed_since
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.state.registry import SNAPSHOT_INTERVAL
 from lastgood_server.node.undo import window
@@ -289,3 +293,60 @@ def test_a_read_of_the_past_leaves_the_disk_to_writes(rig: Rig) -> None:
     heap.release(taken)
     assert len(rig.machine.read("a", 0, 8, at_lvc=lvc).data) == 8, "free pages are there for it"
     assert heap.slots == slots
+
+
+def evict_all(rig: Rig) -> None:
+    for _ in range(100):
+        rig.one(Tx("a", [(0, b"later")]))
+
+
+def purge(rig: Rig) -> None:
+    rig.one(DeleteCopyOp("a"))
+
+
+@pytest.mark.parametrize("interruption", [evict_all, purge])
+@pytest.mark.parametrize(
+    "begin",
+    [
+        pytest.param(lambda machine, _: machine.of_versions.back_slices("a", 1, 8), id="steps back"),
+        pytest.param(lambda machine, _: machine.of_versions.version_slices("a"), id="versions"),
+        pytest.param(lambda machine, _: machine.of_versions.past_slices("a", 2), id="old state"),
+        pytest.param(lambda machine, ms: machine.of_versions.lvc_at_slices("a", ms, "n1"), id="version at a time"),
+        pytest.param(lambda machine, ms: changed_since.since(machine.registry, "", ms, 99, 0, True), id="changes"),
+        pytest.param(lambda machine, _: machine.of_rollbacks.dry_run_slices(RollbackOp("a", to_lvc=2)), id="dry run"),
+    ],
+)
+def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window, "BLOB_BYTES", 100)
+    monkeypatch.setattr(window, "CHUNK_BYTES", 30_000)
+
+    def started():
+        rig = Rig(limits=StateLimits(undo_records_max=20))
+        rig.one(RaiseLevel(Build(LEVEL, "any")))
+        rig.one(CreateSpaceOp("a"))
+        for number, nbytes in enumerate([90_000, 10, 10, 90_000, 10, 0, 10, 10, 90_000]):
+            rig.now_ms += 1
+            rig.one(Tx("a", [(0, bytes([number + 1]) * nbytes)]) if nbytes else RollbackOp("a", to_lvc=3))
+        before_last_write_ms = rig.now_ms + rig.ahead_ms - 1
+        rig.now_ms += 1
+        rig.one(CreateSpaceOp("later"))  # so that only the undo record tells the time of the last write
+        return rig, begin(rig.machine, before_last_write_ms)
+
+    def comparable(answer):
+        if isinstance(answer, PinnedVersion):
+            return answer.read(0, answer.size)
+        return answer.changed if isinstance(answer, changed_since.Since) else answer
+
+    answer, pauses = drive(*started())
+    expected = comparable(answer)
+    assert pauses > 2
+    for pause in range(1, pauses + 1):
+        rig, slices = started()
+        for _ in range(pause):
+            next(slices)
+        interruption(rig)
+        answer = comparable(drive(rig, slices)[0])
+        if isinstance(answer, Refusal):
+            assert answer.code in ("outside_window", "not_found")
+        else:  # A list may end early.
+            assert answer == (expected[: len(answer)] if isinstance(answer, list) else expected)

@@ -34,16 +34,17 @@ def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatc
     for _ in range(120):
         rig.now_ms += 10
         some_change(rig, chance)
+    uid = rig.machine.registry.by_name["a"].uid
     newest = lvc = rig.machine.space("a").lvc
     expected = {at: rig.bytes_of("a", at_lvc=at) for at in range(newest + 1)}
     found = {newest: expected[newest]}
     while lvc:
-        backs = at_once(rig.machine.of_versions.back_slices("a", lvc))
+        backs = at_once(rig.machine.of_versions.back_slices("a", uid, lvc))
         assert [back.newer_lvc for back in backs] == list(range(lvc, lvc - len(backs), -1))
         found |= followed(expected[lvc], backs)
         lvc = backs[-1].lvc
         monkeypatch.setattr(slices.back_by_undo, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
     assert found == expected
-    assert at_once(rig.machine.of_versions.back_slices("a", 0)) == []
-    assert isinstance(at_once(rig.machine.of_versions.back_slices("b", 1)), Refusal)
+    assert at_once(rig.machine.of_versions.back_slices("a", uid, 0)) == []
+    assert isinstance(at_once(rig.machine.of_versions.back_slices("b", uid, 1)), Refusal)
     rig.check_references()
