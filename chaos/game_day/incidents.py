@@ -116,7 +116,7 @@ class Incidents:
 
     async def _remove_member(self, node_id: str) -> None:
         await self.wait_for_history()
-        await self._operator.run("members", "remove", node_id, done_if="not a member")
+        await self._operator.run("members", "remove", node_id, done_if="there is no member")
 
     async def _erase(self, node_id: str) -> None:
         await asyncio.to_thread(self._cluster.stop, [node_id])

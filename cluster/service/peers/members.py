@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Final
+from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -53,6 +54,7 @@ class MemberChanges:
     ) -> None:
         self._config, self._forwarder, self._machine = config, forwarder, machine
         self._replica, self._roster = replica, roster
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
     # ------------------------------------------------------------ members
 
@@ -60,10 +62,11 @@ class MemberChanges:
         """Adds a member. Replies 201 with the learner; 200 if that member exists with the same addresses."""
         member = self._checked(args)
         ident = conditions.identity(args)
-        if await self._was_done(ident):
-            reply(self._member_answer(args.id, 201, replayed=True))
-            return
-        outcome = await self._submit(lambda done: self._replica.add_member(member, done, conditions.authored(args)))
+        async with self._lock_of(args.id):
+            if await self._was_done(ident):
+                reply(self._member_answer(args.id, 201, replayed=True))
+                return
+            outcome = await self._submit(lambda done: self._replica.add_member(member, done, conditions.authored(args)))
         if not isinstance(outcome, EntryCommitted):
             raise _problem_of(outcome)
         if outcome.index:
@@ -73,10 +76,13 @@ class MemberChanges:
     async def update_member(self, args: requests.UpdateMember, reply: Reply) -> None:
         """Gives a member other addresses. Replies 200 with the member."""
         member = self._checked(args)
-        if await self._was_done(conditions.identity(args)):
-            reply(self._member_answer(args.id, 200, replayed=True))
-            return
-        outcome = await self._submit(lambda done: self._replica.update_member(member, done, conditions.authored(args)))
+        async with self._lock_of(args.id):
+            if await self._was_done(conditions.identity(args)):
+                reply(self._member_answer(args.id, 200, replayed=True))
+                return
+            outcome = await self._submit(
+                lambda done: self._replica.update_member(member, done, conditions.authored(args))
+            )
         if not isinstance(outcome, EntryCommitted):
             raise _problem_of(outcome)
         log.info("member.updated", id=args.id, raft=args.raft, bulk=args.bulk, http=args.http)
@@ -93,12 +99,15 @@ class MemberChanges:
     async def remove_member(self, args: requests.RemoveMember, reply: Reply) -> None:
         """Removes a member. Replies 204. If it leads, its successor removes it."""
         ident = conditions.identity(args)
-        if await self._was_done(ident):
-            reply(Answer(204, None, replayed=True))
-            return
-        if args.force is not True:
-            await self._require_history_elsewhere(args.id)
-        outcome = await self._submit(lambda done: self._replica.remove_member(args.id, done, conditions.authored(args)))
+        async with self._lock_of(args.id):
+            if await self._was_done(ident):
+                reply(Answer(204, None, replayed=True))
+                return
+            if args.force is not True:
+                await self._require_history_elsewhere(args.id)
+            outcome = await self._submit(
+                lambda done: self._replica.remove_member(args.id, done, conditions.authored(args))
+            )
         if isinstance(outcome, Declined) and outcome.code == "leads":
             reporting = self._roster.histories()
             await self._hand_over(None)
@@ -124,6 +133,11 @@ class MemberChanges:
                 )
                 raise ProblemError("conflict", detail, history_needed_by=needed_by)
             await asyncio.sleep(RETRY_S)
+
+    def _lock_of(self, member_id: str) -> asyncio.Lock:
+        """A retry can arrive before its original is committed, especially after a leadership transfer. It must wait for
+        that outcome, or it would be refused because of its own change."""
+        return self._locks.setdefault(member_id, asyncio.Lock())
 
     async def _was_done(self, ident: ops.Ident | None) -> bool:
         """True if the request with this identity was done before. Raises ProblemError if this node can't know, or the

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,7 +10,8 @@ import pytest
 
 from lastgood import HistoryStatus, requests
 from lastgood_server.cluster.answer import Answer, ProblemError
-from lastgood_server.cluster.consensus.replica import LeaderUnknown
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import EntryCommitted, LeaderUnknown
 from lastgood_server.cluster.consensus.seams import Declined
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.peers.members import MemberChanges
@@ -19,6 +21,8 @@ from lastgood_server.node.log.results import NoResult, TxDone
 from lastgood_server.node.reads.cluster import ClusterReader
 from lastgood_server.node.state.idempotency import IdempotencyBook
 from tests.unit.cluster.service.parts import built, reading
+
+ADDRESSES = {"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -44,6 +48,42 @@ async def test_a_new_leader_that_has_not_applied_the_removal_yet_answers_it_as_d
     else:
         with pytest.raises(ProblemError, match="no_leader"):
             await built(MemberChanges, host).remove_member(asked, answers.append)
+
+
+@pytest.mark.parametrize(
+    ("method", "asked", "status"),
+    [
+        ("remove_member", requests.RemoveMember(id="n9", idempotency_key="once", force=True), 204),
+        ("add_member", requests.AddMember(id="n9", idempotency_key="once", **ADDRESSES), 201),
+        ("update_member", requests.UpdateMember(id="n9", idempotency_key="once", **ADDRESSES), 200),
+    ],
+)
+async def test_a_retry_that_overlaps_its_original_gets_the_same_result(method: str, asked, status: int) -> None:
+    book, submitted = IdempotencyBook(StateLimits()), []
+
+    async def read_index() -> int:
+        return 7
+
+    def submit(member, done, ident) -> None:
+        def commit() -> None:
+            book.store(conditions.identity(asked), NoResult(), 0)
+            done(EntryCommitted(8, None))
+
+        submitted.append(member)
+        if len(submitted) == 1:
+            asyncio.get_running_loop().call_later(0.01, commit)
+        else:
+            done(Declined("conflict", "another change is in progress: it is not committed yet"))
+
+    host: Any = SimpleNamespace(
+        config=NodeConfig(id="n1", data="/data"),
+        replica=SimpleNamespace(read_index=read_index, **{method: submit}),
+        machine=SimpleNamespace(of_cluster=reading(ClusterReader, SimpleNamespace(idempotency=book, now_ms=0))),
+        roster=SimpleNamespace(member_of=lambda name: name),
+    )
+    change, answers = getattr(built(MemberChanges, host), method), list[Answer]()
+    await asyncio.gather(change(asked, answers.append), change(asked, answers.append))
+    assert [(answer.status, answer.replayed) for answer in answers] == [(status, False), (status, True)]
 
 
 async def test_a_seat_that_was_given_to_a_write_removes_nobody_and_does_not_say_so() -> None:
