@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
-import threading
+import queue
 from pathlib import Path
 from typing import Any
 
 import lastgood
 
 
-class Gate(threading.Event):
-    """What hanging plugins wait for; `reached` once one does."""
+class Gate:
+    """What hanging plugins wait for; `reached` once one does.
 
-    reached = False
+    A host interrupts such a plugin with an asynchronous exception, which could leave the lock of an `Event` held.
+    """
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def __init__(self) -> None:
+        self.reached = self._is_set = False
+        self._waiters = list[queue.SimpleQueue]()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        for waiter in self._waiters:
+            waiter.put(None)
+
+    def wait(self) -> None:
+        self._waiters.append(waiter := queue.SimpleQueue())
         self.reached = True
-        return super().wait(timeout)
+        if not self._is_set:
+            waiter.get()
 
 
 COUNTER = lastgood.JsonCodec(dict[str, Any], name="counter", version=1)

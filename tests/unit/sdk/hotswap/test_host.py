@@ -103,7 +103,7 @@ async def test_bad_in_probation(
 
 
 @pytest.mark.parametrize("source", [plugins.SPINS, plugins.WAITS])
-async def test_a_tick_that_hangs(tmp_path: Path, gate: threading.Event, source: str) -> None:
+async def test_a_tick_that_hangs(tmp_path: Path, gate: Gate, source: str) -> None:
     """The loop goes on meanwhile; the hung thread has only the state that was thrown away."""
     beats = 0
 
@@ -131,9 +131,7 @@ async def test_a_tick_that_hangs(tmp_path: Path, gate: threading.Event, source: 
         (plugins.GOOD + HANGS.format("def health_check(state): "), "check_s", Phase.CHECKING),
     ],
 )
-async def test_anything_that_hangs(
-    tmp_path: Path, gate: threading.Event, source: str, limit: str, phase: Phase
-) -> None:
+async def test_anything_that_hangs(tmp_path: Path, gate: Gate, source: str, limit: str, phase: Phase) -> None:
     async with made(tmp_path, limits=limits(**{limit: SHORT_S})) as host:
         outcome, said = await swap(host, plugins.write(tmp_path, "bad.py", source))
         assert (outcome.live, outcome.reason, outcome.phase) == (False, Reason.HANG, phase)
@@ -154,9 +152,7 @@ def health_check(state):
 """
 
 
-async def test_threads_that_hang_are_bounded(
-    tmp_path: Path, gate: threading.Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_threads_that_hang_are_bounded(tmp_path: Path, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
     async with made(tmp_path, limits=limits(check_s=SHORT_S)) as host:
         from_lane = host._from_lane
 
@@ -184,9 +180,7 @@ async def test_threads_that_hang_are_bounded(
         assert outcome.reason is Reason.IMPORT
 
 
-async def test_a_thread_that_the_new_version_started_is_named(
-    host: Host, tmp_path: Path, gate: threading.Event
-) -> None:
+async def test_a_thread_that_the_new_version_started_is_named(host: Host, tmp_path: Path, gate: Gate) -> None:
     source = """
 import builtins, threading
 
@@ -246,7 +240,7 @@ async def test_cancelled_while_it_hangs(tmp_path: Path, gate: Gate, phase: Phase
         assert (await host.tick()) == "1 of v1"
 
 
-async def test_a_cancelled_tick_puts_back(host: Host, tmp_path: Path, gate: threading.Event) -> None:
+async def test_a_cancelled_tick_puts_back(host: Host, tmp_path: Path, gate: Gate) -> None:
     swapping = asyncio.ensure_future(host.swap(plugins.write(tmp_path, "bad.py", plugins.WAITS)))
     while host.phase is not Phase.PROBATION:
         await asyncio.sleep(0)

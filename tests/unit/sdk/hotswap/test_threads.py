@@ -14,6 +14,7 @@ from lastgood.hotswap import Phase, Reason, ThreadHost
 from lastgood.hotswap.threads import _Lock
 from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.hosts import HANGS, PATIENT, SHORT_S, limits, turns
+from tests.unit.sdk.hotswap.plugins import Gate
 from tests.unit.sdk.hotswap.thread_hosts import made, swap
 
 
@@ -55,7 +56,7 @@ def test_a_bad_version(tmp_path: Path, source: str, reason: Reason, phase: Phase
         (HANGS.format(""), "load_s"),
     ],
 )
-def test_what_hangs(tmp_path: Path, gate: threading.Event, source: str, limit: str) -> None:
+def test_what_hangs(tmp_path: Path, gate: Gate, source: str, limit: str) -> None:
     with made(tmp_path, limits=limits(**{limit: SHORT_S})) as host, ThreadPoolExecutor(1) as pool:
         outcome, said = swap(host, pool, plugins.write(tmp_path, "bad.py", source))
         assert outcome.reason is Reason.HANG and turns(said) == list(range(1, len(said) + 1))
