@@ -99,7 +99,10 @@ class History:
     async def until_hole(self, uid: int, steps: list[Back]) -> list[Back]:
         """Returns the first of this node's steps, as far as none leads across a range that it lacks."""
         if not steps or is_single(steps[0]):
-            return [*takewhile(is_single, steps)]
+            steps = [*takewhile(is_single, steps)]
+            # The samples around a single missed change are consecutive versions too, but they lack its author.
+            if all(step.author for step in steps):
+                return steps
         holes = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
         return [step for step in steps if not holes or step.lvc >= holes[0][1]]
 

@@ -112,6 +112,33 @@ async def test_gap_of_release_0_6_is_found_and_filled_after_it_was_thinned(clust
     assert await third.authors("small") == members.authors("small")
 
 
+@pytest.mark.parametrize("absence", ["partitioned", "replaced"])
+async def test_single_missed_change_is_not_reported_without_its_author(cluster_of, absence):
+    members = cluster_of({"room": 150_000})
+    third = members.all[2]
+    await members.play(1)
+    members.apply(TakeSnapshotsOp(["room"]))
+    await third.stop()
+    members.change(Tx("room", [(0, b"missed")]))
+    missed_lvc, missed = len(members.versions["room"]) - 1, members.versions["room"][-1]
+    members.apply(TakeSnapshotsOp(["room"]))
+    await members.wait(7)
+    if absence == "replaced":
+        third.delete_archive()
+        third.open()
+    else:
+        third.return_by_transfer()
+    await members.play(1)
+    pinned = await third.reads.pin("room", f"lvc:{missed_lvc}", "linearizable")
+    step = (await third.reads.back_from(pinned))[0]
+    program = third.rig.machine.of_versions.author(step.author)[1]
+    assert (step.lvc, step.newer_ms, program) == (missed_lvc - 1, missed.at_ms, missed.program)
+    for peer in third.peers():
+        peer.is_reachable = False
+    with pytest.raises(MissingHistory):
+        await third.reads.back_from(pinned)
+
+
 async def test_copy_resumes_after_a_restart_and_ignores_damaged_responses(cluster_of, monkeypatch):
     monkeypatch.setattr(run_copy, "PARCEL_BYTES", 1)
     members, received = cluster_of({"small": 900}), []
