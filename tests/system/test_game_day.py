@@ -1,5 +1,7 @@
 """The game day passes, and fails if one of the mechanisms that it is meant to test is disabled."""
 
+import re
+
 import pytest
 
 from lastgood_server.chaos.report.page import render
@@ -28,10 +30,10 @@ def test_game_day_passes(tmp_path):
 @pytest.mark.parametrize(
     ("plant", "evidence"),
     [
-        ("gaps-stay-empty", "history"),
+        ("gaps-stay-empty", "history|outside_window"),  # depends on which reader reaches the gap first
         ("half-a-trade", "took effect in only one of"),
         ("closed-room-fails-backup", "`lastgood backup run"),
     ],
 )
 def test_game_day_fails_with_a_planted_bug(tmp_path, plant, evidence):
-    assert evidence in violations(tmp_path, 60, plant)
+    assert re.search(evidence, violations(tmp_path, 60, plant))
