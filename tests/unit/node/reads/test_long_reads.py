@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
@@ -350,3 +351,20 @@ def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkey
             assert answer.code in ("outside_window", "not_found")
         else:  # A list may end early.
             assert answer == (expected[: len(answer)] if isinstance(answer, list) else expected)
+
+
+def test_a_space_may_be_purged_while_the_time_of_its_last_change_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window, "CHUNK_BYTES", 30)  # so that the read pauses within the head of the record
+    monkeypatch.setattr(window, "BLOB_BYTES", 10)
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "any")))
+    rig.one(CreateSpaceOp("a"))
+    rig.one(Tx("a", [(0, b"x" * 1_000)]))
+    registry = rig.machine.registry
+    reading = changed_since._changed_ms(registry, registry.by_name["a"])
+    next(reading)
+    purge(rig)
+    with pytest.raises(StopIteration) as ended:
+        while True:
+            next(reading)
+    assert ended.value.value == math.inf, "the time is unknown"
