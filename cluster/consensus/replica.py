@@ -441,10 +441,13 @@ class Replica:
         """True if that member knows the messages in NOTES."""
         return self.config.levels.of(peer).level >= NOTES_LEVEL
 
+    def release_of(self, peer: str) -> tuple[int, ...]:
+        """Returns the version number that a member last reported; empty if it is unknown."""
+        return tuple(map(int, re.findall(r"[0-9]{1,9}", self.config.levels.of(peer).release)))
+
     def send_note(self, peer: str, note: Message) -> None:
         """Sends one of NOTES, if there is a connection and the member knows them."""
-        release = tuple(map(int, re.findall(r"[0-9]{1,9}", self.config.levels.of(peer).release)))
-        if release >= HALT_RELEASE if note["type"] == "halt" else self.takes_notes(peer):
+        if self.release_of(peer) >= HALT_RELEASE if note["type"] == "halt" else self.takes_notes(peer):
             self.core.put(self.core.peer(peer), note)
 
     def run_of(self, peer: str) -> str | None:

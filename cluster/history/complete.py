@@ -79,21 +79,36 @@ class History:
             return Coverage([(low, high)], is_final=True)
         return await self._archivist.coverage(uid, low, high)
 
-    async def missing(self, uid: int, low: int, high: int, *, is_local: bool = False) -> Missing | None:
-        """Returns the newest range between two versions that no reachable member has."""
+    def mark(self) -> int:
+        """Marks the start of a read, for `missing` and `require`."""
+        return self._peers.mark
+
+    async def missing(self, uid: int, low: int, high: int, mark: int, *, is_local: bool = False) -> Missing | None:
+        """Returns the newest range between two versions that was unavailable to the read that began at `mark`.
+
+        If nothing is missing, the reader concludes that what it did not find was thinned. That is wrong if a member
+        that has the range has failed during the read, or if this node has copied it from such a member since.
+        """
         holes, is_final, oldest_lvc, is_lost = await self.own_coverage(uid, low, high)
+        failed_peers = set() if is_local else self._peers.failed_since(mark)
+        if failed_peers and self._peers.copy_mark > mark and low < high:
+            holes, is_final = [(low, high)], False
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                holes, oldest_lvc = _common(holes, other.holes), min(oldest_lvc, other.oldest_lvc)
+                common_holes = _common(holes, other.holes)
+                if peer in failed_peers and common_holes != holes:
+                    is_final = False
+                    continue
+                holes, oldest_lvc = common_holes, min(oldest_lvc, other.oldest_lvc)
                 is_final &= other.is_final or self._archivist is not None  # without an archive, only the others know
         if not holes:
             return None
         is_beginning = is_final and holes[0][1] <= oldest_lvc
         return Missing(*holes[0], is_final, is_beginning, is_beginning and not is_lost)
 
-    async def require(self, space: PinnedVersion, low: int, high: int, *, is_local: bool = False) -> None:
+    async def require(self, space: PinnedVersion, low: int, high: int, mark: int, *, is_local: bool = False) -> None:
         """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""
-        if (missing := await self.missing(space.uid, low, high, is_local=is_local)) is not None:
+        if (missing := await self.missing(space.uid, low, high, mark, is_local=is_local)) is not None:
             raise MissingHistory(space.space, missing)
 
     async def until_hole(self, uid: int, steps: list[Back]) -> list[Back]:

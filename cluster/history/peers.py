@@ -39,6 +39,9 @@ class PeerHistory:
         self._forwarders: dict[str, Forwarder] = {}
         self._silent: set[str] = set()  # members that fell silent during a request
         self.copied_bytes = 0  # received for the copy of history
+        self.mark = 0  # a logical clock that advances with each failure and each response to the copy of history
+        self.copy_mark = 0  # its value at the last such response
+        self._failure_marks: dict[str, int] = {}
 
     @property
     def members(self) -> list[str]:
@@ -50,7 +53,18 @@ class PeerHistory:
         body = await self._ask(peer, messages.OPERATION, messages.ReadHistory(version=messages.VERSION, query=query))
         if body is not None and isinstance(query, messages.COPYING):
             self.copied_bytes += len(body)
-        return None if body is None else messages.decode(query, body)
+            self.copy_mark = self.mark = self.mark + 1
+        response = None if body is None else messages.decode(query, body)
+        if body is not None and response is None:
+            self._note_failure(peer)
+        return response
+
+    def failed_since(self, mark: int) -> set[str]:
+        """Returns the members that have neither supplied some requested history nor stated that they lack it."""
+        return {peer for peer, failure_mark in self._failure_marks.items() if failure_mark > mark}
+
+    def _note_failure(self, peer: str) -> None:
+        self._failure_marks[peer] = self.mark = self.mark + 1
 
     async def close(self) -> None:
         for forwarder in [*self._forwarders.values()]:
@@ -65,6 +79,7 @@ class PeerHistory:
         refusals = [refused]
         for peer in self._replica.peers():
             if not await self._has_applied(peer.id, index):
+                self._note_failure(peer.id)
                 continue
             answer = await self._call(peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale"))
             body: Any = answer.body
@@ -72,15 +87,19 @@ class PeerHistory:
                 past = await self._fetch(peer.id, space, at, body, live)
                 if past is not None:
                     return past
-            elif is_problem(body) and body["code"] == "outside_window":
+            if is_outside(answer):
                 refusals.append(answer)
+            else:
+                self._note_failure(peer.id)
         raise ProblemError.of(_nearest(space, refusals))
 
     async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
-        """Returns the values of a field before that LVC, from the first node that has any; None if no node has. Members
-        of releases before 0.7.0 offer no other way to walk their history."""
+        """Returns the values of a field before that LVC, from the first member of a release before 0.7.0 that has any.
+        These offer no other way to walk their history. Newer members are not asked, because this can skip a gap."""
         asked = msgspec.structs.replace(args, from_=f"lvc:{lvc}", consistency="stale")
         for peer in self._replica.peers():
+            if self._replica.release_of(peer.id) >= messages.FIRST_RELEASE:
+                continue
             found = await self._ask(peer.id, "logState", asked) if await self._has_applied(peer.id, index) else None
             if found is None:
                 continue
@@ -132,6 +151,8 @@ class PeerHistory:
     async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:
         """Returns the body of a successful answer, else None."""
         answer = await self._call(peer, op, args)
+        if answer.status != 200 and not is_outside(answer):
+            self._note_failure(peer)
         return answer.body if answer.status == 200 else None
 
     async def _call(self, peer: str, op: str, args: requests.Request) -> Answer:
@@ -150,6 +171,10 @@ class PeerHistory:
                 self._silent.add(peer)
                 await forwarder.close()
         return answer.result()
+
+
+def is_outside(answer: Answer) -> bool:
+    return is_problem(answer.body) and bool(answer.body["code"] == "outside_window")
 
 
 def _nearest(space: str, refusals: list[Answer]) -> Answer:

@@ -190,11 +190,11 @@ class ChangeReads:
         looked_at = changed[:AUTHORED_MAX] if named is None else changed
         is_meant = cache(lambda author: named is None or is_by(named, author))
         for start in range(0, len(looked_at), AUTHORED_AT_ONCE):
-            some = looked_at[start : start + AUTHORED_AT_ONCE]
+            some, mark = looked_at[start : start + AUTHORED_AT_ONCE], self._reads.history.mark()
             counted = await self._reads.authors([(one.key, one.before, one.after) for one in some])
             for one, by_author in zip(some, counted, strict=True):
-                if UNKNOWN_AUTHOR in by_author and (missing := await self._missing(one.key, one.before, one.after)):
-                    skipped[one.name] = missing.reason
+                if UNKNOWN_AUTHOR in by_author and (gap := await self._missing(one.key, one.before, one.after, mark)):
+                    skipped[one.name] = gap.reason
                 if one.deleted and (named is not None or (one.deletion and one.deletion[0] != UNKNOWN_AUTHOR)):
                     _add_deletion(by_author, one)
                 met.update(by_author)
@@ -223,10 +223,10 @@ class ChangeReads:
             dict(sorted(skipped.items())[:CHANGED_MAX]) or msgspec.UNSET,
         )
 
-    async def _missing(self, key: str, low: int, high: int) -> Missing | None:
+    async def _missing(self, key: str, low: int, high: int, mark: int) -> Missing | None:
         """Returns a gap between two versions."""
         uid = self._machine.of_versions.uid_of(key)
-        missing = None if uid is None else await self._reads.history.missing(uid, low, high)
+        missing = None if uid is None else await self._reads.history.missing(uid, low, high, mark)
         return None if missing is None or missing.has_expired else missing
 
     async def _examples(self, authors: dict[Author, _Author]) -> dict[Author, ChangedSpace]:
@@ -256,6 +256,7 @@ class ChangeReads:
         names as `nearest`, so that no change is left out."""
         if (at_ms := edge.at_ms) is None:
             return edge.lvc
+        mark = self._reads.history.mark()
         try:
             if self._reads.key_at(key, conditions.Moment(at_ms=at_ms)) != key:  # another space had the name then
                 return 0
@@ -268,7 +269,7 @@ class ChangeReads:
                 raise
             if lvc is None:
                 after_lvc = refused.answer.body.get("after_lvc") if is_problem(refused.answer.body) else None
-                if after_lvc and (missing := await self._missing(key, 0, after_lvc)):
+                if after_lvc and (missing := await self._missing(key, 0, after_lvc, mark)):
                     raise MissingHistory(key, missing) from None
                 raise
             return lvc

@@ -80,6 +80,7 @@ class Plan:
         self.rows: dict[int, Row] = {}
         self.stays: dict[str, str] = {}
         self.incomplete: set[str] = set()  # those of `stays` whose history has a gap
+        self._history_mark = reads.history.mark()
         self.seen = 0
         self.authors: set[Author] = set()
         self.unknown_paths: list[str] = []
@@ -228,7 +229,7 @@ class Plan:
 
     async def _note_gap(self, now: PinnedVersion, lvc: int) -> None:
         """Notes whether a skipped space has a gap in its history after that version."""
-        missing = await self._reads.history.missing(now.uid, lvc, now.lvc)
+        missing = await self._reads.history.missing(now.uid, lvc, now.lvc, self._history_mark)
         if missing is not None and not missing.has_expired:
             self.incomplete.add(now.space)
 

@@ -16,6 +16,7 @@ from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.history.serving import HistoryServer
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.wire import TokenBucket
 from lastgood_server.node.archive.shelves import MINUTE_MS
@@ -45,13 +46,14 @@ class Member(World):
     def open(self) -> None:
         super().open()
         self.is_up, self.peer_history = True, PeerHistory(self, lambda: self.members)
-        parts = SimpleNamespace(
+        parts = self.parts = SimpleNamespace(
             machine=self.rig.machine, archivist=self.archivist, replica=self, peer_history=self.peer_history,
             config=SimpleNamespace(id=self.id, request_timeout_ms=1e6, repair_wait_ms=0), metrics=self.metrics,
             feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), bucket=TokenBucket(0, self.now),
             peers=self.peer_history, is_caught_up=lambda: True, wall_ms=lambda: self.wall_ms,
         )  # fmt: skip
         self.reads = built(Reads, parts, built(Barrier, parts), None, asyncio.ensure_future)
+        self.states = built(States, parts, None, self.reads, None, None)
         self.server, self.filler = built(HistoryServer, parts, self.reads), built(Filler, parts)
 
     # The member is its own replica.
@@ -68,6 +70,9 @@ class Member(World):
     @property
     def linked(self) -> list[str]:
         return [member.id for member in self.peers() if member.is_up and member.is_reachable]
+
+    def release_of(self, peer: str) -> tuple[int, ...]:
+        return 0, 7, 0
 
     def hears(self, peer: str) -> bool:
         return peer in self.linked
@@ -194,6 +199,7 @@ class Members:
                 "readHistory": member.server.read_history,
                 "getMoment": reads.get_moment,
                 "getData": reads.get_data,
+                "logState": member.states.log_state,
             }
             try:
                 await handlers[op](args, send)

@@ -270,5 +270,5 @@ async def test_versions_before_the_creation_of_a_fork_are_not_a_gap(cluster_of, 
     for member in members.all:
         fork = member.rig.machine.space("fork")
         assert fork.lvc == 5 + changes and not member.filler.status().lost_gaps
-        assert await member.reads.history.missing(fork.uid, 0, fork.lvc) is None
-        assert await member.reads.history.missing(fork.uid, 4, 5) is None
+        assert await member.reads.history.missing(fork.uid, 0, fork.lvc, member.reads.history.mark()) is None
+        assert await member.reads.history.missing(fork.uid, 4, 5, member.reads.history.mark()) is None

@@ -93,6 +93,7 @@ def test_a_node_that_lags_is_not_asked_about_a_time_or_a_space_that_it_has_not_r
             reply(GONE)
 
     replica = SimpleNamespace(linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in applied])
+    replica.release_of = lambda peer: (0, 6, 0)
     history = PeerHistory(replica, lambda: SimpleNamespace(call=call))
     with pytest.raises(ProblemError):
         asyncio.run(history.find("room", "2026-01-01T10:12:12Z", None, GONE, 51))

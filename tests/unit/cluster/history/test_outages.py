@@ -1,0 +1,160 @@
+"""If members fail and return in the middle of a read of history, its result is either complete or refused."""
+
+import json
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood.memento.anything import pack_anything
+from lastgood.memento.placing import place, read_placed
+from lastgood.requests import GetChanges, ListVersions, LogState
+from lastgood_server.cluster.answer import ProblemError, problem, rfc3339
+from lastgood_server.cluster.history.complete import MissingHistory
+from lastgood_server.cluster.service.rollback.changes import NOT_COMPARED, ChangeReads
+from lastgood_server.node.log.commands import Tx
+from tests.unit.cluster.history.members import with_gap
+from tests.unit.cluster.service.parts import built
+
+UNREACHABLE = problem("no_leader", "the connection was lost")
+LVC_IN_GAP = 9
+
+
+async def body_of(handler, request):
+    answers = []
+    await handler(request, answers.append)
+    return answers[0].body
+
+
+async def search(member):
+    live = pinned = await member.reads.pin("room", None, "linearizable")
+    changes = []
+    while pinned.lvc:
+        steps = await member.reads.back_from(pinned, steps_max=2)
+        changes += [(step.newer_lvc, step.newer_ms, step.author) for step in steps]
+        pinned = await member.reads.step_back_to(live, steps[-1].lvc, "linearizable")
+    return changes
+
+
+async def read_or_before(member):
+    return (await member.reads.pin_or_before("room", f"lvc:{LVC_IN_GAP}", "linearizable")).lvc
+
+
+async def list_versions(member):
+    answers, lvcs = [], []
+    while not answers or answers[-1].next:
+        await member.reads.list_versions(ListVersions(space="room", before=min(lvcs, default=None)), answers.append)
+        lvcs += [row.lvc for row in answers[-1].body]
+    return lvcs
+
+
+async def changed_by(member):
+    async def no_diffs(spaces):
+        return [NOT_COMPARED] * len(spaces)
+
+    changes = built(ChangeReads, member.parts, member.reads, SimpleNamespace())
+    changes._diffs = no_diffs  # they need a sandbox process
+    since = rfc3339(member.members.versions["room"][3].at_ms)
+    report = await body_of(changes.get_changes, GetChanges(prefix="room", since=since, changed_by="game"))
+    if report.incomplete:
+        raise ProblemError("outside_window", report.incomplete["room"])
+    return report
+
+
+@pytest.mark.parametrize("failed_requests", [1, 2, 3])
+@pytest.mark.parametrize("read", [search, read_or_before, list_versions, changed_by])
+async def test_failed_request_is_not_mistaken_for_thinned_history(cluster_of, read, failed_requests):
+    members = cluster_of({"room": 20_000}, count=2)
+    complete, lagging = members.all
+    await with_gap(members, lagging, turns=3)
+    expected = await read(complete)
+    for first_failure in count():
+        numbers = count(-first_failure)
+        members.tamper = lambda _, answer, numbers=numbers: (
+            UNREACHABLE if next(numbers) in range(failed_requests) else answer
+        )
+        lagging.archivist.forget()
+        try:
+            assert await read(lagging) == expected, f"after a failure of request {first_failure}"
+        except ProblemError as refused:
+            assert "not on any reachable member" in refused.answer.body["detail"]
+        if next(numbers) <= 0:
+            break
+    assert first_failure > 0, "the read did not need the other member"
+    members.tamper = lambda _, answer: answer
+    assert await read(lagging) == expected
+
+
+@pytest.mark.parametrize("read", [search, read_or_before, list_versions, changed_by])
+async def test_gap_that_is_filled_after_a_failed_request_is_not_skipped(cluster_of, monkeypatch, read):
+    members = cluster_of({"room": 20_000}, count=2)
+    complete, lagging = members.all
+    await with_gap(members, lagging, turns=3)
+    find_missing = lagging.reads.history.missing
+
+    async def fill_first(*arguments, **options):
+        complete.is_reachable = True
+        assert await members.fill() == ["complete"] * 2
+        return await find_missing(*arguments, **options)
+
+    monkeypatch.setattr(lagging.reads.history, "missing", fill_first)
+    complete.is_reachable, expected = False, await read(complete)
+    if read is not list_versions:  # its first page ends at the gap, and the second is complete
+        with pytest.raises(ProblemError, match="not on any reachable member"):
+            await read(lagging)
+    assert await read(lagging) == expected
+
+
+async def test_log_does_not_continue_on_a_member_with_a_wider_gap(cluster_of):
+    members = cluster_of({"room": 1})
+    complete, wide_gap, narrow_gap = members.all
+    gold = count(2)  # equal to the LVC
+
+    async def save_three_times():
+        for _ in range(3):
+            content = complete.rig.bytes_of("room")
+            previous = read_placed(content) if len(content) > 1 else None
+            placed, writes = place(pack_anything({"gold": next(gold)}), 4096, previous)
+            members.change(Tx("room", [*writes], size=placed.size))
+            await members.wait(7)
+
+    async def logged_gold():
+        values, lvc = [], len(members.versions["room"]) - 1
+        while lvc is not None:
+            request = LogState(space="room", from_=f"lvc:{lvc}", after=3, limit=1)
+            page = json.loads(await body_of(narrow_gap.states.log_state, request))
+            values, lvc = values + [row["value"]["gold"] for row in page["values"]], page["next"]
+        return values
+
+    await save_three_times()
+    for member in (wide_gap, narrow_gap):
+        await member.stop()
+    for member in (narrow_gap, wide_gap):
+        await save_three_times()
+        member.return_by_transfer()
+    await save_three_times()
+    complete.is_reachable = False
+    with pytest.raises(MissingHistory):
+        await logged_gold()
+    complete.is_reachable = True
+    assert await logged_gold() == [*range(13, 3, -1)]
+
+
+async def test_step_across_a_gap_is_not_used_when_the_gap_has_just_been_filled(cluster_of, monkeypatch):
+    members = cluster_of({"room": 20_000}, count=2)
+    complete, lagging = members.all
+    await members.play(1)
+    await lagging.stop()
+    members.change(Tx("room", [(0, b"missed")]))
+    await members.wait(7)
+    lagging.return_by_transfer()
+    await members.play(1)
+    until_hole = lagging.reads.history.until_hole
+
+    async def fill_first(uid, steps):
+        if not steps[0].author:
+            assert await members.fill() == ["complete"] * 2
+        return await until_hole(uid, steps)
+
+    monkeypatch.setattr(lagging.reads.history, "until_hole", fill_first)
+    assert await search(lagging) == await search(complete)
