@@ -335,9 +335,10 @@ def _record_logs(stage: _Stage) -> None:
         if cluster.pid_of(node_id) is None and node_id not in stage.may_end:
             stage.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
             stage.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
-        if result is not None:
+    if result is not None:
+        for log_path in cluster.folder.glob("*/node.log"):  # includes the nodes that were replaced
             with suppress(OSError):
-                shutil.copyfile(cluster.folder / node_id / "node.log", result / f"{node_id}.log")
+                shutil.copyfile(log_path, result / f"{log_path.parent.name}.log")
 
 
 def _keep_disks(cluster: LocalCluster, machines: Machines) -> None:

@@ -9,7 +9,9 @@ import json
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, Final, TextIO
+
+SERVICE: Final = "service"  # the target of events that affect the clients' data rather than a node
 
 
 class FaultTimeline:

@@ -23,6 +23,7 @@ from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import Deploy, Record, Sighting
 from lastgood_server.chaos.game_day.traffic import BUSY, PREFIX, REQUEST_TIMEOUT_S, Traffic
+from lastgood_server.chaos.timeline import SERVICE
 from lastgood_server.chaos.verdict.judge import Finding, patiently
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 from lastgood_server.tools.local import LocalClusterError
@@ -133,19 +134,23 @@ class GameDay:
         async with self._deploying:
             arena.say(f"deploying {deploy.program}, which corrupts {deploy.field}")
             self._record.deploys[deploy.program], self._traffic.faulty_program = deploy, deploy.program
+            arena.timeline.begin("bad deploy", [SERVICE], deploy.program)
             first_move = len(self._record.moves)
             await asyncio.sleep(DEPLOY_S)
             while len(self._record.moves) < first_move + 500:  # an outage may have stopped the game
                 await asyncio.sleep(1.0)
             self._traffic.faulty_program = None
+            arena.timeline.end("bad deploy")
         await asyncio.sleep(max(DEPLOY_S, remedy_due - time.monotonic()))
         while self._incident_count() < incidents_before + 2 or self._traffic.is_running(deploy.program):
             await asyncio.sleep(0.2)
+        remedy = "rollback" if deploy.field == "hp" else "repair"
         async with self._remedying:
+            arena.timeline.begin(remedy, [SERVICE], deploy.program)
             deploy.remedy_began = time.monotonic()
             await (self._roll_back() if deploy.field == "hp" else self._repair(deploy))
             deploy.remedy_ended = time.monotonic()
-        remedy = "rollback" if deploy.field == "hp" else "repair"
+            arena.timeline.end(remedy)
         arena.say(f"the {remedy} after {deploy.program} took {deploy.remedy_ended - deploy.remedy_began:.1f} s")
 
     async def _roll_back(self) -> None:

@@ -91,6 +91,7 @@ class Incidents:
         """Follows "Replacing a node" in docs/operations.md."""
         arena, cluster = self._arena, self._cluster
         arena.say(f"replacing {old_id}")
+        arena.timeline.begin("replacement", [old_id])
         reuse_id |= len(arena.ids) == NODES_MAX
         if reuse_id:
             await self._remove_member(old_id)
@@ -112,6 +113,7 @@ class Incidents:
                 await self._erase(old_id)
                 cluster.forget(old_id)
             self._update_endpoints()
+        arena.timeline.end("replacement", [old_id])
         arena.say(f"the replacement of {old_id} is a member with the ID {new_id}")
 
     async def _remove_member(self, node_id: str) -> None:

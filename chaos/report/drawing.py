@@ -11,6 +11,7 @@ from html import escape
 from typing import Final
 
 from lastgood_server.chaos.report.reading import FaultSpan, RunRecord
+from lastgood_server.chaos.timeline import SERVICE
 
 WIDTH: Final = 1180
 LEFT: Final = 92
@@ -45,6 +46,8 @@ class Drawing:
         self._leader_lane()
         for node in run.nodes:
             self._node_lane(node)
+        if any(span.lane == SERVICE for span in run.faults):
+            self._node_lane(SERVICE)
         self._lag_plot()
         self._load_plot()
         self._latency_plot()
@@ -80,7 +83,7 @@ class Drawing:
         self._y += 16 + 8
 
     def _node_lane(self, node: str) -> None:
-        self._label(node, LANE / 2, self._colour[node])
+        self._label(node, LANE / 2, self._colour.get(node))
         for span in _states(self._run, node):
             kind = "down" if span.label == "no answer" else "busy" if span.label != "ready" else "ready"
             text = f"{node}: {span.label}, {span.start:.0f} to {span.stop:.0f} s"
@@ -201,7 +204,9 @@ def _states(run: RunRecord, node: str) -> list[FaultSpan]:
     spans: list[FaultSpan] = []
     before = 0.0
     for sample in run.samples:
-        row = sample["nodes"].get(node) or {"answers": False, "state": None}
+        if (row := sample["nodes"].get(node)) is None:  # it has not been added yet, or it has been replaced
+            before = sample["at"]
+            continue
         label = (row["state"] or "ready") if row["answers"] else "no answer"
         if spans and spans[-1].label == label:
             spans[-1] = FaultSpan(spans[-1].start, sample["at"], label)

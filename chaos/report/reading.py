@@ -75,7 +75,7 @@ def read_run(folder: Path) -> RunRecord:
     samples = [row for row in rows if row["kind"] == "sample"]
     run = RunRecord(
         about=about,
-        nodes=sorted({node for row in samples for node in row["nodes"]}),
+        nodes=sorted({node for row in samples for node in row["nodes"]}, key=lambda node: (len(node), node)),
         seconds=max(seconds, 0.1),
         faults=_faults(rows, seconds),
         leaders=_leaders(rows, seconds),

@@ -21,7 +21,10 @@ def violations(tmp_path, seconds, plant=None):
 @pytest.mark.promise(of="durability")
 def test_game_day_passes(tmp_path):
     assert violations(tmp_path, 300) == ""
-    page = render(read_run(tmp_path / "result"))
+    run = read_run(tmp_path / "result")
+    assert {path.stem for path in (tmp_path / "result").glob("*.log")} == {*run.nodes} > {"n1", "n2", "n3"}
+    assert {span.label for span in run.faults} >= {"replacement", "bad deploy", "rollback", "repair"}
+    page = render(run)
     assert ">HOLDS<" in page
     assert "backups are consistent" in page
 

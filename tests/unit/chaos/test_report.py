@@ -116,6 +116,21 @@ def test_the_page_shows_the_verdict_the_command_and_every_mark(folder):
     assert "<script" not in page and "http" not in page.replace("http-equiv", "")
 
 
+def test_page_shows_deploys_and_does_not_report_a_replaced_node_as_unresponsive(folder):
+    deploy = {"at": 1, "kind": "fault", "phase": "start", "number": 1, "name": "bad deploy", "target": "service"}
+    rows = [*TIMELINE[:2], deploy, sample(2, n2=0, n3=0, n10=0)]
+    (folder / "timeline.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    page = render(read_run(folder))
+    assert re.findall(r"<title>(n\d+: .*?|bad deploy.*?)</title>", page) == [
+        "n1: ready, 0 to 1 s",
+        "n2: ready, 0 to 2 s",
+        "n3: ready, 0 to 2 s",
+        "n10: ready, 1 to 2 s",
+        "bad deploy (service), 1.0 to 2.0 s",
+    ]
+    assert "<p>3 nodes," in page
+
+
 def test_a_run_that_holds_says_so(folder):
     (folder / "run.json").write_text(json.dumps({**RUN, "holds": True}))
     page = render(read_run(folder))
