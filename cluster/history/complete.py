@@ -91,7 +91,7 @@ class History:
         """
         holes, is_final, oldest_lvc, is_lost = await self.own_coverage(uid, low, high)
         failed_peers = set() if is_local else self._peers.failed_since(mark)
-        if failed_peers and self._peers.copy_mark > mark and low < high:
+        if not holes and failed_peers and self._peers.copy_mark > mark and low < high:
             holes, is_final = [(low, high)], False
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:

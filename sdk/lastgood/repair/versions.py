@@ -41,7 +41,15 @@ async def rollbacks(space: RepairHandle, lvc: int, time: datetime | None = None)
 async def _listed_rollbacks(space: RepairHandle, after: int, upto: int) -> list[answers.Version]:
     """Finds the rollbacks between two versions. Each begins an epoch, so most versions need not be looked at."""
     if upto - after <= LISTED_MAX:
-        return [one for one in await _versions(space, after, upto) if one.kind == "rollback"]
+        versions = await _versions(space, after, upto)
+        listed = [version for version in versions if version.kind == "rollback"]
+        if not versions or (oldest := versions[-1]).lvc == after + 1:
+            return listed
+        # The page may have ended at a gap. If that can hide a rollback, the next page raises OutsideWindow.
+        start = await _versions(space, max(0, after - 1), after)
+        if oldest.epoch == (start[0].epoch if start else space.uid):
+            return listed
+        return listed + await _listed_rollbacks(space, after, oldest.lvc - 1)
     first, last = [await _versions(space, lvc - 1, lvc) for lvc in (after + 1, upto)]
     if not last or (first and first[0].epoch == last[0].epoch):
         return [one for one in first if one.kind == "rollback"]

@@ -1,19 +1,23 @@
 """If members fail and return in the middle of a read of history, its result is either complete or refused."""
 
 import json
+from contextlib import nullcontext
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place, read_placed
+from lastgood.repair.versions import rollbacks
 from lastgood.requests import GetChanges, ListVersions, LogState
 from lastgood_server.cluster.answer import ProblemError, problem, rfc3339
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.service.rollback.changes import NOT_COMPARED, ChangeReads
-from lastgood_server.node.log.commands import Tx
-from tests.unit.cluster.history.members import with_gap
+from lastgood_server.node.log.commands import RollbackOp, TakeSnapshotsOp, Tx
+from tests.unit.cluster.history.members import DAY_S, with_gap
 from tests.unit.cluster.service.parts import built
 
 UNREACHABLE = problem("no_leader", "the connection was lost")
@@ -158,3 +162,47 @@ async def test_step_across_a_gap_is_not_used_when_the_gap_has_just_been_filled(c
 
     monkeypatch.setattr(lagging.reads.history, "until_hole", fill_first)
     assert await search(lagging) == await search(complete)
+
+
+async def test_expired_history_is_not_a_gap_while_another_space_is_being_copied(cluster_of):
+    members = cluster_of({"room": 20_000, "other": 900}, age_ms_max=1_000 * DAY_S)
+    unreachable, _, copying = members.all
+    await members.play(3)
+    for seconds in (70, 2 * DAY_S):
+        await members.wait(seconds)
+    await members.play(2)
+    for _ in range(5):
+        await members.wait(3_600)
+    del members.sizes["room"]
+    await with_gap(members, copying)
+    unreachable.is_reachable, history = False, copying.reads.history
+    uid, mark = copying.rig.machine.space("room").uid, history.mark()
+    assert (await history.missing(uid, 1, 2, mark)).has_expired
+    await members.fill()
+    assert (await history.missing(uid, 1, 2, mark)).has_expired
+
+
+@pytest.mark.parametrize("is_in_gap", [True, False])
+async def test_repair_is_refused_only_if_a_gap_can_hide_a_rollback(cluster_of, is_in_gap):
+    members = cluster_of({"room": 5_000}, count=2)
+    complete, lagging = members.all
+    members.apply(TakeSnapshotsOp(["room"]))
+    await members.play(2)
+    await lagging.stop()
+    await members.play(1)
+    if not is_in_gap:
+        lagging.return_by_transfer()
+        await members.play(2)
+    members.change(RollbackOp("room", snapshot="1"))
+    await members.play(1)
+    if is_in_gap:
+        lagging.return_by_transfer()
+    await members.play(2)
+    info = lagging.rig.machine.space("room")
+    store = SimpleNamespace(ask=partial(body_of, lagging.reads.list_versions))
+    space = MagicMock(uid=info.uid, epoch=info.epoch, info=AsyncMock(return_value=info), store=store)
+    space.name, space.snapshots().__aiter__.return_value = "room", []  # the rollback's snapshot was pruned
+    assert await rollbacks(space, 3) == [1]
+    complete.is_reachable = False
+    with pytest.raises(MissingHistory) if is_in_gap else nullcontext():
+        assert await rollbacks(space, 3) == [1]
