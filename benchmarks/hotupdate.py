@@ -26,6 +26,7 @@ END: Final = "<!-- end of hot updates -->"
 PARTS: Final = ("arena", "rollback", "room")
 ROWS: Final = (  # title, name of the figure, unit
     ("Rollback of 1 GiB with 15% changed, p99 latency", "rollback_1024MiB_15pct_changed_p99", "ms"),
+    ("Time until other clients see that rollback, p99", "rollback_1024MiB_15pct_changed_visible_p99", "ms"),
     ("Rollback of 10,000 writes", "rollback_to_lvc_10000_back", "ms"),
     ("Tick gap during a faulty hot update, p99", "room_gap_p99", "ms"),
     ("Connections lost during hot updates", "room_connections_lost", ""),

@@ -24,22 +24,28 @@ def run(report: Report, folder: str | None, *, full: bool) -> None:
 async def _to_snapshot(report: Report, endpoints: list[str], total: int) -> None:
     chance = random.Random(1)
     pages = total // PAGE
-    async with lastgood.connect(endpoints) as store:
+    async with lastgood.connect(endpoints) as store, lastgood.connect(endpoints) as observer:
         room = await store.space("rollback", create=True)
         await fill(room, total)
         good = await room.snapshot("good", pin=True)
         took: list[float] = []
+        visible_ms: list[float] = []
         for _ in range(max(5, report.runs)):
             await touch(room, sorted(chance.sample(range(pages), pages * 15 // 100)))
             await asyncio.sleep(SETTLE_S)
-            before = time.perf_counter()
-            done = await room.rollback(good)
+            epoch, before = room.epoch, time.perf_counter()
+            response = asyncio.ensure_future(room.rollback(good))
+            while (await observer.space_info(room.name)).epoch == epoch and not response.done():
+                await asyncio.sleep(0.002)
+            visible_ms.append((time.perf_counter() - before) * 1000)
+            done = await response
             took.append((time.perf_counter() - before) * 1000)
             if not done.verified:
                 report.note("a rollback was not verified")
         name = f"rollback_{total // MIB}MiB_15pct_changed"
         report.add(name, took, "ms")
         report.add(f"{name}_p99", [quantile(took, 0.99)], "ms")
+        report.add(f"{name}_visible_p99", [quantile(visible_ms, 0.99)], "ms")
         await room.unpin(good)
         await room.delete()
 

@@ -43,7 +43,8 @@ from lastgood_server.tools.local import LocalCluster
 CLIENTS = 64
 ROOMS_BY_BYTES = {1_000: 5_000, 20_000: 1_000, 100_000: 200}
 SAVES = ("sdk_save_1_connection", "sdk_save_64_connections", "http_save")
-LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot")
+CONVERTED_LOAD = "http_load_of_an_sdk_save"  # the node converts the state to JSON
+LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot", CONVERTED_LOAD)
 AGE_SAVES = 400_000
 ETCD_BYTES_MAX = 1_500_000  # the most that etcd takes by default
 # The versions of large states would soon fill etcd's default quota.
@@ -131,7 +132,8 @@ class Rooms:
 
     async def _by_http(self, name: str) -> Load:
         count, in_turn = self.count, cycle(range(self.count))
-        target = b"/v1/spaces/%b%%d/state" % self.prefix.encode() + (b"?at=@good" if name.endswith("snapshot") else b"")
+        suffix, query = "-sdk" if name == CONVERTED_LOAD else "", "?at=@good" if name.endswith("snapshot") else ""
+        target = f"/v1/spaces/{self.prefix}%d{suffix}/state{query}".encode()
         if name in SAVES:
             await self._save_all(by_http=True)  # the games have advanced in the other runs
 
@@ -258,7 +260,7 @@ def main(arguments: list[str]) -> int:
             count = given.rooms or ROOMS_BY_BYTES.get(state_bytes, 500)
             rooms = Rooms(cluster, count, state_bytes, f"room-{state_bytes}-")
             report.note(f"{count} rooms of {len(rooms.next_text(0))} bytes, {CLIENTS} clients")
-            for by_http in {kind.startswith("http") for kind in kinds if kind != "etcd"}:
+            for by_http in {kind.startswith("http") and kind != CONVERTED_LOAD for kind in kinds if kind != "etcd"}:
                 uvloop.run(rooms.fill(by_http=by_http))
             if etcd is not None:
                 uvloop.run(rooms.fill_etcd(etcd))

@@ -12,10 +12,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import lastgood.sqlite
-from benchmarks.harness import MIB, Report, local_cluster
+from benchmarks.harness import MIB, Report, local_cluster, processor_s
+from lastgood_server.tools.local import LocalCluster
 
 ROWS: Final = 196_000  # three a page: 256 MiB
 CLIENTS: Final = 1_000
+IDLE_CORES: Final = 0.25  # for all nodes together
+IDLE_SAMPLE_S: Final = 3
+IDLE_WAIT_S_MAX: Final = 120
 UPDATE: Final = "update items set price = price + 1 where id = ?"
 
 
@@ -140,6 +144,17 @@ async def _take_back(report: Report, endpoints: list[str], db: lastgood.sqlite.C
         await client.close()
 
 
+def _wait_until_idle(report: Report, cluster: LocalCluster) -> None:
+    """Lets the nodes archive the migrations, which have rewritten the whole database several times."""
+    for waited_s in range(0, IDLE_WAIT_S_MAX, IDLE_SAMPLE_S):
+        before_s = sum(map(processor_s, cluster.nodes))
+        time.sleep(IDLE_SAMPLE_S)
+        if sum(map(processor_s, cluster.nodes)) - before_s < IDLE_CORES * IDLE_SAMPLE_S:
+            report.note(f"the nodes were idle after {waited_s} s")
+            return
+    report.note(f"the nodes are still busy after {IDLE_WAIT_S_MAX} s")
+
+
 def run(report: Report, folder: str | None, *, full: bool) -> None:
     with tempfile.TemporaryDirectory(dir=folder) as scratch, local_cluster(folder) as cluster:
         path = Path(scratch) / "shop.db"
@@ -150,6 +165,7 @@ def run(report: Report, folder: str | None, *, full: bool) -> None:
             db = lastgood.sqlite.connect(store, "shop.db")
             asyncio.run(_take_back(report, cluster.endpoints, db))
             db.close()
+            _wait_until_idle(report, cluster)
             _measure(report, "space", lambda: lastgood.sqlite.connect(store, "shop.db", timeout=60))
             db = lastgood.sqlite.connect(store, "shop.db", max_age_s=0.05)
 
