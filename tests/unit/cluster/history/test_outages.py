@@ -16,7 +16,7 @@ from lastgood.requests import GetChanges, ListVersions, LogState
 from lastgood_server.cluster.answer import ProblemError, problem, rfc3339
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.service.rollback.changes import NOT_COMPARED, ChangeReads
-from lastgood_server.node.log.commands import RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import DAY_S, with_gap
 from tests.unit.cluster.service.parts import built
 
@@ -206,3 +206,18 @@ async def test_repair_is_refused_only_if_a_gap_can_hide_a_rollback(cluster_of, i
     complete.is_reachable = False
     with pytest.raises(MissingHistory) if is_in_gap else nullcontext():
         assert await rollbacks(space, 3) == [1]
+
+
+async def test_gap_of_a_closed_and_reopened_room_is_not_skipped(cluster_of):
+    members = cluster_of({"room": 200_000}, count=2)
+    lagging = members.all[1]
+    await with_gap(members, lagging, turns=3)
+    uid = lagging.rig.machine.space("room").uid
+    members.apply(DeleteSpaceOp("room"), CreateSpaceOp("room"))
+    closed_room = lagging.rig.machine.of_versions.key_of(uid)
+    read = partial(lagging.reads.pin_or_before, closed_room, f"lvc:{LVC_IN_GAP}", "linearizable")
+    with pytest.raises(MissingHistory):
+        await read()
+    await members.fill()
+    pinned = await read()
+    assert (pinned.uid, pinned.lvc) == (uid, LVC_IN_GAP)
