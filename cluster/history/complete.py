@@ -26,19 +26,21 @@ from lastgood_server.node.undo.record import MEDIUM_BYTES
 class Missing(NamedTuple):
     """Changes after `low`, up to `high`, that no reachable member has. `is_final`: no other member has them either.
     `is_beginning`: in addition there is nothing older, so the history of the space simply begins at `high`.
-    `has_expired`: it begins there because of the retention limits, not because of a loss."""
+    `has_expired`: it begins there because of the retention limits, not because of a loss. `cause`: why a
+    reachable member could not supply it."""
 
     low: int
     high: int
     is_final: bool
     is_beginning: bool
     has_expired: bool
+    cause: str = ""
 
     @property
     def reason(self) -> str:
         if self.is_final:
             return f"the history before lvc:{self.high} has a gap that no member can fill"
-        return (
+        return self.cause or (
             f"the history before lvc:{self.high} is not on any reachable member; retry when all members are available"
         )
 
@@ -77,36 +79,40 @@ class History:
             return Coverage([], is_final=True, oldest_lvc=low)
         if self._archivist is None or not self._archivist.is_enabled:
             return Coverage([(low, high)], is_final=True)
-        return await self._archivist.coverage(uid, low, high)
+        coverage = await self._archivist.coverage(uid, low, high)
+        return coverage._replace(copy_age_s=self._peers.copy_age_s(uid))
 
-    def mark(self) -> int:
-        """Marks the start of a read, for `missing` and `require`."""
-        return self._peers.mark
+    def mark(self) -> float:
+        """Returns the time at which a read begins, for `missing` and `require`."""
+        return self._peers.now()
 
-    async def missing(self, uid: int, low: int, high: int, mark: int, *, is_local: bool = False) -> Missing | None:
+    async def missing(self, uid: int, low: int, high: int, mark: float, *, is_local: bool = False) -> Missing | None:
         """Returns the newest range between two versions that was unavailable to the read that began at `mark`.
 
         If nothing is missing, the reader concludes that what it did not find was thinned. That is wrong if a member
-        that has the range has failed during the read, or if this node has copied it from such a member since.
+        that has the range has failed during the read, or has copied it since from a member that the reader could not
+        ask. Members report the age of their last copy instead of its time, so their clocks need not agree.
         """
-        holes, is_final, oldest_lvc, is_lost = await self.own_coverage(uid, low, high)
+        holes, is_final, oldest_lvc, is_lost, copy_age_s = await self.own_coverage(uid, low, high)
+        has_archive = self._archivist is not None and self._archivist.is_enabled
         failed_peers = set() if is_local else self._peers.failed_since(mark)
-        if not holes and failed_peers and self._peers.copy_mark > mark and low < high:
+        if (failed_peers or is_local) and copy_age_s <= self._peers.now() - mark:
             holes, is_final = [(low, high)], False
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
                 common_holes = _common(holes, other.holes)
-                if peer in failed_peers and common_holes != holes:
+                has_copied = other.copy_age_s <= self._peers.now() - mark
+                if failed_peers and (peer in failed_peers or has_copied) and common_holes != holes:
                     is_final = False
                     continue
                 holes, oldest_lvc = common_holes, min(oldest_lvc, other.oldest_lvc)
-                is_final &= other.is_final or self._archivist is not None  # without an archive, only the others know
+                is_final &= other.is_final or has_archive  # without an archive, only the others know
         if not holes:
             return None
         is_beginning = is_final and holes[0][1] <= oldest_lvc
         return Missing(*holes[0], is_final, is_beginning, is_beginning and not is_lost)
 
-    async def require(self, space: PinnedVersion, low: int, high: int, mark: int, *, is_local: bool = False) -> None:
+    async def require(self, space: PinnedVersion, low: int, high: int, mark: float, *, is_local: bool = False) -> None:
         """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""
         if (missing := await self.missing(space.uid, low, high, mark, is_local=is_local)) is not None:
             raise MissingHistory(space.space, missing)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -21,6 +22,15 @@ HISTORY_TIMEOUT_S: Final = 120.0  # for a member that is heard: it may have to r
 SILENT_S: Final = 1.0  # how often a request checks that its member is still heard
 PIECE_BYTES: Final = 1 << 20
 SIZE_MAX: Final = 64 << 20  # largest state that is copied
+COPY_SLOTS: Final = 1 << 16  # beyond this number, spaces share the time of their last copy
+
+
+class TooLargeToCopy(ProblemError):
+    """Like the refusal for a state that no member has. `reason` names the member that has this one."""
+
+    def __init__(self, refusal: Answer, reason: str) -> None:
+        super().__init__("outside_window", reason)
+        self.answer, self.reason = refusal, reason
 
 
 class Forwarder(Protocol):
@@ -39,9 +49,10 @@ class PeerHistory:
         self._forwarders: dict[str, Forwarder] = {}
         self._silent: set[str] = set()  # members that fell silent during a request
         self.copied_bytes = 0  # received for the copy of history
-        self.mark = 0  # a logical clock that advances with each failure and each response to the copy of history
-        self.copy_mark = 0  # its value at the last such response
-        self._failure_marks: dict[str, int] = {}
+        self.now = replica.now
+        self._started_s = self.now()
+        self._last_failure_s: dict[str, float] = {}  # by member
+        self._last_copy_s: dict[int, float] = {}  # by uid modulo COPY_SLOTS
 
     @property
     def members(self) -> list[str]:
@@ -53,18 +64,31 @@ class PeerHistory:
         body = await self._ask(peer, messages.OPERATION, messages.ReadHistory(version=messages.VERSION, query=query))
         if body is not None and isinstance(query, messages.COPYING):
             self.copied_bytes += len(body)
-            self.copy_mark = self.mark = self.mark + 1
         response = None if body is None else messages.decode(query, body)
         if body is not None and response is None:
             self._note_failure(peer)
         return response
 
-    def failed_since(self, mark: int) -> set[str]:
+    def failed_since(self, began_s: float) -> set[str]:
         """Returns the members that have neither supplied some requested history nor stated that they lack it."""
-        return {peer for peer, failure_mark in self._failure_marks.items() if failure_mark > mark}
+        return {peer for peer, failure_s in self._last_failure_s.items() if failure_s >= began_s}
 
     def _note_failure(self, peer: str) -> None:
-        self._failure_marks[peer] = self.mark = self.mark + 1
+        self._last_failure_s[peer] = self.now()
+
+    @contextmanager
+    def storing_copy(self, uids: Iterable[int]) -> Iterator[None]:
+        """Encloses each write of copied history to the archive. These writes never overlap."""
+        slots = [uid % COPY_SLOTS for uid in uids]
+        self._last_copy_s |= dict.fromkeys(slots, float("inf"))
+        try:
+            yield
+        finally:
+            self._last_copy_s |= dict.fromkeys(slots, self.now())
+
+    def copy_age_s(self, uid: int) -> float:
+        """Returns a lower bound for the time since this node last stored copied history of a space."""
+        return max(0.0, self.now() - self._last_copy_s.get(uid % COPY_SLOTS, self._started_s))
 
     async def close(self) -> None:
         for forwarder in [*self._forwarders.values()]:
@@ -76,7 +100,7 @@ class PeerHistory:
         `refused`: answer of this node, which does not have that moment. Raises ProblemError if no other node has it, or
         it is too large; the problem names the nearest moments of all nodes. `index`: see `_has_applied`.
         """
-        refusals = [refused]
+        refusals, too_large = [refused], ""
         for peer in self._replica.peers():
             if not await self._has_applied(peer.id, index):
                 self._note_failure(peer.id)
@@ -87,11 +111,17 @@ class PeerHistory:
                 past = await self._fetch(peer.id, space, at, body, live)
                 if past is not None:
                     return past
+            elif answer.status == 200:
+                too_large = (
+                    f"lvc:{body['lvc']} is on member {peer.id} and has {body['size']} bytes, "
+                    f"but the limit for reading a state from another member is {SIZE_MAX}"
+                )
             if is_outside(answer):
                 refusals.append(answer)
             else:
                 self._note_failure(peer.id)
-        raise ProblemError.of(_nearest(space, refusals))
+        nearest = _nearest(space, refusals)
+        raise TooLargeToCopy(nearest, too_large) if too_large else ProblemError.of(nearest)
 
     async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
         """Returns the values of a field before that LVC, from the first member of a release before 0.7.0 that has any.

@@ -73,7 +73,8 @@ class SampleSweep:
 
     async def _of_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
         task = partial(self._archivist.archive.of_samples, gap.uid, work, None)
-        outcome: T | None = await self._archivist.thread.do_gently(task, REST)
+        with self._sweep.peers.storing_copy([gap.uid]):
+            outcome: T | None = await self._archivist.thread.do_gently(task, REST)
         self._sweep.check()
         return outcome
 

@@ -38,7 +38,7 @@ class Sweep:
     """Loop thread only. `index`: a log entry after all listed gaps. `now_ms`: wall time."""
 
     def __init__(self, archivist: Archivist, peers: PeerHistory, bucket: TokenBucket, index: int, now_ms: int) -> None:
-        self.archivist, self._peers, self._bucket = archivist, peers, bucket
+        self.archivist, self.peers, self._bucket = archivist, peers, bucket
         self.index, self._now_ms, self.members = index, now_ms, peers.members
         self.waiting_for: set[str] = set()  # members that may have some of what is left
         self.has_stored = False
@@ -50,7 +50,7 @@ class Sweep:
     def _conditions(self) -> object:
         archive = self.archivist.archive
         runs = archive.changes.opened
-        return runs, runs and runs.gaps.additions, archive.samples.opened, sorted(self._peers.members)
+        return runs, runs and runs.gaps.additions, archive.samples.opened, sorted(self.peers.members)
 
     def check(self) -> None:
         """Raises Interrupted."""
@@ -65,9 +65,9 @@ class Sweep:
         if archive.room.free_bytes <= 0:
             raise Interrupted
         await asyncio.sleep(self._bucket.wait_s())
-        before_bytes = self._peers.copied_bytes
-        response = None if peer in self._failed else await self._peers.query(peer, query)
-        self._bucket.spend(self._peers.copied_bytes - before_bytes)
+        before_bytes = self.peers.copied_bytes
+        response = None if peer in self._failed else await self.peers.query(peer, query)
+        self._bucket.spend(self.peers.copied_bytes - before_bytes)
         if response is None:
             self.fail(peer)
         return response
@@ -108,9 +108,10 @@ class Sweep:
                 undecided.add(peer)
             store = partial(run_copy.store, kind=kind, gaps=wanted, parcel=parcel, compared=self._compared[peer])
             try:
-                if any(parcel) and await self.of_runs(store, 0) > 0:
-                    self.has_stored = True
-                    return True
+                with self.peers.storing_copy(gap.uid for gap in wanted if any(parcel)):
+                    if any(parcel) and await self.of_runs(store, 0) > 0:
+                        self.has_stored = True
+                        return True
             except Rejected as error:
                 self.fail(peer, error)
                 if error.uid:  # the member's other spaces are still of use

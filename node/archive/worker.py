@@ -68,12 +68,13 @@ class Loss(NamedTuple):
 class Coverage(NamedTuple):
     """What a node lacks of a range of versions, newest first. `is_final`: it does not expect to fetch any of that.
     `oldest_lvc`: where its history of the space begins, FOREVER_MS if it has none. `is_lost`: some of it is missing
-    although it has not expired."""
+    although it has not expired. `copy_age_s`: the time since it last stored another member's history of the space."""
 
     holes: list[tuple[int, int]]
     is_final: bool
     oldest_lvc: int = FOREVER_MS
     is_lost: bool = False
+    copy_age_s: float = float("inf")
 
 
 class Archive:

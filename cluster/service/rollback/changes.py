@@ -223,7 +223,7 @@ class ChangeReads:
             dict(sorted(skipped.items())[:CHANGED_MAX]) or msgspec.UNSET,
         )
 
-    async def _missing(self, key: str, low: int, high: int, mark: int) -> Missing | None:
+    async def _missing(self, key: str, low: int, high: int, mark: float) -> Missing | None:
         """Returns a gap between two versions."""
         uid = self._machine.of_versions.uid_of(key)
         missing = None if uid is None else await self._reads.history.missing(uid, low, high, mark)

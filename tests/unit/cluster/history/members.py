@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections import Counter
 from types import SimpleNamespace
@@ -59,7 +60,8 @@ class Member(World):
     # The member is its own replica.
 
     def now(self) -> float:
-        return self.rig.now_ms / 1000
+        """Advances with each call, so that consecutive events have different times, as on a real node."""
+        return self.rig.now_ms / 1000 + next(self.members.clock_reads) / 1e6
 
     def read_barrier(self, then) -> None:
         then(1)
@@ -126,6 +128,7 @@ class Members:
 
     def __init__(self, directory, sizes: dict[str, int], *, seed=0, count=3, level=LEVEL, undo_bytes=0, **options):
         self.directory, self.sizes, self.rng = directory, sizes, random.Random(seed)
+        self.clock_reads = itertools.count()
         self.all = [Member(self, f"n{number + 1}", **options) for number in range(count)]
         self.tamper, self._tasks = lambda args, answer: answer, set()
         self.apply(RaiseLevel(Build(level, "")))

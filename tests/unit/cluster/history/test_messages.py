@@ -19,7 +19,7 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "history-messages.bin"
 GAPS = [Gap(7, 2, 9, 1_000, 2_000)]
 PARCEL = Parcel([(Encoded(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)])
 EXCHANGES = [
-    (messages.GetCoverage(7, 2, 9), Coverage([(3, 5)], True, 1)),
+    (messages.GetCoverage(7, 2, 9), Coverage([(3, 5)], True, 1, copy_age_s=2.5)),
     (messages.GetAuthors(7, 2, 9), {4: Authored(7, 3, 9, 1_000, 2_000)}),
     (messages.GetVersions(7, 9, 2, -1), [VersionRow(9, 1, "write", "tx", 5, 10, 2_000, author=4)]),
     (messages.GetSteps(7, 9, -1, 16), [Back(9, 2_000, "tx", 8, 3, [(0, b"old")], 4)]),

@@ -12,10 +12,15 @@ import pytest
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place, read_placed
 from lastgood.repair.versions import rollbacks
-from lastgood.requests import GetChanges, ListVersions, LogState
+from lastgood.requests import GetChanges, ListVersions, LogState, PostRollbacks
 from lastgood_server.cluster.answer import ProblemError, problem, rfc3339
+from lastgood_server.cluster.history import peers
 from lastgood_server.cluster.history.complete import MissingHistory
+from lastgood_server.cluster.history.messages import GetAuthors
+from lastgood_server.cluster.service.conditions import Moment
+from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.changes import NOT_COMPARED, ChangeReads
+from lastgood_server.cluster.service.rollback.plan import Plan
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import DAY_S, with_gap
 from tests.unit.cluster.service.parts import built
@@ -44,10 +49,11 @@ async def read_or_before(member):
     return (await member.reads.pin_or_before("room", f"lvc:{LVC_IN_GAP}", "linearizable")).lvc
 
 
-async def list_versions(member):
+async def list_versions(member, consistency="linearizable"):
     answers, lvcs = [], []
     while not answers or answers[-1].next:
-        await member.reads.list_versions(ListVersions(space="room", before=min(lvcs, default=None)), answers.append)
+        request = ListVersions(space="room", before=min(lvcs, default=None), consistency=consistency)
+        await member.reads.list_versions(request, answers.append)
         lvcs += [row.lvc for row in answers[-1].body]
     return lvcs
 
@@ -107,6 +113,112 @@ async def test_gap_that_is_filled_after_a_failed_request_is_not_skipped(cluster_
         with pytest.raises(ProblemError, match="not on any reachable member"):
             await read(lagging)
     assert await read(lagging) == expected
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("room_bytes", [5_000, 200_000, 400_000])
+@pytest.mark.parametrize("read", [search, read_or_before, list_versions, changed_by])
+async def test_shared_gap_that_another_member_fills_is_not_skipped(cluster_of, monkeypatch, read, room_bytes, restarts):
+    members = cluster_of({"room": room_bytes})
+    complete, filling, reading = members.all
+    await members.play(3)
+    for member in (filling, reading):
+        await member.stop()
+    await members.play(3)
+    for member in (filling, reading):
+        member.return_by_transfer()
+    await members.play(3)
+    find_missing = reading.reads.history.missing
+
+    async def fill_first(*arguments, **options):
+        monkeypatch.undo()
+        complete.is_reachable = True
+        await filling.filler.tick()
+        complete.is_reachable = False
+        if restarts:
+            await filling.stop()
+            filling.open()
+            await members.wait(1)
+        return await find_missing(*arguments, **options)
+
+    monkeypatch.setattr(reading.reads.history, "missing", fill_first)
+    complete.is_reachable, expected = False, await read(complete)
+    if read is not list_versions:
+        with pytest.raises(ProblemError, match="not on any reachable member"):
+            await read(reading)
+    assert await read(reading) == expected
+
+
+async def test_gap_that_is_filled_during_a_stale_read_is_not_skipped(cluster_of, monkeypatch):
+    members = cluster_of({"room": 20_000})
+    lagging = members.all[2]
+    await with_gap(members, lagging, turns=3)
+    find_missing = lagging.reads.history.missing
+
+    async def fill_first(*arguments, **options):
+        await members.fill()
+        return await find_missing(*arguments, **options)
+
+    monkeypatch.setattr(lagging.reads.history, "missing", fill_first)
+    assert await list_versions(lagging, "stale") == [*range(19, 0, -1)]
+
+
+async def test_thinned_history_is_readable_during_its_copy_while_a_member_is_down(cluster_of, monkeypatch):
+    members = cluster_of({"room": 20_000})
+    unreachable, source, copying = members.all
+    await members.play(12)
+    for seconds in (70, 2 * DAY_S, *[3_600] * 5):
+        await members.wait(seconds)
+    await copying.replace()
+    await members.play(2)
+    unreachable.is_reachable, find_missing = False, copying.reads.history.missing
+
+    async def fill_first(*arguments, **options):
+        await copying.filler.tick()
+        return await find_missing(*arguments, **options)
+
+    monkeypatch.setattr(copying.reads.history, "missing", fill_first)
+    assert await read_or_before(copying) == await read_or_before(source) < LVC_IN_GAP
+    assert copying.peer_history.copied_bytes
+
+
+@pytest.mark.parametrize("read", [search, list_versions, changed_by])
+async def test_node_without_an_archive_reports_the_gap_of_its_only_source(cluster_of, read):
+    members = cluster_of({"room": 20_000})
+    complete, replaced, without_archive = members.all
+    without_archive.archivist._bytes_max = 0
+    await members.play(6)
+    await replaced.replace()
+    await members.play(3)
+    complete.is_reachable = False
+    with pytest.raises(ProblemError, match="not on any reachable member"):
+        await read(without_archive)
+
+
+async def test_state_that_is_too_large_to_copy_is_refused_with_its_size_and_location(cluster_of, monkeypatch):
+    monkeypatch.setattr(peers, "SIZE_MAX", 100_000)
+    members = cluster_of({"room": 200_000}, count=2)
+    await with_gap(members, members.all[1], turns=3)
+    with pytest.raises(MissingHistory, match=r"lvc:9 is on member n1 and has 200000 bytes, .* is 100000"):
+        await read_or_before(members.all[1])
+
+
+async def test_rollback_by_author_is_incomplete_if_the_request_for_authors_fails(cluster_of):
+    members = cluster_of({"room": 20_000}, count=2)
+    lagging = members.all[1]
+    await with_gap(members, lagging, turns=3)
+    ask = Ask(PostRollbacks(prefix="room"), Moment(at_ms=members.versions["room"][3].at_ms), by="deploy")
+
+    async def incomplete_spaces():
+        plan = Plan(lagging.reads, SimpleNamespace(memory=lagging.reads.memory), ask, machine=lagging.rig.machine)
+        await plan.make()
+        return plan.incomplete
+
+    assert not await incomplete_spaces()
+    members.tamper = lambda args, answer: (
+        UNREACHABLE if isinstance(getattr(args, "query", None), GetAuthors) else answer
+    )
+    assert await incomplete_spaces() == {"room"}
 
 
 async def test_log_does_not_continue_on_a_member_with_a_wider_gap(cluster_of):

@@ -35,7 +35,9 @@ def test_the_first_who_has_it_is_believed(then):
             assert args.at == "lvc:7"
             reply(Answer(200, {"data": then[args.offset : args.offset + args.length], "uid": space.uid, "lvc": 7}))
 
-    replica = SimpleNamespace(linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id="n2"), SimpleNamespace(id="n3")])
+    replica = SimpleNamespace(
+        now=lambda: 0.0, linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id="n2"), SimpleNamespace(id="n3")]
+    )
     past = asyncio.run(PeerHistory(replica, lambda: SimpleNamespace(call=call)).find("room", "lvc:7", live, GONE))
     assert (past.lvc, past.epoch, past.size) == (7, 1, len(then))
     pages = {at: now[at * PAGE : (at + 1) * PAGE].ljust(PAGE, b"\0") for at in range(2)} | past.pages
@@ -63,7 +65,9 @@ def test_the_first_who_has_it_is_believed(then):
 )
 def test_the_nearest_moments_are_those_of_all_nodes(others, near):
     answers = {f"n{number}": answer for number, answer in enumerate(others, 2)}
-    replica = SimpleNamespace(linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in answers])
+    replica = SimpleNamespace(
+        now=lambda: 0.0, linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in answers]
+    )
     peers = SimpleNamespace(call=lambda peer, op, args, reply: reply(answers[peer]))
     with pytest.raises(ProblemError) as refused:
         asyncio.run(PeerHistory(replica, lambda: peers).find("room", "lvc:200", None, GONE))
@@ -76,7 +80,9 @@ def test_a_space_reaches_back_as_far_as_on_any_node():
         "n2": Answer(200, {"change": "5", "second": "2", "minute": None, "hour": None, "day": None}),
         "n3": problem("not_found", "it has no archive"),
     }
-    replica = SimpleNamespace(linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in answers])
+    replica = SimpleNamespace(
+        now=lambda: 0.0, linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in answers]
+    )
     peers = SimpleNamespace(call=lambda peer, op, args, reply: reply(answers[peer]))
     here = Reach("5", "4", "3", None, None)
     assert asyncio.run(PeerHistory(replica, lambda: peers).reach("room", here)) == Reach("5", "2", "3", None, None)
@@ -92,7 +98,9 @@ def test_a_node_that_lags_is_not_asked_about_a_time_or_a_space_that_it_has_not_r
             asked.append((peer, op))
             reply(GONE)
 
-    replica = SimpleNamespace(linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in applied])
+    replica = SimpleNamespace(
+        now=lambda: 0.0, linked=["n2", "n3"], peers=lambda: [SimpleNamespace(id=name) for name in applied]
+    )
     replica.release_of = lambda peer: (0, 6, 0)
     history = PeerHistory(replica, lambda: SimpleNamespace(call=call))
     with pytest.raises(ProblemError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,7 +28,7 @@ def digest(content: bytes) -> bytes:
 
 async def give_up_gaps(archivist: Archivist, now_ms: int) -> None:
     """Looks for other members that could fill the gaps, and finds none."""
-    sweep = Sweep(archivist, SimpleNamespace(members=[]), None, 0, now_ms)
+    sweep = Sweep(archivist, SimpleNamespace(members=[], storing_copy=nullcontext), None, 0, now_ms)
     await sweep.fill_changes(Kind.CHANGES)
     await SampleSweep(sweep, {}).run()
 
