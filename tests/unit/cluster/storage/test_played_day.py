@@ -10,6 +10,7 @@ import asyncio
 import random
 import re
 import sqlite3
+import time
 from bisect import bisect_right
 from collections import Counter
 from pathlib import Path
@@ -86,7 +87,7 @@ class Node:
             work_s=lambda: 0.0, wall_ms=lambda: service.wall_ms,
         )  # fmt: skip
         replica = SimpleNamespace(
-            configuration=(), state_invalid=False, installing=False, job_running=False, now=lambda: 0.0,
+            configuration=(), state_invalid=False, installing=False, job_running=False, now=time.monotonic,
             read_barrier=lambda then: then(1), peers=lambda: [node for node in service.nodes if node is not self],
             linked=["n1", "n2", "n3", "n4"], leader=None, hears=lambda peer: True,
         )  # fmt: skip
