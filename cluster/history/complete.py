@@ -86,6 +86,9 @@ class History:
         """Returns the time at which a read begins, for `missing` and `require`."""
         return self._peers.now()
 
+    def has_copied_since(self, uid: int, mark: float) -> bool:
+        return self._peers.copy_age_s(uid) <= self._peers.now() - mark
+
     async def missing(self, uid: int, low: int, high: int, mark: float, *, is_local: bool = False) -> Missing | None:
         """Returns the newest range between two versions that was unavailable to the read that began at `mark`.
 
@@ -98,6 +101,7 @@ class History:
         failed_peers = set() if is_local else self._peers.failed_since(mark)
         if (failed_peers or is_local) and copy_age_s <= self._peers.now() - mark:
             holes, is_final = [(low, high)], False
+        peer_expects_more = False
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
                 common_holes = _common(holes, other.holes)
@@ -106,7 +110,9 @@ class History:
                     is_final = False
                     continue
                 holes, oldest_lvc = common_holes, min(oldest_lvc, other.oldest_lvc)
-                is_final &= other.is_final or has_archive  # without an archive, only the others know
+                peer_expects_more |= not other.is_final
+        if peer_expects_more and not has_archive and self._peers.failed_since(mark):
+            is_final = False  # without an archive, only the others know
         if not holes:
             return None
         is_beginning = is_final and holes[0][1] <= oldest_lvc

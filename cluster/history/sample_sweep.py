@@ -73,10 +73,13 @@ class SampleSweep:
 
     async def _of_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
         task = partial(self._archivist.archive.of_samples, gap.uid, work, None)
-        with self._sweep.peers.storing_copy([gap.uid]):
-            outcome: T | None = await self._archivist.thread.do_gently(task, REST)
+        outcome: T | None = await self._archivist.thread.do_gently(task, REST)
         self._sweep.check()
         return outcome
+
+    async def _store(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
+        with self._sweep.peers.storing_copy([gap.uid]):
+            return await self._of_samples(gap, work)
 
     async def _ask(self, peer: str, gaps: list[Gap], *, with_rows: bool) -> Any:
         query = messages.GetSamples(self._sweep.index, gaps, self._archivist.passes.horizon_ms, with_rows)
@@ -115,7 +118,7 @@ class SampleSweep:
         return True
 
     async def _close(self, hole: Gap, *, is_filled: bool) -> None:
-        await self._of_samples(hole, partial(sample_copy.close, hole=hole, is_filled=is_filled))
+        await self._store(hole, partial(sample_copy.close, hole=hole, is_filled=is_filled))
         if not is_filled:
             await self._archivist.thread.do(partial(self._archivist.archive.give_up, hole, Kind.SAMPLES))
 
@@ -125,17 +128,17 @@ class SampleSweep:
         if offer.has_rows and not is_bridged:
             ((sent, _),) = await self._ask(peer, [hole], with_rows=True) or [(None, False)]
             if sent is not None and sent.rows:
-                return await self._of_samples(hole, partial(sample_copy.add_rows, hole=hole, offer=sent))
+                return await self._store(hole, partial(sample_copy.add_rows, hole=hole, offer=sent))
             self._sweep.fail(peer)
             return True
         if (upper := await self._archivist.state_of(hole.uid, hole.high)) is None:
             return False
         upper = upper._replace(at_ms=hole.until_ms)
         if is_bridged:
-            return await self._of_samples(hole, partial(sample_copy.open_up, hole=hole, upper=upper))
+            return await self._store(hole, partial(sample_copy.open_up, hole=hole, upper=upper))
         if (older := await self._fetch_state(peer, upper, offer)) is None:
             return True
-        return await self._of_samples(hole, partial(sample_copy.add_bridge, upper=upper, older=older, offer=offer))
+        return await self._store(hole, partial(sample_copy.add_bridge, upper=upper, older=older, offer=offer))
 
     async def _fetch_state(self, peer: str, upper: StateRef, offer: Offer) -> StateRef | None:
         """Copies the pages in which a peer's sample differs from this node's. Raises Rejected."""

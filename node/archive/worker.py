@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -223,10 +223,14 @@ class Archive:
         span, unknown = Gap(uid, low, high), Coverage([(low, high)], is_final=False)
 
         def look(runs: Runs) -> Coverage:
+            nonlocal unknown
             if self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span):
                 needs_samples = f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}"
                 first = runs.run(uid, "lvc <= ? ORDER BY lvc DESC", low)
                 if runs.run(uid, needs_samples, first.lvc if first and first.last > low else low, high):
+                    # Split at the holes between runs, so that each part's authors can come from another member.
+                    edges = sorted({low, high, *(lvc for hole in runs.holes(uid, low, high) for lvc in hole[1:3])})
+                    unknown = unknown._replace(holes=[*pairwise(edges)][::-1])
                     return unknown
             holes, oldest = [hole[1:3] for hole in runs.holes(uid, low, high)], runs.run(uid, "true ORDER BY lvc")
             is_listed = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high

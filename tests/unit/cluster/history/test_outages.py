@@ -35,6 +35,24 @@ async def body_of(handler, request):
     return answers[0].body
 
 
+async def age_two_days(members):
+    for seconds in (70, 2 * DAY_S):
+        await members.wait(seconds)
+    await members.play(2)
+    for _ in range(5):
+        await members.wait(3_600)
+
+
+async def with_shared_gap(members, lagging_members, seconds=7):
+    await members.play(3)
+    for member in lagging_members:
+        await member.stop()
+    await members.play(3, seconds)
+    for member in lagging_members:
+        member.return_by_transfer()
+    await members.play(3)
+
+
 async def search(member):
     live = pinned = await member.reads.pin("room", None, "linearizable")
     changes = []
@@ -121,13 +139,7 @@ async def test_gap_that_is_filled_after_a_failed_request_is_not_skipped(cluster_
 async def test_shared_gap_that_another_member_fills_is_not_skipped(cluster_of, monkeypatch, read, room_bytes, restarts):
     members = cluster_of({"room": room_bytes})
     complete, filling, reading = members.all
-    await members.play(3)
-    for member in (filling, reading):
-        await member.stop()
-    await members.play(3)
-    for member in (filling, reading):
-        member.return_by_transfer()
-    await members.play(3)
+    await with_shared_gap(members, [filling, reading])
     find_missing = reading.reads.history.missing
 
     async def fill_first(*arguments, **options):
@@ -167,8 +179,7 @@ async def test_thinned_history_is_readable_during_its_copy_while_a_member_is_dow
     members = cluster_of({"room": 20_000})
     unreachable, source, copying = members.all
     await members.play(12)
-    for seconds in (70, 2 * DAY_S, *[3_600] * 5):
-        await members.wait(seconds)
+    await age_two_days(members)
     await copying.replace()
     await members.play(2)
     unreachable.is_reachable, find_missing = False, copying.reads.history.missing
@@ -219,6 +230,56 @@ async def test_rollback_by_author_is_incomplete_if_the_request_for_authors_fails
         UNREACHABLE if isinstance(getattr(args, "query", None), GetAuthors) else answer
     )
     assert await incomplete_spaces() == {"room"}
+
+
+@pytest.mark.parametrize("room_bytes", [5_000, 200_000, 400_000])
+async def test_step_across_a_gap_is_not_used_after_a_copy_of_thinned_history(cluster_of, monkeypatch, room_bytes):
+    members = cluster_of({"room": room_bytes}, count=2)
+    lagging = members.all[1]
+    await with_gap(members, lagging, turns=5, seconds=3_700)
+    await age_two_days(members)
+    until_hole = lagging.reads.history.until_hole
+
+    async def fill_first(uid, steps):
+        if any(step.lvc < LVC_IN_GAP < step.newer_lvc for step in steps):
+            await lagging.filler.tick()
+        return await until_hole(uid, steps)
+
+    monkeypatch.setattr(lagging.reads.history, "until_hole", fill_first)
+    assert {*await lagging.walk("room", "stale")} >= {9, 11, 13, 15}
+
+
+async def test_authors_of_a_large_room_are_complete_if_each_member_has_a_different_gap(cluster_of):
+    members = cluster_of({"room": 400_000})
+    for member in members.all:
+        await with_gap(members, member, turns=2)
+    for member in members.all:
+        assert await member.authors("room") == members.authors("room")
+
+
+async def test_sweep_that_copies_nothing_does_not_invalidate_a_read(cluster_of):
+    members = cluster_of({"room": 400_000}, age_ms_max=1_000 * DAY_S)
+    unreachable, other, reading = members.all
+    await members.play(6)
+    await age_two_days(members)
+    await with_shared_gap(members, [other, reading], seconds=61)
+    unreachable.is_reachable, history = False, reading.reads.history
+    await members.fill()
+    await members.wait(16)
+    mark = history.mark()
+    await members.fill()
+    assert (await history.missing(reading.rig.machine.space("room").uid, 1, 2, mark)).has_expired
+
+
+async def test_node_without_an_archive_reaches_expired_history_while_a_member_has_a_gap(cluster_of):
+    members = cluster_of({"room": 20_000}, age_ms_max=1_000 * DAY_S)
+    complete, replaced, without_archive = members.all
+    without_archive.archivist._bytes_max = 0
+    await members.play(6)
+    await age_two_days(members)
+    await replaced.replace()
+    await members.play(1)
+    assert await list_versions(without_archive) == await list_versions(complete)
 
 
 async def test_log_does_not_continue_on_a_member_with_a_wider_gap(cluster_of):
@@ -280,11 +341,7 @@ async def test_expired_history_is_not_a_gap_while_another_space_is_being_copied(
     members = cluster_of({"room": 20_000, "other": 900}, age_ms_max=1_000 * DAY_S)
     unreachable, _, copying = members.all
     await members.play(3)
-    for seconds in (70, 2 * DAY_S):
-        await members.wait(seconds)
-    await members.play(2)
-    for _ in range(5):
-        await members.wait(3_600)
+    await age_two_days(members)
     del members.sizes["room"]
     await with_gap(members, copying)
     unreachable.is_reachable, history = False, copying.reads.history
