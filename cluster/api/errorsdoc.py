@@ -51,8 +51,9 @@ ADVICE: Final[dict[str, str]] = {
     "internal": "Check the node's log. Read the state before retrying a write.",
     "no_leader": "Wait for the `Retry-After` interval, or try another node.",
     "installing": (
-        "The node is receiving a snapshot transfer (see `lastgood transfers`), or its sandbox process crashed while "
-        "handling the request. Wait for the `Retry-After` interval, or try another node."
+        "The node is receiving a snapshot transfer (see `lastgood transfers`), it has fallen behind because its "
+        "disk is full, or its sandbox process crashed while handling the request. "
+        "Wait for the `Retry-After` interval, or try another node."
     ),
     "unknown_outcome": "Retry with the same `Idempotency-Key`. The request is applied at most once.",
     "storage_full": (

@@ -421,6 +421,7 @@ class ConsensusCore(CoreState):
         if isinstance(found, Deliver):
             if not self._have_room_for(found.entries):
                 self.stats["append_without_room"] += 1
+                self.append_refused_at = self.io.now()
                 # A follower without disk space stops acknowledging, but counts as alive.
                 return self.on_heartbeat(peer, message)
             about.verified = found.verified

@@ -35,6 +35,7 @@ class CoreState:
         # The machine's state is invalid: this node applies nothing to it, does not answer from it, and does not lead.
         self.state_invalid = state_invalid
         self.full = False  # no command that takes disk space can be applied: another node should lead
+        self.append_refused_at = float("-inf")  # when it last had no disk space for the leader's entries
         self.news: News | None = None  # report about this node; sent to the leader with the next acknowledgement
         self._term_opened = (0, 0)  # term and index of the command of `open_term`
 

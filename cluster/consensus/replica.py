@@ -15,7 +15,7 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from lastgood_server.cluster.consensus.core import EVERYDAY, ConsensusCore
-from lastgood_server.cluster.consensus.engine import RaftRole
+from lastgood_server.cluster.consensus.engine import DISK_FULL_RETRY_MAX_S, RaftRole
 from lastgood_server.cluster.consensus.frames import HALT_RELEASE, NOTES, NOTES_LEVEL
 from lastgood_server.cluster.consensus.guard import check_installed
 from lastgood_server.cluster.consensus.network import Address, RaftNetwork, addresses_of
@@ -309,6 +309,11 @@ class Replica:
     def halted_at(self) -> int:
         """Entry that this node can't apply, or 0. Meanwhile it votes and stores entries, but proposes no writes."""
         return self.core.applier.halted_at
+
+    @property
+    def refuses_appends(self) -> bool:
+        """True while this node falls behind the leader for lack of disk space."""
+        return self.role == "follower" and self.now() - self.core.append_refused_at < 2 * DISK_FULL_RETRY_MAX_S
 
     def halt_at(self, index: int) -> None:
         """Applies nothing from that entry on; with 0 it goes on."""

@@ -13,10 +13,12 @@ from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 import lastgood
 from lastgood.errors import StorageFull, UnknownOutcome
+from lastgood.requests import GetData
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask
@@ -172,6 +174,25 @@ async def test_what_is_deleted_during_an_update_makes_room_when_it_is_confirmed(
                     except (StorageFull, UnknownOutcome):
                         await asyncio.sleep(0.2)
     assert small_disks.running() == small_disks.ids
+
+
+@pytest.mark.slow
+async def test_follower_with_a_full_disk_refers_reads_to_other_nodes(small_disks: LocalCluster) -> None:
+    leader = await eventually(small_disks.leader, "no leader was elected")
+    full, *others = sorted(small_disks.nodes, key=lambda node: node.id == leader)
+    content = os.urandom(200_000)
+    async with lastgood.connect([node.http for node in others]) as store:
+        room = await store.space("room", create=True)
+        await asyncio.to_thread(take_all, full.data)
+        await eventually(lambda: (ask(full.http, "/readyz") or [0])[0] == 503, "the full disk was not noticed")
+        await room.write(0, content)
+        async with lastgood.connect([node.http for node in (full, *others)]) as reader:
+            assert (await reader.door.ask(GetData(space="room"))).body == content
+        async with aiohttp.ClientSession() as http, http.get(f"{full.http}/v1/spaces/room/data") as response:
+            assert response.status == 503 and "disk is full; try another node" in await response.text()
+        os.unlink(f"{full.data}/foreign")
+        async with lastgood.connect([full.http]) as reader:
+            assert await (await reader.space("room")).read() == content
 
 
 @pytest.mark.parametrize("mount", [mount_xfs], ids=["xfs"])

@@ -30,6 +30,7 @@ log = get_log("cluster.service")
 Work = Callable[[], None]
 JOB_POLL_S: Final = 0.002  # interval at which reads check whether a long entry is completely applied
 INSTALL_POLL_S: Final = 0.1  # interval at which a ReadIndex round checks whether an install has begun
+DISK_FULL_WAIT_S: Final = 2.5  # long enough for a checkpoint to free disk space, if it can
 
 
 @dataclass(slots=True)
@@ -95,9 +96,10 @@ class Barrier:
         round_.timer = asyncio.get_running_loop().call_later(min(INSTALL_POLL_S, left_s), self._check_round, round_)
 
     def _check_round(self, round_: _Round) -> None:
-        """Ends the round if an install has begun meanwhile, or time is over."""
+        """Ends the round if an install has begun meanwhile, a full disk keeps this node behind, or time is over."""
         left_s = round_.until_s - self._replica.now()
-        if left_s <= 0 or self._replica.installing:
+        waited_s = self._config.request_timeout_ms / 1000 - left_s
+        if left_s <= 0 or self._replica.installing or (waited_s >= DISK_FULL_WAIT_S and self._replica.refuses_appends):
             self._end_round(round_, None)
         else:
             self._check_later(round_, left_s)
@@ -130,6 +132,9 @@ class Barrier:
             return problem("installing", "this node is receiving a snapshot transfer; try another node or a stale read")
         if self._replica.halted_at:
             return problem("installing", f"this node {halted_text(self._replica.halted_at)}")
+        if self._replica.refuses_appends and self._replica.leader is not None:
+            detail = "this node is behind the leader because its disk is full; try another node or a stale read"
+            return problem("installing", detail)
         return problem("no_leader", "no quorum confirmed a leader in time")
 
     def _add_ready(self, reads: list[tuple[Work, Reply]]) -> None:

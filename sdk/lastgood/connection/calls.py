@@ -434,7 +434,8 @@ class Calls:
             call.leaderless_since = None
         elif call.leaderless_since is None:
             call.leaderless_since = now
-        elif now - call.leaderless_since >= self._leaderless_s and not call.maybe:
+        elif now - call.leaderless_since >= self._leaderless_s and not call.maybe and call.attempts > self._nodes():
+            # The number of attempts matters because one lagging node can take all that time to refuse twice.
             self._settle(call, error)
             return
         self._retry_later(call, error, now)

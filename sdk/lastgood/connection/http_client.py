@@ -290,9 +290,9 @@ class HttpClient:
             attempts += 1
             now = loop.time()
             delay = min(0.5, 0.03 * 2 ** min(attempts, 5)) * (0.5 + self._chance.random() / 2)
-            silent = not answered and attempts >= len(self._endpoints)
-            useless = (silent or isinstance(last, NoLeader)) and now - led_at >= self._timing.unreachable_s
-            if useless and not maybe:
+            useless = (not answered or isinstance(last, NoLeader)) and now - led_at >= self._timing.unreachable_s
+            # Every node is asked first, because one that lags can take all that time to refuse.
+            if useless and not maybe and attempts >= len(self._endpoints):
                 raise _final(last, maybe)
             is_last = now + delay >= deadline
             if not is_last or not all(task.done() for task in course.tasks):

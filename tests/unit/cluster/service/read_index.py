@@ -15,7 +15,7 @@ class Replica:
     """Confirms nothing until `confirm` is called."""
 
     configuration = ()
-    state_invalid = job_running = installing = False
+    state_invalid = job_running = installing = refuses_appends = False
     halted_at = 0
 
     def __init__(self):

@@ -237,6 +237,16 @@ def test_sse_lines() -> None:
     assert [got for line in lines if (got := parser.feed(line))] == [("7", "{\n}"), ("7", "1")]
 
 
+def test_late_refusals_by_a_lagging_node_lead_to_another_node() -> None:
+    calls, slot = Calls(limits=Limits(), chance=random.Random(1), leaderless_s=10.0, nodes=lambda: 3), Slot()
+    calls.submit(Call("getData", GetData(space="a"), decode, slot, 300, 30.0, False))
+    for sent_s in (0.0, 11.0):
+        ((number, _, _),) = calls.take(1, sent_s)
+        calls.answered(number, 503, refusal("no_leader"), sent_s + 10)
+        calls.tick(sent_s + 11)
+    assert not slot.done() and calls.rotate and calls.take(2, 22.0)
+
+
 def test_without_a_leader_only_a_call_that_may_have_happened_waits_for_its_deadline() -> None:
     calls = Calls(limits=Limits(), chance=random.Random(1), leaderless_s=3.0)
     sure, maybe = Slot(), Slot()

@@ -13,6 +13,7 @@ from aiohttp import web
 
 import lastgood
 from lastgood.connection.http_client import Body
+from lastgood.requests import GetData
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
@@ -102,6 +103,25 @@ async def test_no_more_reads_are_under_way_than_a_node_sends_at_a_time(cluster: 
         await asyncio.gather(*(room.read(0, LONG) for _ in range(80)))
     await node.stop()
     assert node.most == 64
+
+
+async def test_late_refusal_by_a_lagging_node_does_not_end_a_read(cluster: FakeCluster, nodes: list[FakeNode]) -> None:
+    class Lagging(FakeNode):
+        refusals = 0
+
+        async def _read(self, request: web.Request) -> web.Response:
+            await asyncio.sleep(0.1)
+            self.refusals += 1
+            return web.json_response({"code": "no_leader", "status": 503, "detail": "timed out"}, status=503)
+
+    async with lastgood.connect(nodes[0].url) as store:
+        await (await store.space("room", create=True)).write(0, b"there")
+    lagging = Lagging(cluster, len(nodes))
+    await lagging.start()
+    async with lastgood.connect([lagging.url, nodes[0].url], unreachable_s=0.05) as store:
+        assert (await store.door.ask(GetData(space="room"))).body == b"there"
+    await lagging.stop()
+    assert lagging.refusals == 1
 
 
 async def test_a_body_that_is_sent_again_is_sent_from_its_beginning() -> None:
