@@ -12,27 +12,20 @@ import pytest
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place, read_placed
 from lastgood.repair.versions import rollbacks
-from lastgood.requests import GetChanges, ListVersions, LogState, PostRollbacks
-from lastgood_server.cluster.answer import ProblemError, problem, rfc3339
+from lastgood.requests import LogState, PostRollbacks
+from lastgood_server.cluster.answer import ProblemError, problem
 from lastgood_server.cluster.history import peers
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.history.messages import GetAuthors
 from lastgood_server.cluster.service.conditions import Moment
 from lastgood_server.cluster.service.rollback.ask import Ask
-from lastgood_server.cluster.service.rollback.changes import NOT_COMPARED, ChangeReads
 from lastgood_server.cluster.service.rollback.plan import Plan
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import DAY_S, with_gap
-from tests.unit.cluster.service.parts import built
+from tests.unit.cluster.history.readers import body_of, changed_by, list_versions, search
 
 UNREACHABLE = problem("no_leader", "the connection was lost")
 LVC_IN_GAP = 9
-
-
-async def body_of(handler, request):
-    answers = []
-    await handler(request, answers.append)
-    return answers[0].body
 
 
 async def age_two_days(members):
@@ -53,40 +46,8 @@ async def with_shared_gap(members, lagging_members, seconds=7):
     await members.play(3)
 
 
-async def search(member):
-    live = pinned = await member.reads.pin("room", None, "linearizable")
-    changes = []
-    while pinned.lvc:
-        steps = await member.reads.back_from(pinned, steps_max=2)
-        changes += [(step.newer_lvc, step.newer_ms, step.author) for step in steps]
-        pinned = await member.reads.step_back_to(live, steps[-1].lvc, "linearizable")
-    return changes
-
-
 async def read_or_before(member):
     return (await member.reads.pin_or_before("room", f"lvc:{LVC_IN_GAP}", "linearizable")).lvc
-
-
-async def list_versions(member, consistency="linearizable"):
-    answers, lvcs = [], []
-    while not answers or answers[-1].next:
-        request = ListVersions(space="room", before=min(lvcs, default=None), consistency=consistency)
-        await member.reads.list_versions(request, answers.append)
-        lvcs += [row.lvc for row in answers[-1].body]
-    return lvcs
-
-
-async def changed_by(member):
-    async def no_diffs(spaces):
-        return [NOT_COMPARED] * len(spaces)
-
-    changes = built(ChangeReads, member.parts, member.reads, SimpleNamespace())
-    changes._diffs = no_diffs  # they need a sandbox process
-    since = rfc3339(member.members.versions["room"][3].at_ms)
-    report = await body_of(changes.get_changes, GetChanges(prefix="room", since=since, changed_by="game"))
-    if report.incomplete:
-        raise ProblemError("outside_window", report.incomplete["room"])
-    return report
 
 
 @pytest.mark.parametrize("failed_requests", [1, 2, 3])
