@@ -16,7 +16,7 @@ from lastgood.requests import LogState, PostRollbacks
 from lastgood_server.cluster.answer import ProblemError, problem
 from lastgood_server.cluster.history import peers
 from lastgood_server.cluster.history.complete import MissingHistory
-from lastgood_server.cluster.history.messages import GetAuthors
+from lastgood_server.cluster.history.messages import GetAuthors, GetSamples
 from lastgood_server.cluster.service.conditions import Moment
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.plan import Plan
@@ -351,3 +351,18 @@ async def test_gap_of_a_closed_and_reopened_room_is_not_skipped(cluster_of):
     await members.fill()
     pinned = await read()
     assert (pinned.uid, pinned.lvc) == (uid, LVC_IN_GAP)
+
+
+async def test_samples_that_are_copied_after_the_changes_also_invalidate_a_read(cluster_of):
+    members = cluster_of({"room": 400_000}, count=2)
+    lagging = members.all[1]
+    await with_gap(members, lagging, turns=3)
+    members.tamper = lambda args, answer: UNREACHABLE if isinstance(args.query, GetSamples) else answer
+    await members.fill()
+    members.tamper, history = lambda _, answer: answer, lagging.reads.history
+    await members.wait(16)
+    find_missing = partial(history.missing, lagging.rig.machine.space("room").uid, 7, LVC_IN_GAP, is_local=True)
+    mark = history.mark()
+    assert await members.fill() == ["complete"] * 2
+    assert await find_missing(mark) is not None
+    assert await find_missing(history.mark()) is None

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.cluster.service.pace import TICK_S
-from lastgood_server.cluster.service.reading.barrier import behind_barrier
+from lastgood_server.cluster.service.reading.barrier import DISK_FULL_WAIT_S, INSTALL_POLL_S, behind_barrier
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 pytestmark = pytest.mark.promise(of="durability")
@@ -179,3 +179,15 @@ async def test_decorated_and_awaited_reads_need_confirmation_too():
     responses.append(await barrier.passed("linearizable"))
     assert [response.body["code"] for response in responses] == ["no_leader", "no_leader"]
     assert await barrier.passed("stale") is None
+
+
+async def test_follower_with_a_full_disk_refuses_a_read_before_the_request_timeout():
+    replica = Replica()
+    replica.now, replica.leader, replica.refuses_appends = lambda: 0.0, "n2", True
+    answered = reading(replica)
+    await asked(replica)
+    await asyncio.sleep(2 * INSTALL_POLL_S)
+    assert not answered.done(), "a checkpoint may still free disk space"
+    replica.now = lambda: DISK_FULL_WAIT_S
+    answer = await asyncio.wait_for(answered, WAIT_S)
+    assert answer.body["code"] == "installing" and "disk is full" in answer.body["detail"]
