@@ -1,7 +1,7 @@
 # Three nodes with certificates and tokens, which the first start makes. HTTP is published at LASTGOOD_HOST, an address of
 # this machine. The usual one, loopback, keeps out neither its other users nor, before Docker 28, its neighbours.
 x-node: &node
-  image: &image ${LASTGOOD_IMAGE:-lastgood:0.7.0}
+  image: &image ${LASTGOOD_IMAGE:-lastgood:0.8.0}
   networks: [lastgood]
   # Docker also restarts a node that must not go on (exit status 2 or 70): ever more rarely, and it ends at once.
   restart: unless-stopped

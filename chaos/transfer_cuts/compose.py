@@ -2,7 +2,7 @@
 
     python -m lastgood_server.chaos.transfer_cuts.compose [--seconds 60]
 
-Needs root, a Docker engine, compose, and the image (docker build -t lastgood:0.7.0 .); without, exits 5 and says so.
+Needs root, a Docker engine, compose, and the image (docker build -t lastgood:0.8.0 .); without, exits 5 and says so.
 The transfer links are cut by a rule of the DOCKER-USER chain, one way; rules beside it count what they carry.
 """
 
@@ -30,7 +30,7 @@ from lastgood_server.tools.localfiles import Secrets
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROJECT: Final = "lastgood-partition"
-IMAGE: Final = "lastgood:0.7.0"
+IMAGE: Final = "lastgood:0.8.0"
 NODES: Final = {f"n{number}": f"https://127.0.0.1:{7800 + number}" for number in (1, 2, 3)}
 SECRETS: Final = "/etc/lastgood/secrets"
 CREDENTIALS: Final = ("ca.pem", "admin.token")

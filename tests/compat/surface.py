@@ -80,7 +80,9 @@ def lost(old: dict[str, Any]) -> list[str]:
         if words not in known:
             gone.append(f"command {words}")
         else:
-            gone += [f"command {words} {option}" for option in options if option not in known[words]]
+            # Records are read from help screens, where a line can break after a hyphen within an option's name.
+            complete_options = [option for option in options if not option.endswith("-")]
+            gone += [f"command {words} {option}" for option in complete_options if option not in known[words]]
     return gone
 
 

@@ -21,7 +21,7 @@ from tests.compat.random_log import RandomLog
 from tests.compat.releases import environ_of
 from tests.compat.replay import Replay
 
-RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0"}  # by feature level
+RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0", 7: "0.7.0"}  # by feature level
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
 

@@ -32,17 +32,22 @@ ROOT = Path(__file__).resolve().parents[2]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
 COPIES = sorted(path for client in TODAY for path in ROOT.glob(f"tests/compat/*/clients/{client.name}"))
-RELEASED = sorted({path.read_bytes(): path for path in COPIES}.values())
+RELEASED = sorted(set({path.read_bytes(): path for path in (*COPIES, *TODAY)}.values()) - set(TODAY))
 # Tests of behaviour that was added after 0.5.0 also run with each later released client that differs from today's.
 SINCE_0_6 = list({path.read_bytes(): path for path in (*RELEASED, *TODAY) if path.parts[-3] != "bd6bc719"}.values())
+SINCE_0_7 = [path for path in SINCE_0_6 if path.parts[-3] != "af03e685"]
 GO_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == GO.suffix]
 JAVASCRIPT_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == JAVASCRIPT.suffix]
 NAMES = (f"room-{number}" for number in itertools.count(1))
 LOAD, SAVE = "^GET .*/state", "^PUT .*/state"
 
 
+def client_id(path: Path) -> str:
+    return f"{path.parts[-3]}{path.suffix}"
+
+
 def clients(*paths: Path):
-    return pytest.mark.parametrize("command", paths, indirect=True, ids=lambda path: f"{path.parts[-3]}{path.suffix}")
+    return pytest.mark.parametrize("command", paths, indirect=True, ids=client_id)
 
 
 def build(client: Path, source: str, tmp_path: Path) -> list:
@@ -405,10 +410,11 @@ SAVE_MANY, LIST = "^POST /v1/states", "^GET /v1/states"
 
 
 def only(client: Path):
-    return pytest.mark.parametrize("back_end_command", [client], indirect=True, ids=[client.suffix])
+    paths = [path for path in SINCE_0_7 if path.suffix == client.suffix]
+    return pytest.mark.parametrize("back_end_command", paths, indirect=True, ids=client_id)
 
 
-@pytest.fixture(params=TODAY, ids=lambda path: path.suffix)
+@pytest.fixture(params=SINCE_0_7, ids=client_id)
 def back_end_command(request, built):
     return built(request.param, "back_end")
 

@@ -208,7 +208,7 @@ def test_the_policy_admits_only_images_that_were_checked(
     env = cel.NewEnv(variables=variables, functions=functions)
     spec = yaml.safe_load((FOLDER / "policy/images.yaml").read_text())["spec"]
     data = {
-        "images": {"containers": [], "initContainers": []} | {place: ["lastgood:0.7.0"]},
+        "images": {"containers": [], "initContainers": []} | {place: ["lastgood:0.8.0"]},
         "attestors": {one["name"]: one["name"] for one in spec["attestors"]},
         "attestations": {one["name"]: one["name"] for one in spec["attestations"]},
     }

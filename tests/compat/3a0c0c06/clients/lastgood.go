@@ -1,0 +1,1031 @@
+// Package lastgood is the lastgood client for Go 1.19 or later. It has no dependencies: require this module, or copy
+// this file into your project.
+//
+//	client := &lastgood.Client{Nodes: []string{"http://127.0.0.1:7801"}, Program: "game-server"}
+//	room, err := client.Room(ctx, "room-17")
+//	var state State
+//	err = room.Change(ctx, &state, func() error { state.Gold++; return nil })
+package lastgood
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"reflect"
+	"regexp"
+	"runtime"
+	"sort"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+var (
+	// ErrRolledBack means that the state in memory may be corrupt. Discard it and load the room again.
+	ErrRolledBack = errors.New("lastgood: the room was rolled back")
+	// ErrConflict means that another client has saved. Load the room, and make the change again.
+	ErrConflict = errors.New("lastgood: another client has saved")
+	// ErrUnknownOutcome means that a change may or may not have been applied. Retry it, or load the room to find out.
+	ErrUnknownOutcome = errors.New("lastgood: the outcome is not known")
+	// ErrRounded means that Load has rounded a number to a float64, so Save would change it.
+	ErrRounded = errors.New("lastgood: a number was rounded")
+)
+
+// Refused means that a request was rejected. Code is listed in docs/errors.md, or empty if a proxy rejected it.
+type Refused struct {
+	Code, Detail string
+	Epoch        int64
+	Space        string // the room that caused the error, in a call that covers several
+}
+
+func (r *Refused) Error() string {
+	return "lastgood: " + strings.TrimPrefix(r.Code+": "+r.Detail, ": ")
+}
+
+// unknown is both ErrUnknownOutcome and its cause, such as context.Canceled.
+type unknown struct{ cause error }
+
+func (u unknown) Error() string        { return ErrUnknownOutcome.Error() + ": " + u.cause.Error() }
+func (u unknown) Is(target error) bool { return target == ErrUnknownOutcome }
+func (u unknown) Unwrap() error        { return u.cause }
+
+// Client connects to a cluster or a fleet. It is safe for concurrent use.
+type Client struct {
+	Nodes     []string     // URLs of all nodes
+	Program   string       // the author that `lastgood changed` shows
+	Token     string       // needed if the cluster requires authentication
+	HTTP      *http.Client // optional replacement for this package's HTTP client
+	UseNumber bool         // decode a number into an `any` as a json.Number instead of a float64
+	preferred atomic.Int64 // the node that responded last
+	queues    changeQueues
+}
+
+const (
+	patience         = 30 * time.Second // for one call, including its retries
+	attemptTime      = 10 * time.Second
+	holderLost       = 5 * time.Second // a guard is rolled back after this time without a heartbeat
+	cleanupTime      = 2 * time.Second // for a guard's requests that must outlast its context
+	retryPause       = 100 * time.Millisecond
+	conflictPauseMin = 4 * time.Millisecond
+
+	atomicRoomsMax = 16
+	batchRoomsMax  = 1000
+	pageRows       = 1000
+
+	// This policy rejects saves without If-Match, which could reintroduce a bad state after a rollback.
+	conditional = `{"policy": {"conditional": true}}`
+)
+
+var pooled = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 256, IdleConnTimeout: time.Minute}}
+
+// Room is a handle for the state of one space. Change and Watch are safe for concurrent use. Only one goroutine at a
+// time may use the other methods, because the handle remembers a single version.
+type Room struct {
+	client          *Client
+	name, path, id  string
+	loaded          revision     // of the last load or save through this handle
+	guardEpoch      atomic.Int64 // the epoch at which the current guard began, or 0
+	rollbackPending atomic.Bool  // a guard has failed, and its rollback may not have happened yet
+	needsPolicy     atomic.Bool
+}
+
+// revision describes the version of a state that the program has.
+type revision struct {
+	Version
+	etag    string
+	rounded string // a number that decoding could not preserve
+	partial bool   // comes from a listing, and the whole state has not been decoded
+}
+
+// save replaces the version base. Its exported fields form an element of POST /v1/states.
+type save struct {
+	Space   string          `json:"space"`
+	IfMatch string          `json:"if_match"`
+	TxID    string          `json:"tx_id,omitempty"`
+	State   json.RawMessage `json:"state"`
+	room    *Room
+	base    revision
+
+	// The progress of a save in a batch.
+	created   revision
+	err       error
+	uncertain bool // an earlier attempt may have been applied
+}
+
+// Room opens a room, creating it if necessary. Opening an existing room does not modify it.
+func (c *Client) Room(ctx context.Context, name string) (*Room, error) {
+	r, err := c.Existing(ctx, name)
+	if refusal(err).Code != "not_found" {
+		return r, err
+	}
+	r = c.handle(name)
+	_, err = c.call(ctx, request{method: "PUT", path: r.path, body: []byte(conditional)})
+	if refusal(err).Code == "conflict" { // another client has just created it with different settings
+		r.needsPolicy.Store(true)
+	} else if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// Existing opens a room. If it does not exist, the error is a *Refused with the code "not_found".
+func (c *Client) Existing(ctx context.Context, name string) (*Room, error) {
+	r := c.handle(name)
+	var space struct{ Policy struct{ Conditional bool } }
+	resp, err := r.get(ctx, "?holder="+r.id) // waits for the rollback of a guard whose process died
+	if err == nil {
+		err = json.Unmarshal(resp.body, &space)
+	}
+	if err != nil {
+		return nil, err
+	}
+	r.needsPolicy.Store(!space.Policy.Conditional)
+	return r, nil
+}
+
+func (c *Client) handle(name string) *Room {
+	return &Room{client: c, name: name, path: "/spaces/" + url.PathEscape(name), id: randomID()}
+}
+
+// Load decodes the state into an empty value. It returns false if no state has been saved yet.
+func (r *Room) Load(ctx context.Context, state any) (found bool, err error) {
+	current, found, err := r.read(ctx, state, r.guardEpoch.Load())
+	if err == nil {
+		r.loaded = current
+	}
+	return found, err
+}
+
+// read loads the state without updating the handle. An expectedEpoch of 0 accepts any epoch.
+func (r *Room) read(ctx context.Context, state any, expectedEpoch int64) (current revision, found bool, err error) {
+	if err = r.awaitRollback(ctx); err != nil {
+		return current, false, err
+	}
+	resp, err := r.get(ctx, "/state")
+	if found = err == nil; !found && (refusal(err).Code != "not_found" || resp.header.Get("ETag") == "") {
+		return current, false, err
+	}
+	if current, err = resp.revision(); err != nil {
+		return current, false, err
+	}
+	// Code whose changes were rolled back may be faulty, so it must not continue with the restored state.
+	if expectedEpoch != 0 && expectedEpoch != current.Epoch {
+		return current, false, ErrRolledBack
+	}
+	if found {
+		current.rounded, err = r.client.decode(resp.body, state)
+	}
+	return current, found && err == nil, err
+}
+
+func (c *Client) decode(text []byte, state any) (rounded string, err error) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	if c.UseNumber {
+		decoder.UseNumber()
+	}
+	if err = decoder.Decode(state); err != nil {
+		return "", err
+	}
+	return roundedNumber(text, state), nil
+}
+
+// Save replaces the state that this handle loaded or saved last. It returns ErrRolledBack or ErrConflict if the room
+// has changed since.
+func (r *Room) Save(ctx context.Context, state any) error {
+	s, err := r.prepare(ctx, state)
+	if err != nil {
+		return err
+	}
+	created, err := s.put(ctx)
+	if err == nil {
+		r.loaded = created
+		r.enablePolicy(ctx)
+	}
+	return err
+}
+
+// prepare returns a save of the handle's version. Its ID is derived from the content, so the save is recognized if the
+// program retries it after ErrUnknownOutcome.
+func (r *Room) prepare(ctx context.Context, state any) (*save, error) {
+	s, err := r.newSave(r.loaded, state)
+	if err != nil {
+		return nil, err
+	}
+	sum := sha256.Sum256(append([]byte(r.id+s.IfMatch), s.State...))
+	s.TxID = hex.EncodeToString(sum[:16])
+	return s, r.readyToWrite(ctx)
+}
+
+func (r *Room) newSave(base revision, state any) (*save, error) {
+	if base.rounded != "" {
+		return nil, fmt.Errorf("%w: load %s into an int64 or a json.Number, or set UseNumber", ErrRounded, base.rounded)
+	}
+	if base.partial {
+		return nil, fmt.Errorf("lastgood: load room %q, or Decode its whole listed state, before you save it", r.name)
+	}
+	body, err := json.Marshal(&state)
+	return &save{Space: r.name, IfMatch: base.etag, State: body, room: r, base: base}, err
+}
+
+// put returns the new version. If-Match prevents a retry from being applied twice, so no idempotency key is needed.
+func (s *save) put(ctx context.Context) (revision, error) {
+	path := s.room.path + "/state?tx_id=" + s.TxID
+	resp, err := s.room.client.call(ctx, request{method: "PUT", path: path, body: s.State, ifMatch: s.IfMatch})
+	if err != nil {
+		return s.earlierAttempt(ctx, err)
+	}
+	return resp.revision()
+}
+
+// earlierAttempt returns the version that an earlier attempt of a rejected save created, or an error if there is none.
+// Any save may have been sent twice, because proxies also retry requests.
+func (s *save) earlierAttempt(ctx context.Context, rejection error) (revision, error) {
+	if err := asOutdated(rejection); err != ErrConflict {
+		return revision{}, err
+	}
+	next := fmt.Sprint("?at=lvc:", s.base.LVC+1)
+	var moment struct {
+		TxID string `json:"tx_id"`
+	}
+	resp, err := s.room.get(ctx, "/moment"+next)
+	switch {
+	case err != nil:
+	case json.Unmarshal(resp.body, &moment) != nil || moment.TxID == "":
+		err = errors.New("cannot determine which client saved")
+	case moment.TxID != s.TxID:
+		return revision{}, ErrConflict
+	default:
+		if resp, err = s.room.get(ctx, "/state"+next); err == nil {
+			return resp.revision()
+		}
+	}
+	return revision{}, unknownIf(true, err)
+}
+
+// enablePolicy follows a successful save, which must not be reported as failed. After an error, the next save tries
+// again.
+func (r *Room) enablePolicy(ctx context.Context) {
+	if r.needsPolicy.Load() {
+		_, err := r.client.call(ctx, request{method: "PATCH", path: r.path, body: []byte(conditional)})
+		r.needsPolicy.Store(err != nil)
+	}
+}
+
+// Change zeroes *state, loads the room into it, calls modify and saves the result. After a conflict it starts again, so
+// modify may run more than once. If modify returns an error, nothing is saved and Change returns that error.
+func (r *Room) Change(ctx context.Context, state any, modify func() error) error {
+	return r.client.Change(ctx, []*Room{r}, []any{state}, modify)
+}
+
+// Change is like Room.Change for up to 16 rooms, and saves either all of them or none. states has one pointer per room.
+func (c *Client) Change(ctx context.Context, rooms []*Room, states []any, modify func() error) error {
+	names, err := c.sortedNames(rooms, states, 1, atomicRoomsMax)
+	if err != nil {
+		return err
+	}
+	bases, seen := make([]revision, len(rooms)), map[any]bool{}
+	for i, r := range rooms {
+		if target := reflect.ValueOf(states[i]); target.Kind() != reflect.Pointer || target.IsNil() || seen[states[i]] {
+			return fmt.Errorf("lastgood: invalid state (%T) for room %q: each room needs its own non-nil pointer", states[i], r.name)
+		}
+		seen[states[i]] = true
+		bases[i].Epoch = r.guardEpoch.Load() // the guard may fail while this call is queued
+	}
+	deadline := time.Now().Add(patience)
+	for _, name := range names { // the fixed order prevents deadlocks
+		release, err := c.queues.acquire(ctx, name, deadline)
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
+	for wait := conflictPauseMin; ; wait *= 2 {
+		for i, r := range rooms {
+			target := reflect.ValueOf(states[i]).Elem()
+			target.Set(reflect.Zero(target.Type()))
+			if bases[i], _, err = r.read(ctx, states[i], bases[i].Epoch); err != nil {
+				return err
+			}
+		}
+		if err = modify(); err != nil {
+			return err
+		}
+		if err = c.saveAtomically(ctx, rooms, bases, states); err != ErrConflict || time.Now().After(deadline) {
+			return err
+		}
+		if wait > retryPause {
+			wait = retryPause
+		}
+		pause(ctx, wait*time.Duration(randomBytes()[0])/256) // math/rand is not seeded before Go 1.20
+	}
+}
+
+func (c *Client) saveAtomically(ctx context.Context, rooms []*Room, bases []revision, states []any) (err error) {
+	saves := make([]*save, len(rooms))
+	for i, r := range rooms {
+		if saves[i], err = r.newSave(bases[i], states[i]); err != nil {
+			return err
+		}
+	}
+	if len(saves) == 1 {
+		saves[0].TxID = randomID()
+		_, err = saves[0].put(ctx)
+	} else {
+		_, err = c.postStates(ctx, "", map[string]any{"tx_id": randomID(), "saves": saves})
+		refused := refusal(err)
+		if refused.Code == "conflict" && refused.Space != "" { // without Space, the cluster's feature level is too low
+			return ErrConflict
+		}
+		err = unknownIf(refused.Code == "gone", asOutdated(err))
+	}
+	if err == nil {
+		for _, r := range rooms {
+			r.enablePolicy(ctx)
+		}
+	}
+	return err
+}
+
+func (c *Client) postStates(ctx context.Context, cluster string, fields map[string]any) (response, error) {
+	body, err := json.Marshal(fields)
+	if err != nil {
+		return response{}, err
+	}
+	post := request{method: "POST", path: "/states", body: body, cluster: cluster}
+	if fields["atomic"] == false {
+		post.timeout = 2 * attemptTime
+	}
+	return c.call(ctx, post)
+}
+
+// sortedNames validates the arguments of a call that covers several rooms.
+func (c *Client) sortedNames(rooms []*Room, states []any, atLeast, atMost int) ([]string, error) {
+	if len(rooms) < atLeast || len(rooms) > atMost {
+		return nil, fmt.Errorf("lastgood: expected %d to %d rooms, but got %d", atLeast, atMost, len(rooms))
+	}
+	if len(states) != len(rooms) {
+		return nil, fmt.Errorf("lastgood: expected one state for each of the %d rooms, but got %d", len(rooms), len(states))
+	}
+	names := make([]string, len(rooms))
+	for i, r := range rooms {
+		if r == nil || r.client != c {
+			return nil, fmt.Errorf("lastgood: rooms[%d] is not a room that this client has opened or listed", i)
+		}
+		names[i] = r.name
+	}
+	sort.Strings(names)
+	for i := 1; i < len(names); i++ {
+		if names[i] == names[i-1] {
+			return nil, fmt.Errorf("lastgood: room %q appears more than once in the call", names[i])
+		}
+	}
+	return names, nil
+}
+
+// changeQueues runs a client's changes of each room one at a time. This only avoids conflicts; correctness rests on
+// If-Match.
+type changeQueues struct {
+	mutex  sync.Mutex
+	byName map[string]*changeQueue
+}
+
+type changeQueue struct {
+	turn    chan struct{}   // full while a change runs
+	members map[string]bool // the goroutines that hold the turn or wait for it
+}
+
+func (q *changeQueues) acquire(ctx context.Context, name string, deadline time.Time) (release func(), err error) {
+	caller := goroutineID()
+	q.mutex.Lock()
+	if q.byName == nil {
+		q.byName = map[string]*changeQueue{}
+	}
+	if q.byName[name] == nil {
+		q.byName[name] = &changeQueue{make(chan struct{}, 1), map[string]bool{}}
+	}
+	queue := q.byName[name]
+	nested := queue.members[caller]
+	queue.members[caller] = true
+	q.mutex.Unlock()
+	if nested {
+		return nil, fmt.Errorf("lastgood: nested Change of room %q: modify the state of the outer call instead", name)
+	}
+	leave := func() {
+		q.mutex.Lock()
+		defer q.mutex.Unlock()
+		if delete(queue.members, caller); len(queue.members) == 0 {
+			delete(q.byName, name)
+		}
+	}
+	timeout := time.NewTimer(time.Until(deadline))
+	defer timeout.Stop()
+	select {
+	case queue.turn <- struct{}{}:
+		return func() { <-queue.turn; leave() }, nil
+	case <-ctx.Done():
+		err = ctx.Err()
+	case <-timeout.C:
+		detail := fmt.Sprintf("waited %v for this client's other changes of room %q; nothing was saved", patience, name)
+		err = &Refused{Code: "rate_limited", Detail: detail, Space: name}
+	}
+	leave()
+	return nil, err
+}
+
+// goroutineID identifies the caller, so that a nested Change fails instead of waiting for itself. The function of a
+// Change receives no context that could carry this information.
+func goroutineID() string {
+	var trace [40]byte // begins with "goroutine 17 [running]:"
+	id, _, _ := strings.Cut(strings.TrimPrefix(string(trace[:runtime.Stack(trace[:], false)]), "goroutine "), " ")
+	return id
+}
+
+// SaveBatch saves up to 1,000 rooms in one request. Each save succeeds or fails independently, like Room.Save, and
+// failures has the errors by room name. If err is not nil, it applies to all rooms.
+func (c *Client) SaveBatch(ctx context.Context, rooms []*Room, states []any) (failures map[string]error, err error) {
+	if _, err = c.sortedNames(rooms, states, 0, batchRoomsMax); err != nil || len(rooms) == 0 {
+		return nil, err
+	}
+	saves := make([]*save, len(rooms))
+	for i, r := range rooms {
+		if saves[i], err = r.prepare(ctx, states[i]); err != nil {
+			return nil, fmt.Errorf("room %q: %w", r.name, err)
+		}
+	}
+	if err = c.sendBatch(ctx, saves, "", time.Now().Add(patience)); err != nil {
+		return nil, err
+	}
+	// The follow-up requests share one timeout, so that an outage does not cost a timeout for each room.
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	failures = map[string]error{}
+	for _, s := range saves {
+		if s.err != nil {
+			if s.created, s.err = s.earlierAttempt(ctx, s.err); s.err != nil {
+				failures[s.Space] = s.err
+			}
+		}
+	}
+	for _, s := range saves {
+		if s.err == nil {
+			s.room.loaded = s.created
+			s.room.enablePolicy(ctx)
+		}
+	}
+	return failures, nil
+}
+
+// sendBatch sets created or err in each save. Saves that failed temporarily, or that belong to another cluster of a
+// fleet, are sent again. It returns an error only if the first request fails as a whole.
+func (c *Client) sendBatch(ctx context.Context, saves []*save, cluster string, deadline time.Time) error {
+	resp, err := c.postStates(ctx, cluster, map[string]any{"atomic": false, "saves": saves})
+	if err != nil {
+		return err
+	}
+	var result struct {
+		Saved []struct {
+			Refused
+			Status        int
+			ETag, Cluster string
+		}
+	}
+	if json.Unmarshal(resp.body, &result) != nil || len(result.Saved) != len(saves) {
+		return unknown{errors.New("the response does not have one result for each save")}
+	}
+	retriesByCluster := map[string][]*save{}
+	for i, s := range saves {
+		s.uncertain = s.uncertain || resp.uncertain
+		switch row := &result.Saved[i]; {
+		case row.Status == 200:
+			s.created, s.err = parseETag(row.ETag)
+		case isConclusive(row.Status):
+			s.err = &row.Refused
+		case row.Cluster != "" && cluster == "":
+			retriesByCluster[row.Cluster] = append(retriesByCluster[row.Cluster], s)
+		case isPermanent(row.Status):
+			s.err = unknownIf(s.uncertain, &row.Refused)
+		default:
+			s.uncertain = s.uncertain || mayBeApplied(row.Status, &row.Refused)
+			if s.err = unknownIf(s.uncertain, &row.Refused); time.Now().Before(deadline) {
+				retriesByCluster[cluster] = append(retriesByCluster[cluster], s)
+			}
+		}
+	}
+	var sending sync.WaitGroup // a cluster that is down must not delay the saves in the others
+	for home, retries := range retriesByCluster {
+		sending.Add(1)
+		go func(home string, retries []*save) {
+			defer sending.Done()
+			if home == cluster {
+				pause(ctx, retryPause)
+			}
+			if err := c.sendBatch(ctx, retries, home, deadline); err != nil {
+				for _, s := range retries {
+					s.err = unknownIf(s.uncertain, err)
+				}
+			}
+		}(home, retries)
+	}
+	sending.Wait()
+	return nil
+}
+
+// Listed is one room of a listing.
+type Listed struct {
+	Space   string          `json:"space"`
+	ETag    string          `json:"etag"`
+	Changed time.Time       `json:"changed"`         // zero if unknown
+	State   json.RawMessage `json:"state,omitempty"` // nil if the path is absent or the state exceeds 4 MiB
+	Room    *Room           `json:"-"`               // a handle at the listed version; call Decode before you save it
+	isPart  bool
+}
+
+// Decode decodes State into an empty value, like Room.Load.
+func (l Listed) Decode(state any) error {
+	if l.State == nil {
+		return fmt.Errorf("lastgood: the listing has no state for room %q: the path is absent or the state exceeds 4 MiB", l.Space)
+	}
+	rounded, err := l.Room.client.decode(l.State, state)
+	if err == nil && !l.isPart && l.Room.loaded.etag == l.ETag {
+		l.Room.loaded.rounded, l.Room.loaded.partial = rounded, false
+	}
+	return err
+}
+
+// States calls visit, in the order of names, for each room that has the prefix and matches the condition where. Both
+// may be empty. If visit returns an error, States stops and returns it.
+func (c *Client) States(ctx context.Context, prefix, where string, visit func(Listed) error) error {
+	return c.StateParts(ctx, prefix, where, "", visit)
+}
+
+// StateParts is like States, but lists only the part of each state at path, a JSON pointer such as "/seats".
+func (c *Client) StateParts(ctx context.Context, prefix, where, path string, visit func(Listed) error) (err error) {
+	list := listing{client: c, prefix: prefix, where: where, path: path, cursors: []*cursor{{}}}
+	for {
+		var first *cursor
+		for i := 0; i < len(list.cursors); i++ { // the first page may add cursors
+			next := list.cursors[i]
+			for len(next.rows) == 0 && !next.done {
+				if err = list.advance(ctx, next); err != nil {
+					return err
+				}
+			}
+			if len(next.rows) > 0 && (first == nil || next.rows[0].Space < first.rows[0].Space) {
+				first = next
+			}
+		}
+		if first == nil {
+			return nil
+		}
+		row := first.rows[0]
+		first.rows, row.Room, row.isPart = first.rows[1:], c.handle(row.Space), path != ""
+		if row.Room.loaded, err = parseETag(row.ETag); err != nil {
+			return err
+		}
+		row.Room.loaded.partial = true
+		if err = visit(row); err != nil {
+			return err
+		}
+	}
+}
+
+// listing has one cursor for each cluster of a fleet, because a node lists only its own cluster.
+type listing struct {
+	client              *Client
+	prefix, where, path string
+	cursors             []*cursor
+	others              map[string]bool // the clusters other than the one that returned the first page
+}
+
+type cursor struct {
+	cluster, after string
+	rows           []Listed
+	done           bool
+}
+
+func (l *listing) advance(ctx context.Context, at *cursor) error {
+	query := url.Values{"limit": {strconv.Itoa(pageRows)}}
+	for name, value := range map[string]string{"prefix": l.prefix, "where": l.where, "path": l.path, "after": at.after} {
+		if value != "" {
+			query.Set(name, value)
+		}
+	}
+	resp, err := l.client.call(ctx, request{method: "GET", path: "/states?" + query.Encode(), cluster: at.cluster})
+	if err != nil {
+		return err
+	}
+	isFirstPage := l.others == nil
+	if isFirstPage {
+		l.others = map[string]bool{}
+	}
+	for _, entry := range strings.Fields(resp.header.Get("Lastgood-Missing-Clusters")) {
+		if name, _, _ := strings.Cut(entry, "="); isFirstPage {
+			l.others[name], l.cursors = true, append(l.cursors, &cursor{cluster: name})
+		} else if !l.others[name] {
+			// A failover has led to another cluster, which reports the intended one as missing. Ask again by name.
+			at.cluster = name
+			return nil
+		}
+	}
+	var page struct {
+		States []Listed
+		Next   *string
+	}
+	err = json.Unmarshal(resp.body, &page)
+	if at.rows, at.done = page.States, page.Next == nil; !at.done {
+		at.after = *page.Next
+	}
+	return err
+}
+
+// Delete deletes the room if it still has the version that this handle loaded or saved last. Otherwise it returns
+// ErrRolledBack or ErrConflict. It succeeds if the room has already been deleted.
+func (r *Room) Delete(ctx context.Context) error {
+	err := r.readyToWrite(ctx)
+	if err == nil {
+		_, err = r.client.call(ctx, request{method: "DELETE", path: r.path, ifMatch: r.loaded.etag, key: randomID()})
+	}
+	if refusal(err).Code == "not_found" {
+		return nil
+	}
+	return asOutdated(err)
+}
+
+// Guard runs block. The room is rolled back to its current state if block fails, panics or takes longer than deadline,
+// if ctx ends, or if this process dies. Guard then returns an error, and the room must be loaded again.
+func (r *Room) Guard(ctx context.Context, label string, deadline time.Duration, block func() error) error {
+	if err := r.awaitRollback(ctx); err != nil {
+		return err
+	}
+	// This request outlasts ctx, because an update that was opened without our knowledge would roll back later saves.
+	holding, stop := outlast(ctx, cleanupTime)
+	defer stop()
+	holder := map[string]any{"id": randomID(), "lost_s": holderLost.Seconds()}
+	body, _ := json.Marshal(map[string]any{"label": label, "deadline_s": deadline.Seconds(), "holder": holder})
+	resp, err := r.client.call(holding, request{method: "POST", path: r.path + "/updates", body: body, key: randomID()})
+	var opened struct{ ID int64 }
+	if err == nil {
+		err = json.Unmarshal(resp.body, &opened)
+	}
+	if err != nil {
+		r.rollbackPending.Store(errors.Is(err, ErrUnknownOutcome))
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		return err
+	}
+	update := fmt.Sprint(r.path, "/updates/", opened.ID)
+	go func() {
+		for pause(holding, holderLost/4) {
+			_, _ = r.client.call(holding, request{method: "POST", path: update + "/hold", timeout: holderLost / 4})
+		}
+	}()
+	confirmed := false
+	r.guardEpoch.Store(resp.epoch())
+	defer func() {
+		stop()
+		r.rollbackPending.Store(!confirmed)
+		r.guardEpoch.Store(0)
+		if !confirmed {
+			aborting, cancel := context.WithTimeout(context.Background(), cleanupTime)
+			defer cancel()
+			// If this fails, the missing heartbeats end the update.
+			_, _ = r.client.call(aborting, request{method: "POST", path: update + "/abort", key: randomID()})
+		}
+	}()
+	if err = ctx.Err(); err == nil {
+		err = block()
+	}
+	if err == nil {
+		_, err = r.client.call(ctx, request{method: "POST", path: update + "/confirm", key: randomID()})
+	}
+	confirmed = err == nil
+	return err
+}
+
+// Version is a version of a room. A rollback changes Epoch.
+type Version struct{ Epoch, LVC int64 }
+
+// Watch calls changed with the current version, then with the newest one after each change, until ctx ends.
+func (r *Room) Watch(ctx context.Context, changed func(Version)) error {
+	for since, seen := "", (Version{}); ; {
+		path := "/watch?space=" + url.QueryEscape(r.name) + since
+		resp, err := r.client.call(ctx, request{method: "GET", path: path})
+		var found struct {
+			Index  int64
+			Spaces []Version
+		}
+		if err == nil {
+			err = json.Unmarshal(resp.body, &found)
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		} else if err != nil {
+			return err
+		}
+		if since = fmt.Sprint("&wait=5s&index=", found.Index); found.Spaces == nil {
+			since = "" // the index is too old, so start again
+		}
+		for _, now := range found.Spaces {
+			if now != seen {
+				seen = now
+				changed(now)
+			}
+		}
+	}
+}
+
+func (r *Room) get(ctx context.Context, rest string) (response, error) {
+	return r.client.call(ctx, request{method: "GET", path: r.path + rest})
+}
+
+func (r *Room) readyToWrite(ctx context.Context) error {
+	if r.loaded.etag == "" {
+		return errors.New("lastgood: load the room before you save or delete it")
+	}
+	return r.awaitRollback(ctx)
+}
+
+// awaitRollback waits for the rollback of a failed guard. It also returns an error if ctx has ended.
+func (r *Room) awaitRollback(ctx context.Context) error {
+	if !r.rollbackPending.Load() {
+		return ctx.Err()
+	}
+	_, err := r.get(ctx, "?holder="+r.id)
+	r.rollbackPending.Store(err != nil)
+	return err
+}
+
+type request struct {
+	method, path string
+	body         []byte
+	ifMatch      string
+	key          string        // a request with an idempotency key is applied once, no matter how often it is sent
+	cluster      string        // selects a cluster of a fleet
+	timeout      time.Duration // of one attempt
+}
+
+type response struct {
+	status    int // 0 if there was no response
+	header    http.Header
+	body      []byte
+	uncertain bool // an earlier attempt may have been applied
+}
+
+func (r response) revision() (parsed revision, err error) {
+	// A compressing proxy adds W/, which nodes before 0.6 reject.
+	parsed.etag, parsed.Epoch = strings.TrimPrefix(r.header.Get("ETag"), "W/"), r.epoch()
+	parsed.LVC, err = strconv.ParseInt(r.header.Get("X-Lastgood-LVC"), 10, 64)
+	return parsed, err
+}
+
+func (r response) epoch() int64 {
+	epoch, _ := strconv.ParseInt(r.header.Get("X-Lastgood-Epoch"), 10, 64)
+	return epoch
+}
+
+// parseETag reads the ETag of a state, which is "UID-EPOCH-LVC".
+func parseETag(etag string) (revision, error) {
+	parsed := revision{etag: etag}
+	if _, err := fmt.Sscanf(etag, `"%d-%d-%d"`, new(uint64), &parsed.Epoch, &parsed.LVC); err != nil {
+		return parsed, fmt.Errorf("lastgood: invalid ETag %q in the response: %w", etag, err)
+	}
+	return parsed, nil
+}
+
+// isConclusive reports whether a node returns this status to a retry only if no earlier attempt is in effect.
+func isConclusive(status int) bool { return status == 404 || status == 409 || status == 412 }
+
+func isPermanent(status int) bool {
+	return status == 507 || (status != 0 && status < 500 && status != 429)
+}
+
+func mayBeApplied(status int, err error) bool {
+	return status != 429 && refusal(err).Code != "no_leader"
+}
+
+func unknownIf(uncertain bool, err error) error {
+	if uncertain && !errors.Is(err, ErrUnknownOutcome) {
+		return unknown{err}
+	}
+	return err
+}
+
+// asOutdated converts a failed If-Match condition to ErrRolledBack or ErrConflict.
+func asOutdated(err error) error {
+	switch refused := refusal(err); {
+	case refused.Code != "precondition_failed":
+		return err
+	case refused.Epoch != 0:
+		return ErrRolledBack
+	}
+	return ErrConflict
+}
+
+// misconfigured matches the errors of net/http that a retry cannot fix. Most of them have no type.
+var misconfigured = regexp.MustCompile(`x509: |remote error: tls: .*certificate|HTTP response to HTTPS|` +
+	`invalid header field|unsupported protocol scheme|no Host in request|^parse "`)
+
+// call sends a request to each node in turn until one gives a final response, which it returns even with a *Refused.
+func (c *Client) call(ctx context.Context, r request) (response, error) {
+	if len(c.Nodes) == 0 {
+		return response{}, errors.New("lastgood: Nodes is empty")
+	}
+	var (
+		uncertain   bool // an attempt may have been applied
+		unreached   int  // consecutive attempts that reached no node
+		configError error
+	)
+	for at, end := c.preferred.Load(), time.Now().Add(patience); ctx.Err() == nil; at++ {
+		resp, err := c.attempt(ctx, c.Nodes[at%int64(len(c.Nodes))], r)
+		var network *net.OpError
+		switch status := resp.status; {
+		case err == nil, isConclusive(status):
+			resp.uncertain = uncertain
+			c.preferred.Store(at)
+			return resp, err
+		case isPermanent(status):
+			return resp, unknownIf(uncertain, err)
+		case status == 0 && misconfigured.MatchString(err.Error()):
+			unreached, configError = unreached+1, err
+		case errors.As(err, &network) && network.Op == "dial":
+			unreached++
+		default:
+			unreached, configError = 0, nil
+			uncertain = uncertain || (r.method != "GET" && mayBeApplied(status, err))
+		}
+		if configError != nil && unreached >= len(c.Nodes) { // the certificate may have expired on only one node
+			return response{}, unknownIf(uncertain, configError)
+		}
+		c.preferred.CompareAndSwap(at, at+1)
+		if pause(ctx, retryPause) && time.Now().After(end) {
+			return response{}, fmt.Errorf("%w: %s %s: %v", ErrUnknownOutcome, r.method, r.path, err)
+		}
+	}
+	return response{}, unknownIf(uncertain, ctx.Err())
+}
+
+func (c *Client) attempt(ctx context.Context, node string, r request) (response, error) {
+	if r.timeout == 0 {
+		r.timeout = attemptTime
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.timeout)
+	defer cancel()
+	outgoing, err := http.NewRequestWithContext(ctx, r.method, strings.TrimSuffix(node, "/")+"/v1"+r.path, bytes.NewReader(r.body))
+	if err != nil {
+		return response{}, err
+	}
+	outgoing.Header.Set("User-Agent", c.Program)
+	if c.Token != "" {
+		outgoing.Header.Set("Authorization", "Bearer "+c.Token)
+	}
+	if r.body != nil {
+		outgoing.Header.Set("Content-Type", "application/json")
+	}
+	if r.ifMatch != "" {
+		outgoing.Header.Set("If-Match", r.ifMatch)
+	}
+	if r.key != "" {
+		outgoing.Header.Set("Idempotency-Key", r.key)
+	}
+	if r.cluster != "" {
+		outgoing.Header.Set("Lastgood-Cluster", r.cluster)
+	}
+	client := *pooled
+	if c.HTTP != nil {
+		client = *c.HTTP
+	}
+	client.CheckRedirect = follow
+	received, err := client.Do(outgoing)
+	if err != nil {
+		return response{}, err
+	}
+	defer received.Body.Close()
+	body, err := io.ReadAll(received.Body)
+	if err != nil {
+		return response{}, err
+	}
+	resp := response{status: received.StatusCode, header: received.Header, body: body}
+	if resp.status < 300 {
+		return resp, nil
+	}
+	refused := &Refused{Detail: received.Status}
+	_ = json.Unmarshal(body, refused) // the response of a proxy has only its status
+	return resp, refused
+}
+
+// follow forwards the token when a node of a fleet redirects to the room's cluster. Without TLS, the token is never
+// sent to another host.
+func follow(next *http.Request, via []*http.Request) error {
+	if len(via) > 1 || next.Method != via[0].Method { // after a 301 a save would become a load, and seem to succeed
+		return http.ErrUseLastResponse
+	}
+	token := via[0].Header.Get("Authorization")
+	if token != "" && (next.URL.Scheme == "https" || next.URL.Hostname() == via[0].URL.Hostname()) {
+		next.Header.Set("Authorization", token)
+	}
+	return nil
+}
+
+// roundedNumber returns a number that was rounded to a float64 when text was decoded into state.
+func roundedNumber(text []byte, state any) string {
+	var kept map[string]int
+	for number, count := range numbers(text) {
+		if len(number) <= 15 && !strings.ContainsAny(number, "eE") { // a float64 holds any 15 digits
+			continue
+		}
+		value, _ := strconv.ParseFloat(number, 64)
+		nearest, _ := json.Marshal(value)
+		if digits(number) == digits(string(nearest)) {
+			continue
+		}
+		if strings.Contains(number, ".") && digits(number) == digits(fmt.Sprintf("%.17g", value)) {
+			continue // a float as C prints it: 0.10000000000000001 is 0.1
+		}
+		if kept == nil {
+			again, _ := json.Marshal(state)
+			kept = numbers(again)
+		}
+		if kept[number] < count && kept[string(nearest)] > 0 {
+			return number
+		}
+	}
+	return ""
+}
+
+// numbers counts how often each number occurs in valid JSON.
+func numbers(text []byte) map[string]int {
+	counts := map[string]int{}
+	for i := 0; i < len(text); i++ {
+		if text[i] == '"' {
+			for i++; i < len(text) && text[i] != '"'; i++ {
+				if text[i] == '\\' {
+					i++
+				}
+			}
+		} else if text[i] == '-' || ('0' <= text[i] && text[i] <= '9') {
+			end := len(text) - len(bytes.TrimLeft(text[i:], "0123456789+-.eE"))
+			counts[string(text[i:end])]++
+			i = end - 1
+		}
+	}
+	return counts
+}
+
+// digits returns the significant digits of a number.
+func digits(number string) string {
+	mantissa, _, _ := strings.Cut(strings.ToLower(number), "e")
+	return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
+}
+
+// outlast returns a context that ends some time after ctx.
+func outlast(ctx context.Context, by time.Duration) (context.Context, context.CancelFunc) {
+	later, cancel := context.WithCancel(context.Background())
+	go func() {
+		defer cancel()
+		select {
+		case <-ctx.Done():
+			pause(later, by)
+		case <-later.Done():
+		}
+	}()
+	return later, cancel
+}
+
+// refusal returns the *Refused in err's chain, or an empty one.
+func refusal(err error) *Refused {
+	refused := &Refused{}
+	errors.As(err, &refused)
+	return refused
+}
+
+// pause waits, and returns false if ctx ends first.
+func pause(ctx context.Context, wait time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(wait):
+		return true
+	}
+}
+
+func randomID() string { return hex.EncodeToString(randomBytes()) }
+
+func randomBytes() []byte {
+	random := make([]byte, 16)
+	if _, err := rand.Read(random); err != nil {
+		panic(err)
+	}
+	return random
+}

@@ -1,0 +1,515 @@
+// The lastgood client for Node.js 18 or later. It has no dependencies: install this directory with npm, or copy this
+// file into your project. lastgood.d.mts documents the API.
+//
+//   const room = await connect(['http://127.0.0.1:7801'], { program: 'game-server' }).room('room-17');
+//   await room.change((state) => { state.gold += 1; }, { gold: 0 });
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { createHash, randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+export class Refused extends Error {
+  constructor(problem) { super(problem.detail); this.code = problem.code; this.problem = problem; }
+}
+
+export class Outdated extends Error {
+  constructor(rolledBack) { super(rolledBack ? 'the room was rolled back' : 'another client has saved'); this.rolledBack = rolledBack; }
+}
+
+export class UnknownOutcome extends Error {}
+
+export class LongDecimal extends Number {
+  #text;
+  constructor(text) {
+    if (!/^-?(0|[1-9]\d*)(\.\d+)?(e[+-]?\d+)?$/i.test(text)) throw new SyntaxError(`${text} is not a valid JSON number`);
+    super(text);
+    this.#text = String(text);
+  }
+  toString() { return this.#text; }
+}
+
+const ATOMIC_ROOMS_MAX = 16, BATCH_ROOMS_MAX = 1000, PAGE_ROWS = 1000;
+const RETRY_PAUSE_MS = 100, CONFLICT_PAUSE_MIN_MS = 4;
+// This policy rejects saves without If-Match, which could reintroduce a bad state after a rollback.
+const CONDITIONAL = '{"policy": {"conditional": true}}';
+
+// With these errors, `fetch` has not sent the request. A retry cannot fix those of the first kind.
+const MISCONFIGURED = /CERT|UNABLE_TO_VERIFY|WRONG_VERSION_NUMBER|INVALID_URL|unknown scheme|bad port/;
+const UNREACHABLE = /ECONNREFUSED|ENOTFOUND|EAI_AGAIN|CONNECT_TIMEOUT/;
+
+// A node returns these statuses to a retry only if no earlier attempt is in effect.
+const isConclusive = (status) => [404, 409, 412].includes(status);
+const isPermanent = (status) => status === 507 || (status < 500 && status !== 429);
+const mayBeApplied = (status, error) => status !== 429 && error.code !== 'no_leader';
+const unknownOutcome = (what, cause) => new UnknownOutcome(`${what}: ${cause.message}`, { cause });
+
+export function connect(nodes, { program = 'node', token, patienceMs = 30_000 } = {}) {
+  if (!Array.isArray(nodes) || !nodes.length) throw new TypeError('nodes must be an array of URLs');
+  const commonHeaders = { 'user-agent': program, ...(token && { authorization: `Bearer ${token}` }) };
+  try {
+    new Headers(commonHeaders);
+  } catch { // the original message would reveal the token
+    throw new TypeError('token or program contains a line break or another character that is invalid in a header');
+  }
+  let preferred = 0;
+
+  // Sends a request to each node in turn until one gives a final response. `body` is JSON, and `cluster` selects a
+  // cluster of a fleet. In the result, `uncertain` means that an earlier attempt may have been applied.
+  async function call(method, path, { body, headers, cluster, timeoutMs = 10_000, signal } = {}) {
+    signal?.throwIfAborted();
+    headers = { ...commonHeaders, ...(body && { 'content-type': 'application/json' }), ...headers };
+    if (cluster) headers['lastgood-cluster'] = cluster;
+    const unknown = (cause) => unknownOutcome(`${method} ${path}`, cause);
+    let uncertain = false, configError;
+    let unreached = 0; // consecutive attempts that reached no node
+    for (let at = preferred, deadline = Date.now() + patienceMs; ; preferred = at = (at + 1) % nodes.length) {
+      const url = `${String(nodes[at]).replace(/\/$/, '')}/v1${path}`;
+      const response = await attempt(url, { method, headers, body }, timeoutMs, signal);
+      const { status, error } = response, reason = status ? '' : `${error.code} ${error.message}`;
+      if (!error || isConclusive(status)) return { ...response, uncertain };
+      if (isPermanent(status)) {
+        if (uncertain) throw unknown(error);
+        return response;
+      }
+      if (MISCONFIGURED.test(reason)) [unreached, configError] = [unreached + 1, error];
+      else if (UNREACHABLE.test(reason)) unreached += 1;
+      else {
+        [unreached, configError] = [0, undefined];
+        uncertain ||= method !== 'GET' && mayBeApplied(status, error);
+      }
+      // Try every node first, because the certificate may have expired on only one of them.
+      if (configError && unreached >= nodes.length) throw uncertain ? unknown(configError) : configError;
+      await sleep(RETRY_PAUSE_MS, null, { signal });
+      if (Date.now() > deadline) throw unknown(error);
+    }
+  }
+
+  const client = { call, patienceMs, queues: new ChangeQueues(patienceMs) };
+  return {
+    room: (name, options) => new Room(client, name).open(options),
+    change: (rooms, modify, otherwise) => Room.change(client, rooms, modify, otherwise),
+    saveBatch: (rooms, states) => Room.saveBatch(client, rooms, states),
+    states: (prefix, options) => listStates(client, prefix, options),
+  };
+}
+
+// A handle for one space. A version is `{ etag, epoch, lvc }`, and a save is `{ room, base, txId, body }`, where `base`
+// is the version that it replaces. A save never reads `#version` again, because overlapping calls may change it.
+class Room {
+  #client; #name; #path; #id = randomUUID();
+  #version; // of the last load or save through this handle; has `partial` if a listing did not return the whole state
+  #guardEpoch; // the epoch at which the current guard began
+  #rollbackPending = false; // a guard has failed, and its rollback may not have happened yet
+  #needsPolicy = false;
+
+  constructor(client, name, version) {
+    [this.#client, this.#name, this.#version] = [client, String(name), version];
+    this.#path = `/spaces/${encodeURIComponent(name)}`;
+  }
+
+  async open({ create = true } = {}) {
+    let space = await this.#call('GET', `?holder=${this.#id}`); // waits for the rollback of a guard whose process died
+    if (create && space.error?.code === 'not_found') space = await this.#call('PUT', '', { body: CONDITIONAL });
+    this.#needsPolicy = space.error?.code === 'conflict' || !must(space).value.policy.conditional;
+    return this;
+  }
+
+  async load(otherwise) {
+    const { state = otherwise, version } = await this.#read();
+    this.#version = version;
+    return state;
+  }
+
+  async save(state) {
+    const save = this.#prepare(state);
+    await this.#awaitRollback();
+    this.#version = await this.#put(save);
+    await this.#enablePolicy();
+  }
+
+  async change(modify, otherwise) {
+    const [state] = await Room.change(this.#client, [this], (states) => modify(states[0]), otherwise);
+    return state;
+  }
+
+  async delete() {
+    const headers = { ...once(), 'if-match': this.#loadedVersion().etag };
+    await this.#awaitRollback();
+    const { error } = await this.#call('DELETE', '', { headers });
+    if (error && error.code !== 'not_found') throw asOutdated(error);
+  }
+
+  async guard(label, deadlineS, block, { lostS = 5 } = {}) {
+    await this.#awaitRollback();
+    const post = async (path, options) => must(await this.#call('POST', `/updates${path}`, options));
+    const body = JSON.stringify({ label, deadline_s: deadlineS, holder: { id: randomUUID(), lost_s: lostS } });
+    const opened = await post('', { body, headers: once() }).catch((error) => {
+      this.#rollbackPending = error instanceof UnknownOutcome;
+      throw error;
+    });
+    const { id } = opened.value, ended = new AbortController();
+    const hold = () => post(`/${id}/hold`, { timeoutMs: lostS * 250, signal: ended.signal });
+    const beat = setInterval(() => hold().catch(() => {}), lostS * 250);
+    const stop = () => { this.#guardEpoch = undefined; clearInterval(beat); ended.abort(); };
+    this.#guardEpoch = opened.headers.get('x-lastgood-epoch');
+    try {
+      const result = await block();
+      await post(`/${id}/confirm`, { headers: once() });
+      stop();
+      return result;
+    } catch (error) {
+      stop();
+      this.#rollbackPending = true;
+      await post(`/${id}/abort`, { headers: once() }).catch(() => {}); // if this fails, the missing heartbeats end the guard
+      throw error;
+    }
+  }
+
+  async *watch({ signal } = {}) {
+    for (let since = '', seen; !signal?.aborted;) {
+      const path = `/watch?space=${encodeURIComponent(this.#name)}${since}`;
+      const { value } = must(await this.#client.call('GET', path, { signal }));
+      since = value.spaces === null ? '' : `&index=${value.index}&wait=5s`; // null: the index is too old, so start again
+      for (const { epoch, lvc } of value.spaces ?? []) {
+        if (seen !== (seen = `${epoch} ${lvc}`)) yield { epoch, lvc };
+      }
+    }
+  }
+
+  static async change(client, rooms, modify, otherwise) {
+    rooms = Room.#checked(client, rooms, 1, ATOMIC_ROOMS_MAX);
+    const names = rooms.map((room) => room.#name), deadline = Date.now() + client.patienceMs;
+    const initial = stringify(otherwise); // parsed for each use, because `modify` changes the result
+    let epochs = rooms.map((room) => room.#guardEpoch); // the guard may fail while this call is queued
+    const release = await client.queues.acquire(names, deadline);
+    try {
+      for (let pauseMs = CONFLICT_PAUSE_MIN_MS; ; pauseMs = Math.min(2 * pauseMs, RETRY_PAUSE_MS)) {
+        const loads = await Promise.all(rooms.map((room, i) => room.#read(epochs[i])));
+        epochs = loads.map(({ version }) => version.epoch);
+        const states = loads.map(({ state, notFound }) => {
+          if (notFound && initial === undefined) throw notFound;
+          return notFound ? parse(initial) : state;
+        });
+        if (await client.queues.runHolding(names, () => modify(states)) !== undefined) {
+          throw new TypeError('the function of change() must modify the state in place and return nothing; nothing was saved');
+        }
+        checkStates(rooms, states);
+        const saves = rooms.map((room, i) => ({ room, base: loads[i].version, body: stringify(states[i]) }));
+        try {
+          await (saves.length > 1 ? Room.#saveAtomically(client, saves) : rooms[0].#put({ ...saves[0], txId: randomTxId() }));
+          await Promise.all(rooms.map((room) => room.#enablePolicy()));
+          return states;
+        } catch (error) {
+          if (!(error instanceof Outdated) || error.rolledBack || Date.now() + pauseMs > deadline) throw error;
+        }
+        await sleep(Math.random() * pauseMs);
+      }
+    } finally {
+      release();
+    }
+  }
+
+  static async #saveAtomically(client, saves) {
+    const body = `{"tx_id":"${randomTxId()}","saves":${Room.#encode(saves)}}`;
+    const { error } = await client.call('POST', '/states', { body });
+    if (error?.code === 'gone') throw unknownOutcome('POST /states', error);
+    // A conflict without `space` means that the cluster's feature level is too low.
+    if (error?.code === 'conflict' && error.problem.space) throw new Outdated(false);
+    if (error) throw asOutdated(error);
+  }
+
+  static async saveBatch(client, rooms, states) {
+    rooms = Room.#checked(client, rooms, 0, BATCH_ROOMS_MAX);
+    checkStates(rooms, states);
+    const saves = rooms.map((room, i) => room.#prepare(states[i])), failures = new Map();
+    for (const room of rooms) await room.#awaitRollback();
+    if (saves.length) await Room.#sendBatch(client, saves, undefined, Date.now() + client.patienceMs);
+    // The follow-up requests share one timeout, so that an outage does not cost a timeout for each room.
+    const timeout = new AbortController(), timer = startTimer(() => timeout.abort(), client.patienceMs);
+    for (const save of saves) {
+      try {
+        save.room.#version = save.error ? await save.room.#recover(save, save.error, timeout.signal) : save.version;
+      } catch (error) {
+        failures.set(save.room.#name, error);
+      }
+    }
+    for (const room of rooms) if (!failures.has(room.#name)) await room.#enablePolicy(timeout.signal);
+    clearTimeout(timer);
+    return failures;
+  }
+
+  // Sets `version` or `error` in each save. Saves that failed temporarily, or that belong to another cluster of a fleet,
+  // are sent again. Throws only if the first request fails as a whole.
+  static async #sendBatch(client, saves, cluster, deadline) {
+    const body = `{"atomic":false,"saves":${Room.#encode(saves)}}`;
+    const response = await client.call('POST', '/states', { body, cluster, timeoutMs: 20_000 });
+    const retriesByCluster = new Map();
+    const retry = (save, home) => retriesByCluster.set(home, [...retriesByCluster.get(home) ?? [], save]);
+    const fail = (save, error) => { save.error = save.uncertain ? unknownOutcome('POST /states', error) : error; };
+    for (const [i, row] of must(response).value.saved.entries()) {
+      const save = saves[i], error = row.status === 200 ? undefined : new Refused(row);
+      save.uncertain ||= response.uncertain;
+      if (!error) save.version = parseETag(row.etag);
+      else if (isConclusive(row.status)) save.error = error;
+      else if (row.cluster && !cluster) retry(save, row.cluster);
+      else if (isPermanent(row.status)) fail(save, error);
+      else {
+        save.uncertain ||= mayBeApplied(row.status, error);
+        if (Date.now() > deadline) fail(save, error);
+        else retry(save, cluster);
+      }
+    }
+    await Promise.all([...retriesByCluster].map(async ([home, retries]) => {
+      if (home === cluster) await sleep(RETRY_PAUSE_MS);
+      await Room.#sendBatch(client, retries, home, deadline).catch((error) => retries.forEach((save) => fail(save, error)));
+    }));
+  }
+
+  static #encode(saves) {
+    return `[${saves.map(({ room, base, txId, body }) => {
+      const fields = JSON.stringify({ space: room.#name, if_match: base.etag, tx_id: txId });
+      return `${fields.slice(0, -1)},"state":${body}}`;
+    })}]`;
+  }
+
+  // Validates the rooms of one call. Returns a copy, because the caller may reuse its array.
+  static #checked(client, rooms, min, max) {
+    if (!Array.isArray(rooms) || !rooms.every((room) => room instanceof Room && room.#client === client)) {
+      throw new TypeError('rooms must be an array of rooms that this client has opened or listed');
+    }
+    if (rooms.length < min || rooms.length > max) throw new RangeError(`expected ${min} to ${max} rooms, but got ${rooms.length}`);
+    const duplicate = rooms.map((room) => room.#name).sort().find((name, i, names) => name === names[i + 1]);
+    if (duplicate) throw new TypeError(`room "${duplicate}" appears more than once in the call`);
+    return [...rooms];
+  }
+
+  #call(method, suffix, options) { return this.#client.call(method, this.#path + suffix, options); }
+
+  // Returns the current version with its `state`, or with the error `notFound` if no state has been saved.
+  async #read(expectedEpoch) {
+    await this.#awaitRollback();
+    const response = await this.#call('GET', '/state');
+    const isEmpty = response.error?.code === 'not_found' && response.headers.has('etag');
+    const state = isEmpty ? undefined : must(response).value, version = versionOf(response);
+    // Code whose changes were rolled back may be faulty, so it must not continue with the restored state.
+    if ((expectedEpoch ?? this.#guardEpoch ?? version.epoch) !== version.epoch) throw new Outdated(true);
+    return { state, version, notFound: response.error };
+  }
+
+  #loadedVersion() {
+    if (!this.#version) throw new Error(`load the room before you save or delete it: "${this.#name}" has not been loaded`);
+    return this.#version;
+  }
+
+  // The ID is derived from the content, so the save is recognized if the program retries it after an UnknownOutcome.
+  #prepare(state) {
+    const base = this.#loadedVersion(), body = stringify(state);
+    if (base.partial) throw new Error(`load room "${this.#name}" before you save it: the listing did not return its whole state`);
+    return { room: this, base, body, txId: createHash('sha256').update(this.#id + base.etag + body).digest('hex').slice(0, 32) };
+  }
+
+  // Returns the new version. If-Match prevents a retry from being applied twice, so no idempotency key is needed.
+  async #put(save) {
+    const response = await this.#call('PUT', `/state?tx_id=${save.txId}`, { body: save.body, headers: { 'if-match': save.base.etag } });
+    return response.error ? this.#recover(save, response.error) : versionOf(response);
+  }
+
+  // Returns the version that an earlier attempt of a rejected save created, and throws if there is none. Any save may
+  // have been sent twice, because proxies also retry requests.
+  async #recover({ base, txId }, error, signal) {
+    if (error.code !== 'precondition_failed' || 'epoch' in error.problem) throw asOutdated(error);
+    const next = `?at=lvc:${base.lvc + 1}`;
+    try {
+      const moment = must(await this.#call('GET', `/moment${next}`, { signal })).value;
+      if (moment.tx_id === txId) return versionOf(must(await this.#call('GET', `/state${next}`, { signal })));
+      if (!moment.tx_id) throw new Error('the version has no tx_id');
+    } catch (cause) {
+      throw unknownOutcome('cannot determine which client saved', cause);
+    }
+    throw new Outdated(false);
+  }
+
+  // Follows a successful save, which must not be reported as failed. After an error, the next save tries again.
+  async #enablePolicy(signal) {
+    if (!this.#needsPolicy) return;
+    this.#needsPolicy = await this.#call('PATCH', '', { body: CONDITIONAL, signal }).then(({ error }) => !!error, () => true);
+  }
+
+  async #awaitRollback() {
+    if (this.#rollbackPending) must(await this.#call('GET', `?holder=${this.#id}`));
+    this.#rollbackPending = false;
+  }
+}
+
+const enclosingChanges = new AsyncLocalStorage();
+
+// Runs a client's changes of each room one at a time. This only avoids conflicts; correctness rests on If-Match.
+class ChangeQueues {
+  #waiters = new Map(); // has an entry for each room that a change holds
+  #patienceMs;
+
+  constructor(patienceMs) { this.#patienceMs = patienceMs; }
+
+  // Returns a function that releases the rooms. Acquiring them in the order of their names prevents deadlocks.
+  async acquire(names, deadline) {
+    const outer = this.#running().filter(({ queues }) => queues === this);
+    const nested = names.find((name) => outer.some((change) => change.names.includes(name)));
+    if (nested) throw new Error(`nested change() of room "${nested}": modify the state of the outer call instead`);
+    const held = [], release = () => held.forEach((name) => this.#handOver(name));
+    for (const name of [...names].sort()) {
+      if (!this.#waiters.has(name)) this.#waiters.set(name, new Set());
+      else if (!await this.#wait(name, deadline)) {
+        release();
+        const detail = `waited ${this.#patienceMs} ms (patienceMs) for this client's other changes of room "${name}"; nothing was saved`;
+        throw new Refused({ status: 429, code: 'rate_limited', detail, space: name });
+      }
+      held.push(name);
+    }
+    return release;
+  }
+
+  // Runs the user's function in a context in which `acquire` detects nested calls.
+  async runHolding(names, block) {
+    const change = { queues: this, names, running: true };
+    try {
+      return await enclosingChanges.run([...this.#running(), change], block);
+    } finally {
+      change.running = false; // timers that the function has started inherit the context and outlive it
+    }
+  }
+
+  #running() { return enclosingChanges.getStore()?.filter(({ running }) => running) ?? []; }
+
+  #wait(name, deadline) {
+    return new Promise((resolve) => {
+      const waiters = this.#waiters.get(name), timer = startTimer(() => wake(false), deadline - Date.now());
+      const wake = (acquired) => { clearTimeout(timer); waiters.delete(wake); resolve(acquired); };
+      waiters.add(wake);
+    });
+  }
+
+  #handOver(name) {
+    const [wake] = this.#waiters.get(name);
+    if (wake) wake(true);
+    else this.#waiters.delete(name);
+  }
+}
+
+// A node lists only its own cluster, so the listings of a fleet's clusters are merged here.
+async function* listStates(client, prefix = '', options = {}) {
+  // An ignored filter would list every room, and the caller may go on to delete or overwrite them.
+  if (typeof options !== 'object') throw new TypeError(`expected the options { where, path }, but got a ${typeof options}`);
+  const { where, path, ...rest } = options, [unknown] = Object.keys(rest);
+  if (unknown) throw new TypeError(`unknown option "${unknown}": expected where or path`);
+  let others; // the clusters other than the one that returned the first page
+  const advance = async (cursor) => {
+    const { cluster, after } = cursor;
+    const query = new URLSearchParams(Object.entries({ prefix, where, path, after, limit: PAGE_ROWS }).filter(([, value]) => value));
+    const { headers, value } = must(await client.call('GET', `/states?${query}`, { cluster }));
+    const missing = headers.get('lastgood-missing-clusters')?.split(', ').map((entry) => entry.split('=')[0]) ?? [];
+    others ??= missing;
+    // If a failover has led to another cluster, that one reports the intended cluster as missing. Ask again by name.
+    cursor.cluster ??= missing.find((name) => !others.includes(name));
+    if (cursor.cluster === cluster) [cursor.rows, cursor.after] = [value.states, value.next];
+  };
+  const cursors = [{}];
+  await advance(cursors[0]);
+  cursors.push(...others.map((cluster) => ({ cluster, rows: [] })));
+  for (;;) {
+    let first;
+    for (const cursor of cursors) {
+      while (!cursor.rows.length && cursor.after !== null) await advance(cursor);
+      if (cursor.rows.length && (!first || cursor.rows[0].space < first.rows[0].space)) first = cursor;
+    }
+    if (!first) return;
+    const row = first.rows.shift(), version = { ...parseETag(row.etag), partial: !!path || !('state' in row) };
+    // The handle is not enumerable, so that a row can be serialized as it is.
+    yield Object.defineProperty(row, 'room', { value: new Room(client, row.space, version) });
+  }
+}
+
+function checkStates(rooms, states) {
+  if (!Array.isArray(states) || states.length !== rooms.length || states.includes(undefined)) {
+    throw new TypeError(`expected an array with one state for each of the ${rooms.length} rooms; nothing was saved`);
+  }
+}
+
+function versionOf({ headers }) {
+  const etag = headers.get('etag').replace(/^W\//, ''); // a compressing proxy adds W/, which nodes before 0.6 reject
+  return { etag, epoch: headers.get('x-lastgood-epoch'), lvc: Number(headers.get('x-lastgood-lvc')) };
+}
+
+// The ETag of a state is "UID-EPOCH-LVC".
+function parseETag(etag) {
+  const [, epoch, lvc] = etag.slice(1, -1).split('-');
+  return { etag, epoch, lvc: Number(lvc) };
+}
+
+const asOutdated = (error) => (error.code === 'precondition_failed' ? new Outdated('epoch' in error.problem) : error);
+const randomTxId = () => randomUUID().replaceAll('-', '');
+// Node.js would fire a longer timer, such as one for a `patienceMs` of Infinity, immediately.
+const startTimer = (callback, delayMs) => setTimeout(callback, Math.max(0, Math.min(delayMs, 2 ** 31 - 1)));
+
+// A request with an idempotency key is applied once, no matter how often it is sent.
+const once = () => ({ 'idempotency-key': randomUUID() });
+
+// Returns `{ headers, value }` for a successful response, and throws the error of any other.
+function must({ error, headers, text }) {
+  if (error) throw error;
+  return { headers, get value() { return parse(text); } };
+}
+
+// Returns `{ status, headers, text }`, with `error` if the request was rejected. Without a response, there is only `error`.
+async function attempt(url, options, timeoutMs, signal) {
+  const ended = new AbortController(), stop = () => ended.abort(), timer = setTimeout(stop, timeoutMs);
+  signal?.addEventListener('abort', stop);
+  try {
+    const response = await following(url, { ...options, signal: ended.signal });
+    const { ok, status, statusText, headers } = response, text = await response.text();
+    if (ok) return { status, headers, text };
+    const fromNode = headers.get('content-type')?.startsWith('application/problem+json');
+    return { status, headers, error: new Refused(fromNode ? JSON.parse(text) : { status, detail: `${status} ${statusText}` }) };
+  } catch (error) {
+    return { error: error.cause ?? error }; // `fetch` itself says only "fetch failed"
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener('abort', stop);
+  }
+}
+
+// In a fleet, a node redirects to the room's cluster. `fetch` would drop the token when following the redirect.
+async function following(url, options) {
+  const response = await fetch(url, { ...options, redirect: 'manual' });
+  if (response.status !== 307) return response;
+  await response.arrayBuffer();
+  const next = new URL(response.headers.get('location'), url), { authorization, ...others } = options.headers;
+  const trusted = next.protocol === 'https:' || next.hostname === new URL(url).hostname;
+  return fetch(next, { ...options, headers: trusted ? options.headers : others });
+}
+
+// JSON.parse would round 76561198000000001, so such numbers pass through it and JSON.stringify as marked strings.
+const MARK = randomUUID(), MARKED = new RegExp(`"${MARK}([^"]+)"`, 'g');
+const digits = (number) => number.replace(/e.*|[-.]/gi, '').replace(/^0+|0+$/g, '');
+// From 22 digits on, an integer would be saved as 1e+21, which other languages read as a float.
+const fits = (number, nearest = String(Number(number))) =>
+  number === nearest || (digits(number) === digits(nearest) && !/^-?\d{22,}$/.test(number));
+
+function parse(text) {
+  if (!/\d[\d.]{15}|\de[+-]?\d{3}/i.test(text)) return JSON.parse(text); // a number holds any 15 digits
+  let inString = false;
+  const marked = text.replace(/\\.|"|-?\d[\d.e+-]*/gi, (token) => {
+    if (token === '"') inString = !inString;
+    return inString || token === '"' || fits(token) ? token : `"${MARK}${token}"`;
+  });
+  if (marked === text) return JSON.parse(text);
+  return JSON.parse(marked, (_, value) => {
+    if (typeof value !== 'string' || !value.startsWith(MARK)) return value;
+    const number = value.slice(MARK.length);
+    return /[.e]/i.test(number) ? new LongDecimal(number) : BigInt(number);
+  });
+}
+
+function stringify(state) {
+  const mark = (_, value) => (typeof value === 'bigint' || value instanceof LongDecimal ? MARK + value.toString() : value);
+  return JSON.stringify(state, mark)?.replace(MARKED, '$1');
+}
