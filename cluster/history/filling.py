@@ -107,7 +107,9 @@ class Filler:
         kinds = [Kind.CHANGES] + [Kind.LOST] * (is_new and runs.gaps.summary.lost > 0)
         if self._replica.now() < self._due_s or not (runs.gaps.summary.open or Kind.LOST in kinds):
             return
-        sweep = self._sweep = Sweep(archivist, self._peers, self._bucket, self._index, self._wall_ms())
+        is_patient = self._fruitless < PATIENT_SWEEPS
+        sweep = Sweep(archivist, self._peers, self._bucket, self._index, self._wall_ms(), is_patient=is_patient)
+        self._sweep = sweep
         samples = SampleSweep(sweep, self._partial_states)
         try:
             with suppress(Interrupted):

@@ -1,5 +1,7 @@
 """Decides what the archive forgets, in both of its files: what has expired, and more when it is full.
 
+Extra detail is evicted before the archive counts as full, so it never displaces other history.
+
 When it is full, the single changes of large states go first. Then changes and seconds, as long as they take over half
 of the room; else the largest other level. Within a level, a space with a large share loses its own oldest states.
 Otherwise the oldest of all spaces go, living or deleted, but those of quiet living spaces are spared.
@@ -10,7 +12,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from lastgood_server.node.archive.shelves import IMAGES, KEPT_MS, LEVELS, MINUTE_MS, Batch, Cut, Shares, Shelves
+from lastgood_server.node.archive.shelves import (
+    DETAIL_LEVELS,
+    IMAGES,
+    KEPT_MS,
+    LEVELS,
+    MINUTE_MS,
+    Batch,
+    Cut,
+    Shares,
+    Shelves,
+)
 
 LARGE_SHARE: Final = 16  # a space with more than one part in so many of the room, in one level, has a large share
 QUIET_SHARE: Final = 2  # one with less than one part in so many of the average is quiet
@@ -50,17 +62,35 @@ class Forgetting:
         self._is_full = False
 
     def next_batch(
-        self, files: Sequence[Shelves], now_ms: int, room_bytes: int, living: int
+        self,
+        files: Sequence[Shelves],
+        now_ms: int,
+        room_bytes: int,
+        living: int,
+        *,
+        changes_ms: int,
+        extra_limit_bytes: int,
     ) -> tuple[Shelves, Batch] | None:
-        """Returns what is to be thinned next, and its file."""
+        """Returns what is to be thinned next, and its file. Extra detail is retained up to the age `changes_ms`, while
+        the files use at most `extra_limit_bytes`."""
         if not self._expiring and self._minute != now_ms // MINUTE_MS:
             self._minute = now_ms // MINUTE_MS
-            limits = [(level, now_ms - KEPT_MS[max(0, level)]) for level in (IMAGES, *LEVELS)]
+            limits = [(level, now_ms - changes_ms) for level in DETAIL_LEVELS]
+            limits += [(level, now_ms - KEPT_MS[level]) for level in LEVELS[1:]]
             self._expiring = [Cut(level, expired_ms=at_ms) for level, at_ms in limits if at_ms > 0]
         if (found := _oldest(files, self._expiring)) is not None:
             return found
         step_bytes = min(room_bytes // STEP_SHARE, STEP_BYTES_MAX)
-        self._is_full = sum(file.sizes()[0] for file in files) > room_bytes - step_bytes * self._is_full
+        used_bytes = sum(file.sizes()[0] for file in files)
+        if used_bytes > min(extra_limit_bytes, room_bytes - step_bytes) and now_ms > KEPT_MS[0]:
+            # Extra detail of more than a week is thinned to minutes that have expired already.
+            cuts = [
+                Cut(level, expired_ms=now_ms - KEPT_MS[level]) for level in LEVELS[1:] if KEPT_MS[level] < changes_ms
+            ]
+            cuts += [Cut(level, expired_ms=now_ms - KEPT_MS[0], is_extra=True) for level in DETAIL_LEVELS]
+            if (extra := _oldest(files, cuts)) is not None:
+                return extra
+        self._is_full = used_bytes > room_bytes - step_bytes * self._is_full
         if not self._is_full:
             self._left_bytes = 0
             return None

@@ -22,6 +22,10 @@ from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.shelves import FINENESS, KEPT_MS
 
 PARCEL_BYTES: Final = 1 << 20  # a parcel ends with the block that exceeds this
+# Special values of `unthinned_at_ms`, which select runs regardless of their age. Release 0.7.0 takes both as times at
+# which nothing had expired, and so responds as for WITH_STATES.
+WITH_STATES: Final = 1  # runs that have the state after every change
+WITH_AUTHORS: Final = 2  # runs that have at least the time and author of every change
 
 RunRow: TypeAlias = tuple[int, int, int, int, int, int, int, int, bytes, int]
 
@@ -48,7 +52,9 @@ class Rejected(Exception):
 
 
 def _is_unthinned(run: Run, now_ms: int) -> bool:
-    """Tells whether a run is as detailed as its age allows, so that no other member can have more of it."""
+    """Tells whether a run has the requested detail: by default, what KEPT_MS promises for its age."""
+    if now_ms == WITH_AUTHORS:
+        return run.has_heads
     return bool(run.flags & ALL_IMAGES) or run.last_ms < now_ms - KEPT_MS[max(0, run.level - 1)]
 
 
@@ -162,9 +168,9 @@ def _store_block(runs: Runs, block: Block, sent: list[Run], tops: dict[int, int]
         _backdate(runs, run.uid, run.last, run.last_ms)
         if run.level > 0 and run.flags:
             for fineness in FINENESS[: run.level + 1]:
-                runs.shorten(0, fineness, run.last_ms, "archive_full")
+                runs.shorten(0, fineness, run.last_ms, "thinned")
         elif run.level == 0 and not run.flags:
-            runs.shorten(run.uid, 0, run.last_ms, "archive_full")
+            runs.shorten(run.uid, 0, run.last_ms, "thinned")
     return len(wanted)
 
 

@@ -15,9 +15,16 @@ LEVELS: Final = range(4)  # changes and seconds, minutes, hours, days
 DAYS: Final = LEVELS[-1]
 SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # between two states of each level
 KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)
+# Changes and seconds that are older than KEPT_MS[0] are *extra detail*, which occupies only spare space. By default, it
+# is retained up to this age.
+CHANGES_MS: Final = 7 * DAY_MS
+DETAIL_LEVELS: Final = (IMAGES, LEVELS[0])
 FINENESS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
-# Why retention is shorter than KEPT_MS.
-Reason = Literal["archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable"]
+# Why retention is shorter than configured; see docs/history.md.
+Reason = Literal[
+    "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
+    "thinned",
+]  # fmt: skip
 BATCH_BYTES: Final = 128 << 10  # thinned at a time
 
 
@@ -45,6 +52,7 @@ class Cut(NamedTuple):
     spared: bool = False  # what earlier cuts have spared, instead of the rest
     quiet_bytes: int = 0  # spares living spaces that have at most so many bytes at this level
     expired_ms: int = 0  # all that is older than this time, spared or not, and nothing else
+    is_extra: bool = False  # these rows have not expired, but are extra detail whose space is needed
 
 
 class Batch(NamedTuple):

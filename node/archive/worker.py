@@ -31,6 +31,7 @@ from lastgood_server.node.archive.shelves import (
     FINENESS,
     FOREVER_MS,
     IMAGES,
+    KEPT_MS,
     LEVELS,
     MINUTE_MS,
     Batch,
@@ -50,6 +51,7 @@ SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # with a lower limit the node keeps no archive
 SLACK: Final = 8  # one part in this many of a file may stay free for new rows
 COMMIT_BYTES: Final = 2 << 20  # thinned for one commit, which writes whole pages and syncs them
+EXTRA_MEASURED_MS: Final = 10 * MINUTE_MS  # measuring the extra detail scans an index, so the result is reused
 NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
 
 T = TypeVar("T")
@@ -90,6 +92,9 @@ class Archive:
         self._shelves = _Guarded(self.changes), _Guarded(self.samples)
         self._forgetting = Forgetting()
         self.room = Room(0, 0)
+        self.changes_ms = KEPT_MS[0]  # the age at which extra detail expires
+        self._extra_bytes = 0
+        self._extra_measured_ms = 0
         self._changes_bytes = 0  # in use, when it was last looked at
         self._owed_bytes = 0  # to be thinned for the last period
         self._thinning: Shelves | None = None  # the file of the last batch
@@ -145,6 +150,17 @@ class Archive:
         _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
         if self.samples.opened is not None:
             self.samples.opened.room, self.samples.opened.others_bytes = room, used
+            self.samples.opened.changes_ms = self.changes_ms
+            self.samples.opened.extra_bytes = partial(self._measure_extra_bytes, now_ms)
+
+    def _measure_extra_bytes(self, now_ms: int) -> int:
+        """Returns the approximate size of the extra detail. Runs within a task of the file of samples."""
+        if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASURED_MS:
+            before_ms = now_ms - KEPT_MS[0]
+            self._extra_bytes = self.samples.opened.detail_bytes(before_ms)
+            self._extra_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
+            self._extra_measured_ms = now_ms
+        return self._extra_bytes
 
     def close(self) -> None:
         """Writes what waits, and closes the files."""
@@ -257,20 +273,45 @@ class Archive:
         room_bytes = self.room.nbytes
         if not self.is_open:
             return None
-        if self.nbytes > room_bytes and sum(shelves.sizes()[0] for shelves in self._shelves) > room_bytes:
-            self.samples.do(Samples.give_anchor, False)
-        self._thinning, batch = self._forgetting.next_batch(self._shelves, now_ms, room_bytes, living) or (None, None)
+        # Extra detail must leave the disk space that the largest delta needs, and that the copy of history waits for.
+        extra_limit_bytes = self.nbytes + self.room.free_bytes - room_bytes // 2
+        choose = partial(
+            self._forgetting.next_batch,
+            self._shelves,
+            now_ms,
+            room_bytes,
+            living,
+            changes_ms=self.changes_ms,
+            extra_limit_bytes=extra_limit_bytes,
+        )
+        choice = choose()
+        has_expendable = choice is not None and choice[1].cut.expired_ms
+        if not has_expendable and self._is_over_limit() and self.samples.do(Samples.give_anchor, False):
+            choice = choose()
+        self._thinning, batch = choice or (None, None)
         self._owed_bytes = 0 if batch is None else max(0, self._owed_bytes - batch.nbytes)
         if batch is None and self._uncommitted_bytes:
             self._commit()
         return batch
 
+    def _is_over_limit(self) -> bool:
+        limit_bytes = self.room.nbytes
+        return self.nbytes > limit_bytes and sum(shelves.sizes()[0] for shelves in self._shelves) > limit_bytes
+
+    def _reason_for(self, cut: Cut) -> Reason:
+        if cut.is_extra:
+            return "no_spare_space"
+        if cut.expired_ms:
+            return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
+        return "disk_full" if self.room.is_reduced else "archive_full"
+
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
         lost_ms, cut = 0 if self._thinning is None else self._thinning.thin(batch, fates, now_ms), batch.cut
+        if cut.expired_ms and cut.level <= 0:
+            self._extra_bytes = max(0, self._extra_bytes - batch.nbytes)
         if lost_ms:
-            reason: Reason = "disk_full" if self.room.is_reduced else "archive_full"
-            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms, reason)
+            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms, self._reason_for(cut))
             if cut.level == DAYS and not cut.expired_ms:
                 self.lose(Loss("no_room", cut.uid, 0, lost_ms))
         self._uncommitted_bytes += batch.nbytes

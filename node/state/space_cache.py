@@ -304,10 +304,6 @@ class Spaces:
             return []
         return [(None, live), *taken, *((0, leaves) for leaves in kept.values())]
 
-    def large(self, leaves: int) -> set[int]:
-        """Returns the spaces in use whose page tables have more leaves."""
-        return {uid for uid in self.whole if len(self.objects[uid].table.leaves) > leaves}
-
     @property
     def snapshots(self) -> int:
         """Snapshots of all living spaces."""

@@ -12,7 +12,7 @@ import click
 
 import lastgood
 from lastgood.names import ago_of, is_label, is_snapshot_text, is_space_name, moment_text, time_of, time_text
-from lastgood_server.cluster.units import parse_bytes, parse_ms
+from lastgood_server.cluster.units import check_age_unit, parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
 DAYS_MAX: Final = 36_500
@@ -51,7 +51,7 @@ class Reference(Word):
 
 
 class Duration(click.ParamType[Any]):
-    """A duration in seconds, written as 30, 30s, 500ms, 5m, 1.5h or 1d."""
+    """A duration in seconds, written as 30, 30s, 500ms, 5m, 1.5h, 1d or 4w."""
 
     name = "time"
 
@@ -69,11 +69,22 @@ class Duration(click.ParamType[Any]):
         return seconds
 
 
-class Ttl(Duration):
-    """The lifetime of a snapshot in the policy of a space."""
+class Age(Duration):
+    """The age at which data is deleted."""
 
     def __init__(self) -> None:
         super().__init__(1)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            check_age_unit(str(value))
+        except ValueError as error:
+            self.fail(f"{value!r} is not a valid duration. {error}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+class Ttl(Age):
+    """The lifetime of a snapshot in the policy of a space."""
 
     def fail(self, message: str, param: click.Parameter | None = None, ctx: click.Context | None = None) -> NoReturn:
         super().fail(f"{message}; to disable expiry, use `lastgood space set NAME --no-ttl`", param, ctx)
@@ -165,3 +176,4 @@ BYTES: Final = Word("size", _bytes, "is not a valid size; use a value such as 65
 TIME: Final = Word("time", _time, "is not a valid time; use a value such as 14:05, 'yesterday 18:00' or '5m ago'")
 NATURAL: Final = click.IntRange(0, LVC_MAX)
 EVERY: Final = Duration(1)
+AGE: Final = Age()

@@ -10,7 +10,7 @@ from msgspec import UNSET
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first
 from lastgood_server.tools.cli.output import Output, size_text
-from lastgood_server.tools.cli.refs import LABEL, SNAPSHOT, SPACE, SPACE_AT, Duration
+from lastgood_server.tools.cli.refs import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT
 from lastgood_server.tools.cli.update import tell_on_trial
 
 
@@ -39,9 +39,7 @@ def snapshot() -> None:
     show_default=True,
     help="Kind of snapshot. With auto, the space's policy decides whether it becomes a new baseline.",
 )
-@click.option(
-    "--ttl-s", "--ttl", type=Duration(1), default=None, help="Delete the snapshot after this duration, such as 12h."
-)
+@click.option("--ttl-s", "--ttl", type=AGE, default=None, help="Delete the snapshot after this duration, such as 12h.")
 @click.option("--pin", is_flag=True, help="Keep the snapshot until it is unpinned.")
 @client_options
 def create(

@@ -258,6 +258,8 @@ class RoomsWorkload(Workload):
             own_ms = 0 if has_all else own_ms
             if node.is_sound and (is_ample or space.name == QUIET):
                 reaches += [(unit_ms, max(own_ms, now_ms - kept_ms)) for unit_ms, kept_ms in PROMISED_MS]
+            if node.is_sound and is_ample:
+                reaches.append((1, max(own_ms, now_ms - 7 * DAY_MS)))
             for made in versions[1:] if self.past.is_small(space.uid) and not space.away else ():
                 for unit_ms, since_ms in reaches:
                     if max(since_ms, versions[0].at_ms) < (at_ms := (made.at_ms - 1) // unit_ms * unit_ms):

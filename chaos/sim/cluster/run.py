@@ -23,7 +23,7 @@ from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.consensus.replica import ReplicaConfig
 from lastgood_server.cluster.history import complete
-from lastgood_server.cluster.storage import archivist, recorder
+from lastgood_server.cluster.storage import archivist, recorder, sampler
 from lastgood_server.node.archive import drafts, records, run_copy, run_lookup, runs, store, worker
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces
@@ -110,7 +110,7 @@ def _size_archive(patches: Patches, world: World) -> None:
         patches.set(module, "LEAST_BYTES", worker.LEAST_BYTES)
     for module in (runs, store):
         patches.set(module, "BATCH_BYTES", 4 << 10)
-    for module in (record, records, drafts, run_lookup, complete):
+    for module in (record, records, drafts, run_lookup, complete, sampler):
         patches.set(module, "MEDIUM_BYTES", MEDIUM_BYTES)
     patches.set(run_copy, "PARCEL_BYTES", 16 << 10)
     lose = worker.Archive.lose

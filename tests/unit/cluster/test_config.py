@@ -186,6 +186,25 @@ def test_times_sizes_and_lists_as_people_write_them(tmp_path: Path) -> None:
             load_config(None, {}, {"id": "n1", "data": "/d", name: wrong})
 
 
+@pytest.mark.parametrize("name", ["archive_age_ms_max", "archive_changes_ms"])
+def test_ages_accept_days_and_weeks_but_not_an_uppercase_m(name: str) -> None:
+    node = {"id": "n1", "data": "/d"}
+    for text, days in (("4w", 28), ("30 days", 30), ("1 Week", 7), ("2880m", 2), ("2880 MIN", 2), ("3D", 3)):
+        assert getattr(load_config(None, {}, node | {name: text}), name) == days * 86_400_000
+    for text in ("6M", " 6 M ", "1.5M"):
+        with pytest.raises(ConfigError, match=f"{name}: '{text}'.*ambiguous"):
+            load_config(None, {}, node | {name: text})
+        with pytest.raises(ConfigError, match=f"{name.upper()}: '{text}'.*ambiguous"):
+            load_config(None, {f"LASTGOOD_{name.upper()}": text}, node)
+    assert load_config(None, {}, node | {"drain_ms": "1M"}).drain_ms == 60_000
+
+
+@pytest.mark.parametrize("period", [7, "23h", "366d"])
+def test_period_of_individual_changes_is_bounded(period: object) -> None:
+    with pytest.raises(ConfigError, match=r"archive_changes_ms: \d+ ms is not between 1d and 365d"):
+        load_config(None, {}, {"id": "n1", "data": "/d", "archive_changes_ms": period})
+
+
 def test_paths_count_from_their_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "elsewhere").mkdir()

@@ -44,8 +44,16 @@ class World:
     """A node whose clock goes on by hand, its archive, and what each space was when."""
 
     def __init__(
-        self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None, age_ms_max=None
+        self,
+        folder,
+        *,
+        undo_bytes: int = 0,
+        total_bytes: int = 1 << 40,
+        limits=None,
+        age_ms_max=None,
+        changes_ms=24 * HOUR_MS,
     ) -> None:
+        self.changes_ms = changes_ms
         self.rig, self.age_ms_max = Rig(limits=limits), age_ms_max
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
@@ -61,7 +69,7 @@ class World:
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
-            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max, changes_ms=self.changes_ms,
         )  # fmt: skip
 
     def files(self) -> dict[Path, bytes]:
