@@ -1,6 +1,6 @@
 """Version 1.1 let a player keep an item that she gave away. Removes the giver's copy, if she still has it.
 
-lastgood repair copies --prefix room- --since 10:15 --until 10:40 --steps --run 'python duplicated_items.py'
+lastgood repair copies --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python duplicated_items.py'
 """
 
 import json

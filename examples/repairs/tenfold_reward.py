@@ -1,6 +1,6 @@
 """Version 1.1 paid each quest tenfold. Takes back the nine tenths, and keeps all that was earned and spent since.
 
-lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --steps --run 'python tenfold_reward.py'
+lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python tenfold_reward.py'
 """
 
 import gc

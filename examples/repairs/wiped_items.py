@@ -1,6 +1,6 @@
 """A clean-up job emptied inventories. Gives back what it removed; what players used up stays gone.
 
-lastgood repair wiped --prefix room- --since 10:15 --until 10:40 --steps --run 'python wiped_items.py'
+lastgood repair wiped --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python wiped_items.py'
 """
 
 import json

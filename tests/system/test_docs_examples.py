@@ -230,7 +230,7 @@ async def test_examples_run_in_reading_order(
 
 
 def test_repair_script_handles_a_room_created_during_the_incident() -> None:
-    script, _ = blocks(ROOT / "docs/bad-deploy.md", "python")
+    script, *_ = blocks(ROOT / "docs/bad-deploy.md", "python")
     record = {"space": "room-18", "before": None, "after": {"gold": 100, "quests": 1}, "now": {"gold": 95, "quests": 1}}
     output = subprocess.check_output([sys.executable, "-c", script], input=json.dumps(record), text=True)
     assert json.loads(output)["now"] == {"gold": 5, "quests": 1}

@@ -48,7 +48,7 @@ async def test_five_incidents(started, tmp_path):
             if await all_suffered.wait() == 0:
                 tasks.create_task(kill_the_leader(game.store))
             words = [name, "--prefix", game.prefix, "--since", since, "--until", until, "--run", incident.command]
-            words += ["--steps"] * incident.steps
+            words += ["--exact-steps"] * incident.steps
             assert (await command(*words))["changed"] == [room.name for room in hit]
             again = await game.store.repair(name, lambda case: case["now"], prefix=game.prefix, since=since)
             assert (again.changed, again.earlier) == ([], len(hit))

@@ -7,11 +7,13 @@ import dataclasses
 import itertools
 import shlex
 from contextlib import asynccontextmanager, suppress
+from datetime import timedelta, timezone
 
 import pytest
 
 import lastgood
 from lastgood.repair import races
+from lastgood.repair.window import Window
 from lastgood.requests import CreateSnapshots, PauseWrites
 from tests.system.repair_scene import COUNTING, Scene, less
 from tests.system.users import User
@@ -212,6 +214,95 @@ async def test_damaged_rooms_that_close_before_or_during_the_run(store, ignore_d
     assert len((await scene.undo(ignore_deleted=ignore_deleted)).left) == (not ignore_deleted)
 
 
+async def cases_of(scene, **options):
+    """Returns what a function receives in a dry run that skips no room."""
+    cases = {}
+    done = await scene.repair(lambda case: cases.setdefault(case["space"], case)["now"], dry_run=True, **options)
+    assert (done.left, done.warnings) == ({}, [])
+    return cases
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("existed_at_since", [False, True])
+async def test_the_last_state_of_each_room_deleted_in_the_period_is_passed(store, existed_at_since, by_name):
+    scene = Scene(store)
+    before_creation = await scene.moment()
+    await scene.begin(2, tags={"old"})
+    for number in range(2):
+        await recreate(scene, number, {"gold": 7})
+        await scene.moment()
+    await scene.rooms[0].delete()
+    await recreate(scene, 1, {"gold": 8})
+    scene.how["until"] = await scene.moment()
+    scene.rooms[0] = await store.space(scene.names[0], create=True)
+    await scene.rooms[0].save({"gold": 9})
+    await recreate(scene, 1, {"gold": 9})
+    scene.how |= {} if existed_at_since else {"since": before_creation}
+    scene.how |= {"prefix": None, "names": scene.names} if by_name else {}
+
+    assert [*(await scene.repair()).left] == scene.names
+    assert await cases_of(scene, ignore_deleted=True) == {}
+    cases = await cases_of(scene, recreated_too=True, exact_steps=True)
+    for name in scene.names:
+        assert [deleted["state"]["gold"] for deleted in cases[name]["deleted"]] == [100, 7]
+    await scene.repair(lambda case: case["deleted"][0]["state"], recreated_too=True)
+    assert await scene.rooms[0].load() == {"gold": 100, "tags": {"old"}}
+
+
+@pytest.mark.slow
+async def test_a_room_whose_predecessor_was_purged_is_reported(started, python_with):
+    cluster = started(env=python_with("import lastgood_server.node.state.registry as registry; registry.GONE_MAX = 1"))
+    async with lastgood.connect(cluster.endpoints) as store:
+        scene = await Scene(store).begin(2)
+        for number in range(2):
+            await recreate(scene, number, {"gold": 7})
+        done = await scene.repair(recreated_too=True, until=None)
+    assert done.changed == scene.names[1:] and "is not available" in done.left[scene.names[0]]
+
+
+@pytest.mark.parametrize("name_was_reused", [False, True])
+async def test_a_restored_room_is_repaired_with_its_state_at_the_deletion(store, name_was_reused):
+    scene = await Scene(store).begin(1)
+    (name,) = scene.names
+    uid = scene.rooms[0].uid
+    await (recreate(scene, 0, {"gold": 7}) if name_was_reused else scene.rooms[0].delete())
+    while_deleted = await scene.moment()
+    scene.how["until"] = await scene.moment()
+    if name_was_reused:
+        await scene.rooms[0].delete()
+    scene.rooms[0] = await store.restore_space(name, uid=uid)
+    for _ in range(3):
+        await scene.earn(scene.rooms[0], 1)
+
+    case = (await cases_of(scene, exact_steps=True))[name]
+    assert (case["before"], case["after"], len(case["steps"]), case["deleted"]) == ({"gold": 10}, {"gold": 100}, 1, [])
+    assert await cases_of(scene, since=while_deleted) == {}
+    case = (await cases_of(scene, since=while_deleted, until=None, steps=True, ignore_deleted=True))[name]
+    assert (case["before"], len(case["steps"])) == ({"gold": 100}, 3)
+    await scene.repair()
+    assert await scene.gold() == [13]
+
+
+# ------------------------------------------------------------ reused names
+
+
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["period recorded", "record of 0.7.0"])
+async def test_reusing_a_name_for_another_period_warns_on_every_run(store, monkeypatch, is_recorded):
+    scene = await Scene(store).begin(3)
+    with monkeypatch.context() as patch:
+        if not is_recorded:
+            patch.setattr(Window, "period", "")
+        await scene.repair(prefix=None, names=scene.names[:2])
+    same_since = scene.how["since"].astimezone(timezone(timedelta(hours=5)))
+    assert (await scene.repair(since=same_since, dry_run=True)).warnings == []
+    since = await scene.moment()
+    for room in scene.rooms[1:]:
+        await scene.earn(room, 500)
+    for _ in range(2):
+        (warning,) = (await scene.repair(since=since, until=None)).warnings
+        assert f"NOT repaired in {scene.names[1]}, which" in warning and "new name" in warning
+
+
 # ------------------------------------------------------------ reverted repairs
 
 
@@ -239,7 +330,8 @@ async def test_an_undo_without_add_reports_an_overwritten_repair(store):
     for room, gold in ((overwritten, 100), (corrected, 100), (corrected, 10), (playing, 15)):
         await (await store.space(room.name)).save({"gold": gold, "tick": 1})
     done = await store.undo_repair(scene.name)
-    assert done.left[overwritten.name] == "a save by game 1.0 (lvc:4) appears to have overwritten the repair"
+    for part in ("may have been overwritten", "game 1.0 (lvc:4)", "gold: 10 → 100", "inspect it first"):
+        assert part in done.left[overwritten.name]
     assert "--add" in done.left[playing.name]
     assert await scene.gold() == [100, 100, 15]
 

@@ -48,7 +48,8 @@ class _Progress:
 
 @click.command(
     epilog="\b\nExample:\n"
-    "  lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --steps --run 'python mend.py' --dry-run\n"
+    "  lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 \\\n"
+    "    --exact-steps --run 'python mend.py' --dry-run\n"
     "  lastgood repair tenfold --undo --add 'players/*/gold'"
 )
 @click.argument("name")
@@ -57,7 +58,8 @@ class _Progress:
 @click.option("--since", metavar="MOMENT", callback=_moment, help="The last moment before the damage.")
 @click.option("--until", metavar="MOMENT", callback=_moment, help="The first moment after the damage.  [default: now]")
 @click.option("--run", "command", metavar="COMMAND", help="Repair script, started once through a shell.")
-@click.option("--steps", is_flag=True, help="Also pass the script every state between the two moments.")
+@click.option("--steps", is_flag=True, help="Also pass the script every retained state between the two moments.")
+@click.option("--exact-steps", is_flag=True, help="Like --steps, but skip and report spaces with thinned history.")
 @click.option("--or-before", is_flag=True, help="Use the nearest earlier state if a moment is no longer retained.")
 @click.option("--rolled-back-too", is_flag=True, help="Also repair spaces that have since been rolled back.")
 @click.option("--recreated-too", is_flag=True, help='Also repair recreated spaces; "before" is from the deleted space.')
@@ -81,6 +83,7 @@ def repair(
     until: str | None,
     command: str | None,
     steps: bool,
+    exact_steps: bool,
     or_before: bool,
     rolled_back_too: bool,
     recreated_too: bool,
@@ -92,8 +95,8 @@ def repair(
 ) -> None:
     """Run your repair script on the spaces that changed between two moments, preserving all other changes.
 
-    For each space, the script reads a JSON line with "space", "before", "after" and "now". It prints a line with
-    "space" and the corrected "now", or with "space" and "leave": "why" to skip the space. The script is called for
+    For each space, the script reads a JSON line with "space", "before", "after", "now" and "deleted". It prints a line
+    with "space" and the corrected "now", or with "space" and "leave": "why" to skip the space. The script is called for
     every space before any is changed, and again if a space is saved concurrently, so it must have no side effects.
 
     A repair with a given NAME changes each space at most once, so you can rerun the command to resume. If any spaces
@@ -101,7 +104,7 @@ def repair(
     """
     with wrong_usage(ValueError):
         check_name(name)
-    flags = steps, or_before, rolled_back_too, recreated_too, merge
+    flags = steps, exact_steps, or_before, rolled_back_too, recreated_too, merge
     if undo and (any(value is not None for value in (prefix, names, since, until, command)) or any(flags)):
         raise click.UsageError(
             "--undo applies to all spaces of the repair and accepts only --add, --ignore-deleted and --dry-run"
@@ -118,7 +121,18 @@ def repair(
                 name, add=add, ignore_deleted=ignore_deleted, dry_run=dry_run, progress=_Progress()
             )
         asked = run.Asked(
-            prefix, chosen, since, until, steps, or_before, rolled_back_too, recreated_too, ignore_deleted, merge, add
+            prefix,
+            chosen,
+            since,
+            until,
+            steps,
+            or_before,
+            rolled_back_too,
+            recreated_too,
+            ignore_deleted,
+            merge,
+            add,
+            exact_steps,
         )
         reuse_buffers()
         async with of_script(command) as script:  # zstandard takes a fraction of the time of zlib
@@ -151,6 +165,7 @@ def _tell(out: Output, name: str, done: lastgood.Repaired, *, undo: bool, dry_ru
     facts = [f"{len(done.changed):,} of {done.seen:,} spaces {'would be ' * dry_run}{verb}"]
     facts += [f"{done.earlier:,} {verb} by an earlier run"] * bool(done.earlier)
     facts += [f"{len(done.left):,} left"] * bool(done.left)
+    facts += [f"{len(done.thinned):,} WITH MISSING STEPS"] * bool(done.thinned)
     out.say("; ".join(facts))
     if done.examples:
         rows = [(one.space, ", ".join(map(change_text, one.changes)) + " …" * one.more) for one in done.examples]

@@ -40,7 +40,7 @@ class Answer(NamedTuple):
 
 class _Old(NamedTuple):
     """A value that the user's code got: with its type, and as JSON had it. `is_origin`: the new value came from this
-    one; otherwise it is only of the same kind. `state`: NOW, BEFORE or AFTER."""
+    one; otherwise it is only of the same kind. `state`: NOW, BEFORE, AFTER, or higher for a deleted space."""
 
     value: Any
     shown: Any
@@ -59,8 +59,8 @@ class _Old(NamedTuple):
 
 
 def state_of(answer: Answer, states: Sequence[Saved | None], sent: Callable[[], Iterable[bytes]]) -> Any:
-    """Returns the answer with the types of `states`, which are `now`, `before` and `after`. `sent`: yields the JSON
-    that the user's code got. Raises Leave, and DecodeError or ValueError for invalid JSON."""
+    """Returns the answer with the types of `states`, which are `now`, `before`, `after` and those of deleted spaces.
+    `sent`: yields the JSON that the user's code got. Raises Leave, and DecodeError or ValueError for invalid JSON."""
     olds = [_Old(state.value, state.shown, number) for number, state in enumerate(states) if state is not None]
     msgspec.json.decode(answer.now)  # refuses numbers beyond the range of a float
     return _Fitting(answer, olds, sent).fit(exact.decode(answer.now), olds)
@@ -244,7 +244,7 @@ class _Fitting:
     def _like(self, new: dict[str, Any]) -> list[_Old]:
         """Finds an equal map, or else one with the same keys."""
         alike = self._maps.get(frozenset(new), [])
-        return self._equal(new) or [old for state in (NOW, BEFORE, AFTER) if (old := _of(state, alike)) is not None]
+        return self._equal(new) or [old for root in self._states if (old := _of(root.state, alike)) is not None]
 
 
 def _of(state: int, olds: list[_Old]) -> _Old | None:

@@ -57,6 +57,7 @@ class Repaired(Struct, frozen=True):
     left: Maps each skipped space that may still need the repair to the reason.
     examples: The first 20 changed spaces, with fields that differ.
     warnings: Problems that did not stop the run, such as different responses to the same input.
+    thinned: Names of the spaces whose steps are incomplete, because their history has been thinned.
 
     >>> saved = await room.save({"gold": 170})
     >>> done = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
@@ -72,3 +73,4 @@ class Repaired(Struct, frozen=True):
     left: dict[str, str]
     examples: list[RepairedSpace]
     warnings: list[str] = []
+    thinned: list[str] = []

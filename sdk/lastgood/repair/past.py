@@ -6,7 +6,7 @@ import os
 import zlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
@@ -15,19 +15,20 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 from msgspec import Raw, Struct
 
-from lastgood.answers import SpaceInfo
+from lastgood.answers import DeletedSpace, SpaceInfo
 from lastgood.connection.calls import PAGE
 from lastgood.errors import BadRequest, NotFound, OutsideWindow
+from lastgood.repair.deleted import last_contents
 from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.saved import Saved, check_size
-from lastgood.requests import GetData, LogState
+from lastgood.repair.thinning import JUMP, ThinningCheck
+from lastgood.requests import GetData, ListVersions, LogState
 
 NULL: Final = b"null"
 START_BYTES: Final = 16 << 10
 PAGE_BYTES: Final = 2 << 20  # of the states in one answer
 DATING_SPACES: Final = 8  # in which the time of a label is looked up
-JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
 Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
 
 
@@ -90,8 +91,12 @@ class FixedMoment:
             return self
         return FixedMoment(self.text, None, await FixedMoment.of(store, datetime.fromisoformat(times.pop())))
 
-    async def version(self, space: RepairHandle, info: SpaceInfo, *, or_before: bool) -> Version | None:
-        """Finds the version that the name had; None if it referred to no space. Raises Leave, Refused."""
+    async def version(
+        self, space: RepairHandle, info: SpaceInfo, *, or_before: bool, was_shared: bool = False
+    ) -> Version | None:
+        """Finds the version that the name had; None if it referred to no space. For a space that was deleted at that
+        time and has been restored, finds the version at its deletion. `was_shared`: another space may have had the
+        name in the meantime. Raises Leave, Refused."""
         is_newer = self.time is not None and datetime.fromisoformat(info.created) > self.time
         try:
             if self.time is not None:
@@ -99,9 +104,9 @@ class FixedMoment:
             found = await space.moment(self.text)
         except NotFound:
             if self.time is not None:
-                return None
-            if self.taken and self.taken.time and datetime.fromisoformat(info.created) > self.taken.time:
-                return await self.taken.version(space, info, or_before=or_before)
+                return None if is_newer else await own_version(space, info, self.time, or_before=or_before)
+            if self.taken and await self.taken.lacks(space, info):
+                return await self.taken.version(space, info, or_before=or_before, was_shared=was_shared)
             raise
         except OutsideWindow as error:
             if is_newer:  # version numbers would refer to the wrong space, so there is no nearest state to use
@@ -110,13 +115,52 @@ class FixedMoment:
                 raise
             if not or_before:
                 raise Leave(f"{error.detail} (--or-before uses the earlier one)") from None
-            return await Version.read(space, f"lvc:{error.before_lvc}")
+            if self.time is not None and was_shared:  # the nearest state may be that of another space
+                return await own_version(space, info, self.time, or_before=True)
+            return (await Version.read(space, f"lvc:{error.before_lvc}"))._replace(is_approximate=True)
         return Version(found.lvc, found.size, snapshot=found.snapshot, made=found.at)
+
+    async def lacks(self, space: RepairHandle, info: SpaceInfo) -> bool:
+        """Returns whether a space is known not to have had its name at this time."""
+        if self.time is not None and datetime.fromisoformat(info.created) > self.time:
+            return True
+        try:
+            return (await Version.read(space, self.text)).predecessor_at is not None
+        except (NotFound, OutsideWindow) as error:
+            return isinstance(error, NotFound)
+
+
+async def own_version(space: RepairHandle, info: SpaceInfo, time: datetime, *, or_before: bool) -> Version:
+    """Finds the version of a space at a time at which its name may not have led to it. Raises Leave, Refused."""
+    low = 0
+    high = info.lvc
+    while low < high:
+        middle = (low + high + 1) // 2
+        if await _is_known_later(space, middle, time):
+            high = middle - 1
+        else:
+            low = middle
+    return await FixedMoment(f"lvc:{low}", None).version(space, info, or_before=or_before) or Version(0, 0)
+
+
+async def _is_known_later(space: RepairHandle, lvc: int, time: datetime) -> bool:
+    """A version that has been thinned away takes the time of the nearest retained one before it."""
+    for version in await space.store.ask(ListVersions(space=space.name, before=lvc + 1, limit=1)):
+        if version.lvc == lvc:
+            return datetime.fromisoformat(version.at) > time
+    try:
+        made_at = (await space.moment(f"lvc:{lvc}")).at
+    except OutsideWindow as error:
+        return bool(error.before_lvc) and await _is_known_later(space, error.before_lvc or 0, time)
+    if made_at is None:
+        raise Leave("it was deleted and restored, and its version at the deletion is no longer known")
+    return datetime.fromisoformat(made_at) > time
 
 
 class Version(NamedTuple):
     """A version of a space. `start`: its first bytes, if they were read. `made`: when, if that was asked for.
-    `predecessor_at`: for a version of a deleted space with the same name, the time by which it can be read."""
+    `predecessor_at`: for a version of a deleted space with the same name, the time by which it can be read.
+    `is_approximate`: it is the nearest retained version before the requested one."""
 
     lvc: int
     size: int
@@ -124,6 +168,7 @@ class Version(NamedTuple):
     snapshot: int | None = None
     made: str | None = None
     predecessor_at: str | None = None
+    is_approximate: bool = False
 
     @property
     def own_lvc(self) -> int:
@@ -149,22 +194,28 @@ class Version(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class PastStates:
     """All that the user's code gets of one space, except `now`. `before`, `after`: contents. `steps`: JSON of some
-    steps each, oldest first; None if they were not asked for."""
+    steps each, oldest first; None if they were not asked for. `deleted`: the time of deletion and the last content
+    of each predecessor. `is_thinned`: steps are missing."""
 
     space: str
     spool: Spool
     before: Place
     after: Place
     steps: list[Place] | None
+    deleted: list[tuple[str, Place]]
+    is_thinned: bool = False
 
     def states(self) -> list[Saved | None]:
-        """Returns the states before and after."""
-        return [Saved(content) if content else None for content in map(self.spool.get, (self.before, self.after))]
+        """Returns the states before and after, followed by those of the deleted spaces."""
+        places = self.before, self.after, *(place for _, place in self.deleted)
+        return [Saved(content) if content else None for content in map(self.spool.get, places)]
 
-    def line(self, before: Saved | None, after: Saved | None, now: Saved) -> Iterator[bytes]:
-        """Yields the JSON of the case in pieces."""
-        states = (NULL if state is None else state.json for state in (before, after, now))
-        yield b'{"space":"%b","before":%b,"after":%b,"now":%b' % (self.space.encode(), *states)
+    def line(self, states: Sequence[Saved | None], now: Saved) -> Iterator[bytes]:
+        """Yields the JSON of the case in pieces. `states`: the result of `states`."""
+        before, after, *last_states = (NULL if state is None else state.json for state in states)
+        yield b'{"space":"%b","before":%b,"after":%b,"now":%b' % (self.space.encode(), before, after, now.json)
+        deleted = [{"at": at, "state": Raw(json)} for (at, _), json in zip(self.deleted, last_states, strict=True)]
+        yield b',"deleted":%b' % msgspec.json.encode(deleted)
         if self.steps is not None:
             yield b',"steps":['
             for number, place in enumerate(self.steps):
@@ -176,16 +227,26 @@ class PastStates:
 
 
 async def read_past(
-    space: RepairHandle, spool: Spool, first: Version | None, last: Version | None, *, steps: bool
+    space: RepairHandle,
+    spool: Spool,
+    first: Version | None,
+    last: Version | None,
+    predecessors: Sequence[DeletedSpace],
+    *,
+    steps: bool,
 ) -> PastStates:
     """Reads the states from version `first` to `last`. Raises Leave, Refused."""
     before, after = [spool.put(b"" if one is None else await one.content(space)) for one in (first, last)]
-    past = PastStates(space.name, spool, before, after, [] if steps else None)
+    deleted = [(at, spool.put(content)) async for at, content in last_contents(space, predecessors)]
+    past = PastStates(space.name, spool, before, after, [] if steps else None, deleted)
     past.states()  # refuses a database before its steps are read
-    if past.steps is not None and last is not None:
-        async for some in _steps(space, 0 if first is None else first.own_lvc, last.lvc, last.size):
-            past.steps.insert(0, spool.put(memoryview(msgspec.json.encode(some[::-1]))[1:-1]))
-    return past
+    if past.steps is None or last is None:
+        return past
+    first_lvc = 0 if first is None else first.own_lvc
+    thinning = ThinningCheck(space, first_lvc)
+    async for some in _steps(space, thinning, first_lvc, last.lvc, last.size):
+        past.steps.insert(0, spool.put(memoryview(msgspec.json.encode(some[::-1]))[1:-1]))
+    return replace(past, is_thinned=thinning.has_found_any)
 
 
 class Value(Struct, gc=False):
@@ -208,6 +269,7 @@ class _Step(Struct, gc=False):
     saves: int
     program: str | None
     tx_id: str | None
+    thinned: bool
     state: Raw
 
 
@@ -236,19 +298,23 @@ async def values_between(
         at = log.next if len(values) == len(log.values) else None
 
 
-async def _steps(space: RepairHandle, after: int, upto: int, state_bytes: int) -> AsyncIterator[list[_Step]]:
+async def _steps(
+    space: RepairHandle, thinning: ThinningCheck, after: int, upto: int, state_bytes: int
+) -> AsyncIterator[list[_Step]]:
     """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
 
-    def steps(values: list[Value]) -> list[_Step]:
-        return [
-            _Step(new.at, (new.lvc - old.lvc) % JUMP or 1, new.program, new.tx_id, new.value)
-            for new, old in pairwise(values)
-        ]
+    async def step(new: Value, old_lvc: int) -> _Step:
+        is_thinned = await thinning.is_thinned(old_lvc, new.lvc, has_tx_id=new.tx_id is not None)
+        return _Step(new.at, (new.lvc - old_lvc) % JUMP or 1, new.program, new.tx_id, is_thinned, new.value)
 
     waiting: list[Value] = []
+    newest_lvc = after
     async for values in values_between(space, after, upto, state_bytes):
+        newest_lvc = max(newest_lvc, values[0].lvc)
         if len(waiting := waiting + values) > 1:
-            yield steps(waiting)
+            yield [await step(new, old.lvc) for new, old in pairwise(waiting)]
             del waiting[:-1]
     if waiting:
-        yield steps([*waiting, Value(after, None)])
+        yield [await step(waiting[0], after)]
+    # Thinned saves that cancel each other out at the end of the period leave no step to mark.
+    await thinning.is_thinned(newest_lvc, upto, has_tx_id=False)

@@ -39,20 +39,23 @@ class _Line(Struct, tag_field="is", tag=str.lower, frozen=True):
     space: str
 
 
-class Saving(_Line, frozen=True):
+class Saving(_Line, frozen=True, omit_defaults=True):
     """A save with this `tx_id` may follow version `lvc` of the space."""
 
     uid: int
     lvc: int
     tx_id: str
+    period: str = ""
 
 
-class Repaired(_Line, frozen=True):
-    """Version `lvc` is the repair. `states`: see `pack_states`; empty if they were no longer kept."""
+class Repaired(_Line, frozen=True, omit_defaults=True):
+    """Version `lvc` is the repair. `states`: see `pack_states`; empty if they were no longer kept. `period`: see
+    `Window.period`; empty if it is unknown."""
 
     uid: int
     lvc: int
     states: bytes
+    period: str = ""
 
 
 class Undone(_Line, frozen=True):

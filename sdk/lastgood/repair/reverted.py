@@ -19,6 +19,7 @@ from lastgood.states.fields import ABSENT, changes
 # A counter also counts as reverted if it has lost this fraction of the repair's delta, but not much more than all of
 # it. The save that overwrites a repair usually makes a change of its own.
 NEARLY_ALL: Final = 0.75
+VALUE_CHARS_MAX: Final = 40
 
 
 async def check_not_reverted(space: RepairHandle, info: SpaceInfo, line: record.Repaired) -> None:
@@ -32,13 +33,14 @@ async def check_not_reverted(space: RepairHandle, info: SpaceInfo, line: record.
         repair = RepairedFields(*(Saved(state).shown for state in record.unpack_states(line.states)))
         if repair.is_intact(await _shown(space, info.lvc)):
             return
-        why = why or await overwritten(space, info, line.lvc, repair)
+        if not why and (suspicion := await overwritten(space, info, line.lvc, repair)):
+            raise Leave(f"{suspicion}; only if the repair is really lost, repeat it under another name")
     if why:
         raise Leave(f"{why}; to repair it again, use another repair name")
 
 
 async def overwritten(space: RepairHandle, info: SpaceInfo, lvc: int, repair: RepairedFields) -> str | None:
-    """Describes the save that overwrote the repair at version `lvc`, if there is one.
+    """Describes the save that may have overwritten the repair at version `lvc`, if there is one.
 
     A writer that has missed the repair reveals that with its first save. Later changes of the same fields are
     ordinary. If those saves are no longer retained, only the current state can tell.
@@ -48,11 +50,20 @@ async def overwritten(space: RepairHandle, info: SpaceInfo, lvc: int, repair: Re
     with suppress(OutsideWindow):
         if (saves := await first_saves(space, lvc, info.lvc)) is not None:
             for save in saves:
-                if repair.is_lost(await _shown(space, save.lvc)):
+                if repair.is_lost(state := await _shown(space, save.lvc)):
                     author = f" by {save.program}" if save.program else ""
-                    return f"a save{author} (lvc:{save.lvc}) appears to have overwritten the repair"
+                    return (
+                        f"the repair may have been overwritten: a save{author} (lvc:{save.lvc}) at {save.at} has "
+                        f"{repair.describe(state)}. This can also be a valid change, so inspect it first with "
+                        f"`lastgood state diff {space.name} lvc:{lvc} lvc:{save.lvc}`"
+                    )
             return None
-    return "the repaired fields have their old values again" if repair.is_lost(await _shown(space, info.lvc)) else None
+    if not repair.is_lost(state := await _shown(space, info.lvc)):
+        return None
+    return (
+        f"the repair may have been overwritten: the current state (lvc:{info.lvc}) has {repair.describe(state)}. This "
+        f"can also be a valid change, so inspect it first with `lastgood log {space.name}`"
+    )
 
 
 async def _shown(space: RepairHandle, lvc: int) -> Any:
@@ -68,6 +79,13 @@ class RepairedFields:
 
     def _changes(self, state: Any) -> dict[str, FieldChange]:
         return {change.item_path or change.path: change for change in changes(self._old, state, sys.maxsize - 1)[0]}
+
+    def describe(self, state: Any) -> str:
+        """Shows how the first of these fields differs from its repaired value, as in `gold: 10 → 100`."""
+        path, repaired = next(iter(self._repaired.items()))
+        change = self._changes(state).get(path)
+        current = repaired.before if change is None else change.after
+        return f"{path.removeprefix('/') or '(all)'}: {_short(repaired.after)} → {_short(current)}"
 
     def is_intact(self, state: Any) -> bool:
         """Returns whether all of these fields have their repaired values."""
@@ -85,6 +103,11 @@ class RepairedFields:
             else:
                 reverted += _is_near_old(repaired.before, repaired.after, change.after)
         return 2 * reverted >= len(self._repaired) > 0
+
+
+def _short(raw: Any) -> str:
+    text = "(none)" if raw is ABSENT else bytes(raw).decode()
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…"
 
 
 def _is_near_old(*values: Any) -> bool:

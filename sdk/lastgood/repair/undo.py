@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from decimal import Context, Decimal, Inexact
 from math import isfinite
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from lastgood.memento.exact import NUMBERS, decimal_of, number_of
 from lastgood.memento.frame import Memento
+from lastgood.repair import positions
 from lastgood.repair.outcome import Leave
+from lastgood.repair.positions import Path as Path
 from lastgood.repair.saved import Saved
 from lastgood.states.fields import ABSENT, is_same, text_of
 from lastgood.states.items import Places, match
-
-Path: TypeAlias = tuple[str, ...]
 
 _EXACT: Final = Context(prec=10_000, traps=[Inexact])
 
@@ -55,10 +56,15 @@ def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) 
     if kind in (set, frozenset) and new - old <= now and not (old - new) & now:
         return now - (new - old) | (old - new)
     if kind is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
-        if any(len(one) == len(path) and all(a in ("*", b) for a, b in zip(one, path, strict=True)) for one in sums):
+        if _is_counter(path, sums):
             return _sum(old, new, now, path)
         raise FieldChanged(path, " (if it is a counter, specify it with --add)")
     raise FieldChanged(path)
+
+
+def _is_counter(path: Path, sums: Sequence[Path]) -> bool:
+    patterns = (pattern for pattern in sums if len(pattern) == len(path))
+    return any(all(part in ("*", name) for part, name in zip(pattern, path, strict=True)) for pattern in patterns)
 
 
 def _sum(old: Any, new: Any, now: Any, path: Path) -> Any:
@@ -79,7 +85,7 @@ def _sum(old: Any, new: Any, now: Any, path: Path) -> Any:
 def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Sequence[Path], path: Path) -> list[Any]:
     """Removes the items that the repair added, brings back those that it removed, and undoes its changes of others."""
     if len(old) == len(new) == len(now) and match(new, old) is None:
-        return [undone(old[at], new[at], item, sums, (*path, str(at))) for at, item in enumerate(now)]
+        return _by_position(old, new, now, sums, path)
     kept: dict[int, tuple[int | None, Any]] = {at: (None, item) for at, item in enumerate(now)}  # with index in `old`
     pairs = list(zip(new, _places(new, old), _places(new, now), strict=True))
     for item, was, at in pairs:
@@ -104,6 +110,23 @@ def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Seq
         slot = max((slot + 1 for slot, (was, _) in enumerate(items) if was is not None and was < place), default=0)
         items.insert(slot, (place, old[place]))
     return [item for _, item in items]
+
+
+def _by_position(
+    old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Sequence[Path], path: Path
+) -> list[Any]:
+    """Undoes the change of a list without IDs. Raises Leave if that might affect the wrong item."""
+
+    def undo_at(index: int, item: Any) -> Any:
+        return undone(old[index], new[index], item, sums, (*path, str(index)))
+
+    items = [undo_at(index, item) for index, item in enumerate(now)]
+    if positions.are_reliable(old, new, now, lambda field: _is_counter((*path, *field), sums)):
+        return items
+    with suppress(FieldChanged):  # the order is irrelevant if the repair made the same change to every item
+        if all(is_same(undo_at(index, now[0]), items[0]) for index in range(len(now))):
+            return items
+    raise FieldChanged(path, ": its items have no IDs and may be in another order")
 
 
 def _places(new: Sequence[Any], other: Sequence[Any]) -> Places:

@@ -1,0 +1,50 @@
+"""Warnings about what a repair could not see or did not do. No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from lastgood.repair.deleted import RETENTION
+
+NAMES_MAX: Final = 3
+
+
+@dataclass
+class Caveats:
+    """The names of the spaces to which each warning applies."""
+
+    thinned: set[str] = field(default_factory=set)
+    approximate: set[str] = field(default_factory=set)
+    other_period: set[str] = field(default_factory=set)
+    unknown_predecessors: set[str] = field(default_factory=set)
+
+    def warnings(self, skipped: set[str]) -> list[str]:
+        """Incomplete input is not mentioned for skipped spaces, because it had no effect."""
+        templates = (
+            (
+                self.thinned - skipped,
+                "STEPS ARE MISSING: the history of {} has been thinned, so the repair may be wrong there; "
+                "--exact-steps skips and reports such spaces",
+            ),
+            (
+                self.approximate - self.thinned - skipped,
+                "--or-before used an earlier state of {}, because the requested moment is no longer retained",
+            ),
+            (
+                self.other_period,
+                "this period was NOT repaired in {}, which this repair name has already changed for a different "
+                "period; if this is another incident, run the command under a new name",
+            ),
+            (
+                self.unknown_predecessors - skipped,
+                f"deleted spaces are retained for only {RETENTION.days} days, so earlier spaces with the name of {{}} "
+                "may be missing from the script's input",
+            ),
+        )
+        return [text.format(_listed(names)) for names, text in templates if names]
+
+
+def _listed(names: set[str]) -> str:
+    examples = ", ".join(sorted(names)[:NAMES_MAX])
+    return examples if len(names) <= NAMES_MAX else f"{len(names):,} spaces ({examples}, …)"

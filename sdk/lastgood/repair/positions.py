@@ -1,0 +1,84 @@
+"""Decides whether the items of a list without IDs can be identified by their positions. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeAlias
+
+from lastgood.states.fields import is_same, text_of
+
+Path: TypeAlias = tuple[str, ...]
+Columns: TypeAlias = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
+
+
+def are_reliable(
+    old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], is_counter: Callable[[Path], bool]
+) -> bool:
+    """Returns whether each item that changed from `old` to `new` is known to have the same index in `now`.
+
+    The lists have the same length. `is_counter` receives a path that begins with an index.
+    """
+    repaired = _differing(old, new)
+    changed = _differing(new, now)
+    old_columns, new_columns, now_columns = map(_columns, (old, new, now))
+    ranks = {field for field, column in new_columns.items() if field and _is_rank(column)}
+    # If one of several equal items has changed, it may have been any of them.
+    texts = [repr([scalar for scalar in _scalars(item) if scalar[0] not in ranks]) for item in new]
+    changed_texts = {texts[index] for index in changed}
+    changed = {index for index, text in enumerate(texts) if text in changed_texts}
+    if not repaired & changed or _is_record(old, new, now):
+        return True
+    identified = set[int]()
+    for field, column in new_columns.items():
+        if column == old_columns.get(field) == now_columns.get(field) and field not in ranks:
+            counts = Counter(column.values())
+            identified.update(
+                index for index, text in column.items() if counts[text] == 1 and not is_counter((str(index), *field))
+            )
+    if repaired & changed <= identified:
+        return True
+    # One remaining item is identified by elimination, unless the repair itself has moved items.
+    return len(changed - identified) == 1 and not _has_moved(old_columns, new_columns)
+
+
+def _differing(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
+    return {index for index, item in enumerate(first) if not is_same(item, second[index])}
+
+
+def _is_record(*versions: Sequence[Any]) -> bool:
+    """Recognizes a list such as `["ann", 5, 7]`, whose positions are fields: a name, and values of other types."""
+    names = [[(index, item) for index, item in enumerate(items) if isinstance(item, str)] for items in versions]
+    return len(names[0]) == 1 and all(other == names[0] for other in names)
+
+
+def _columns(items: Sequence[Any]) -> Columns:
+    columns: Columns = {}
+    for index, item in enumerate(items):
+        for field, value in _scalars(item):
+            columns.setdefault(field, {})[index] = repr(value)
+    return columns
+
+
+def _scalars(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    if isinstance(value, dict | list | tuple):
+        for key, member in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _scalars(member, (*path, text_of(key)))
+    else:
+        yield path, value
+
+
+def _is_rank(column: dict[int, str]) -> bool:
+    """A field that only numbers or flags positions may be reassigned whenever the list is sorted."""
+    is_numbering = any(all(text == str(first + index) for index, text in column.items()) for first in (0, 1))
+    return is_numbering or set(column.values()) <= {"True", "False"}
+
+
+def _has_moved(before: Columns, after: Columns) -> bool:
+    """Returns whether a value has left one item and appeared in another."""
+    for field, column in after.items():
+        earlier = before.get(field, {})
+        indexes = [index for index, text in column.items() if earlier.get(index) != text]
+        if {column[index] for index in indexes} & {earlier.get(index) for index in indexes}:
+            return True
+    return False

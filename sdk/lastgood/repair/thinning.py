@@ -1,0 +1,58 @@
+"""Detects steps whose individual saves are no longer retained.
+
+The number of saves in a step does not show this, because saves that leave the state unchanged have no step either.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from lastgood.answers import Version
+from lastgood.connection.calls import PAGE
+from lastgood.errors import OutsideWindow
+from lastgood.repair.protocols import RepairHandle
+from lastgood.requests import GetData, ListVersions
+
+JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
+SAMPLED_BYTES: Final = 384 << 10  # of a larger space, the archive may list a version without retaining its state
+
+
+class ThinningCheck:
+    """Examines the versions of a space after `first_lvc`. Ranges should be checked newest first."""
+
+    def __init__(self, space: RepairHandle, first_lvc: int) -> None:
+        self._space = space
+        self._first_lvc = first_lvc
+        self._page: dict[int, Version] = {}
+        self.has_found_any = False
+
+    async def is_thinned(self, after_lvc: int, last_lvc: int, *, has_tx_id: bool) -> bool:
+        """Returns whether any save after the first version, up to the second, is not retained individually.
+        `has_tx_id`: the log has named the last of them, which it cannot do for a sample or a thinned state."""
+        lvc = last_lvc - 1 if has_tx_id else last_lvc
+        while lvc > after_lvc and (lvc - after_lvc) % JUMP:
+            version = await self._listed(lvc)
+            if version is None and lvc - after_lvc > JUMP:
+                lvc -= JUMP
+                continue
+            if version is None or not await self._has_state_before(version, is_suspect=lvc == last_lvc):
+                self.has_found_any = True
+                return True
+            lvc -= 1
+        return False
+
+    async def _listed(self, lvc: int) -> Version | None:
+        if lvc not in self._page:
+            request = ListVersions(space=self._space.name, before=lvc + 1, limit=min(PAGE, lvc - self._first_lvc))
+            with suppress(OutsideWindow):
+                self._page = {version.lvc: version for version in await self._space.store.ask(request)}
+        return self._page.get(lvc)
+
+    async def _has_state_before(self, version: Version, *, is_suspect: bool) -> bool:
+        if version.lvc - 1 > self._first_lvc and (is_suspect or version.size > SAMPLED_BYTES):
+            try:
+                await self._space.store.ask(GetData(space=self._space.name, at_lvc=version.lvc - 1, length=1))
+            except OutsideWindow:
+                return False
+        return True
