@@ -22,7 +22,7 @@ class Replay(Rig):
     """A state machine that records the effects of each entry: its results, its events, and the digest of an audit."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(level=1)
         self.effects: list[list[Any]] = []
         self.machine.on_event(self._note)
         self.machine.audit_with(Auditor(lambda task: task(), lambda task: task(), lambda _, digest: self._note(digest)))

@@ -149,7 +149,7 @@ def play(seed: int, entries: int = 150, plant: str | None = None) -> list[tuple[
         checker = Checker()
         checker.world = SimpleNamespace(time_s=0.0, bad=lambda kind, text: found.append((kind, text)))
         limits = StateLimits(events_max=40, update_spaces_max=1 if seed % 3 == 1 else 1_024)
-        rigs = [Rig(limits=limits) for _ in range(2)]
+        rigs = [Rig(limits=limits, level=1) for _ in range(2)]
         rigs[1].clock_ms = 137.0
         for number, rig in enumerate(rigs):
             node = SimpleNamespace(name=f"n{number}", replica=None)

@@ -6,6 +6,8 @@ from typing import Any, Final
 
 import pytest
 
+from lastgood_server.node.log.levels import LEVEL
+
 TURN_S_MAX: Final = 0.0005
 
 
@@ -29,3 +31,9 @@ async def steady_clock() -> None:
         return events
 
     loop._selector.select, loop.time = turn, lambda: now
+
+
+@pytest.fixture
+def level() -> int:
+    """The feature level at which a `rig` fixture starts. A test of old behaviour parametrizes it."""
+    return LEVEL

@@ -20,6 +20,7 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     OpenUpdateOp,
     PinSnapshotOp,
+    RaiseLevel,
     RollbackOp,
     Seat,
     StagePart,
@@ -28,14 +29,14 @@ from lastgood_server.node.log.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.log.levels import THIS, Build
+from lastgood_server.node.log.levels import FIRST, LEVEL, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.machine import SlicedEntry, StateMachine
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import read_leaves
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig
-from tests.unit.node.rig import HEAP_OPTIONS
+from tests.unit.node.rig import HEAP_OPTIONS, reject_lower_level
 
 LIMITS = StateLimits(
     undo_bytes_total=60_000, undo_records_max=20, events_max=30, key_ttl_ms=4_000, session_idle_ms=9_000,
@@ -50,7 +51,10 @@ def no_fault(step: str) -> None:
 
 
 class DurableNode:
-    """Opens what is in `folder`, replays `log` after the checkpoint. `tasks` wait until `work` runs them."""
+    """Opens what is in `folder`, replays `log` after the checkpoint. `tasks` wait until `work` runs them.
+
+    On a new node with an empty log, the first entry raises the feature level to `level`, unless that is 1.
+    """
 
     def __init__(
         self,
@@ -62,6 +66,7 @@ class DurableNode:
         checkpoint_folder=None,
         limits: StateLimits = LIMITS,
         build: Build = THIS,
+        level: int = LEVEL,
     ) -> None:
         self.log = log
         self.disk = disk or RealDisk()
@@ -93,8 +98,12 @@ class DurableNode:
         self.replayed = len(log) - self.machine.applied_index
         for index in range(self.machine.applied_index, len(log)):
             self._apply(index + 1, log[index])
+        self.initial_level = FIRST.level if self.machine.applied_index else level
+        if self.initial_level > FIRST.level:
+            self.apply(RaiseLevel(THIS._replace(level=level)), now_ms=0)
 
     def apply(self, *operations, now_ms: int):
+        reject_lower_level(operations, self.initial_level)
         raw = encode_command(operations, stamp_ms=now_ms, wall_ms=now_ms + 1_000_000)
         self.log.append(raw)
         return self._apply(len(self.log), raw)

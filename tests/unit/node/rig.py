@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.log.commands import LogOperation, encode_command
+from lastgood_server.node.log.commands import LogOperation, RaiseLevel, encode_command
+from lastgood_server.node.log.levels import FIRST, LEVEL, THIS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome
 from lastgood_server.node.machine import SlicedEntry, StateMachine
@@ -13,10 +14,21 @@ from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 HEAP_OPTIONS = {"address_bytes": 1 << 28, "extent_bytes": 1 << 18}
 
 
-class Rig:
-    """One machine. `apply` finishes jobs at once; replicated time is `now_ms`, wall time `ahead_ms` more."""
+def reject_lower_level(operations: tuple[LogOperation, ...], initial_level: int) -> None:
+    """Apply ignores a lower level, so a test of old behaviour would otherwise test the current one unnoticed."""
+    if operations and isinstance(operations[0], RaiseLevel):
+        assert operations[0].build.level >= initial_level, f"the node started at level {initial_level}: pass `level=`"
 
-    def __init__(self, *, disk=None, folder="/n", limits: StateLimits | None = None, **heap_options: int) -> None:
+
+class Rig:
+    """A state machine whose `apply` completes each entry. Replicated time is `now_ms`; wall time is `ahead_ms` later.
+
+    The first entry raises the feature level to `level`. With `level=1`, the log starts empty.
+    """
+
+    def __init__(
+        self, *, disk=None, folder="/n", limits: StateLimits | None = None, level: int = LEVEL, **heap_options: int
+    ) -> None:
         self.disk = disk if disk is not None else SimDisk()
         self.disk.makedirs(folder)
         self.disk.makedirs(folder + "/undo")
@@ -30,12 +42,16 @@ class Rig:
         self.now_ms = 1000
         self.ahead_ms = 3_600_000
         self.raws: list[bytes] = []
+        self.initial_level = level
+        if level > FIRST.level:
+            self.apply(RaiseLevel(THIS._replace(level=level)))
 
     def _tick(self) -> float:
         self.clock_ms += 1.0
         return self.clock_ms
 
     def apply(self, *operations: LogOperation) -> list[Outcome]:
+        reject_lower_level(operations, self.initial_level)
         return self.apply_raw(encode_command(operations, stamp_ms=self.now_ms, wall_ms=self.now_ms + self.ahead_ms))
 
     def apply_raw(self, raw: bytes, steps: list[int] | None = None) -> list[Outcome]:
@@ -65,25 +81,3 @@ class Rig:
         self.machine.poll()
         (root,) = found
         return root
-
-    def check_references(self) -> None:
-        """Every slot is referred to exactly as often as living leaves say, and no free slot is referred to. For nodes
-        without packed spaces."""
-        import gc
-
-        import numpy as np
-
-        from lastgood_server.node.pages.page_table import Leaf, Small
-
-        gc.collect()
-        for heap in self.heaps.heaps.values():
-            heap.collect()
-            expected = np.zeros(heap.slots, np.int64)
-            for leaf in (item for item in gc.get_objects() if type(item) in (Leaf, Small) and item.heap is heap):
-                np.add.at(expected, leaf.slots, 1)
-            expected[0] = heap.refs[0]
-            assert (expected == heap.refs[: heap.slots]).all()
-            free = [*heap.free, *(slot for chunk in heap._free_rest for slot in chunk.tolist())]
-            assert len(free) == len(set(free)) == heap.free_slots
-            assert not expected[np.array(free, np.int64)].any() if free else True
-            assert len(free) == heap.slots - 1 - int((expected[1:] > 0).sum())

@@ -12,11 +12,12 @@ from hypothesis import HealthCheck, event, given, note, settings
 from hypothesis import strategies as st
 
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
-from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS
+from lastgood_server.node.log.levels import LEVEL, TAIL_UNDO_RECORDS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
 from lastgood_server.node.writes import small_writes as small
 from lastgood_server.node.writes import transact
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.twin import PAGE, TwinSpace, naive_root
 
@@ -167,7 +168,8 @@ class World:
     def delete(self, name) -> None:
         outcome = self.apply(DeleteSpaceOp(name))
         assert isinstance(outcome, Refusal) == (name not in self.twins)
-        self.twins.pop(name, None)
+        if self.twins.pop(name, None) is not None:
+            self.counter += 1
 
     # ------------------------------------------------------------ checks
 
@@ -231,7 +233,7 @@ class World:
 @settings(max_examples=20, suppress_health_check=list(HealthCheck))
 @given(
     plan=st.lists(st.tuples(steps, disturbances), min_size=5, max_size=30),
-    tails=st.sampled_from([1, TAIL_UNDO_RECORDS]),
+    tails=st.sampled_from([TAIL_UNDO_RECORDS, LEVEL + 1]),
 )
 def test_agrees_with_the_twin(plan, tails):
     """`tails`: from which level on the undo log has only the bytes that a shorter state leaves."""
@@ -245,5 +247,5 @@ def test_agrees_with_the_twin(plan, tails):
             world.check()
         world.check_deep()
     world.held.clear()
-    world.rig.check_references()
-    world.other.check_references()
+    check_references(world.rig.heaps)
+    check_references(world.other.heaps)

@@ -120,12 +120,10 @@ class TwinSpace:
         row["state"] = deepcopy(state)
         row["due_ms"] = due_ms
         self.snapshots[self.snapshot_seq] = row
-        asked = reason == "requested"
-        ring = [
-            key for key, other in self.snapshots.items() if (other["reason"] == "requested") == asked and key != kept
-        ]
-        for key in ring[: -policy["ring"]]:
-            del self.snapshots[key]
+        for reasons in (("requested",), ("rollback",), ("dirty_ratio", "lvc_delta", "chain")):
+            ring = [key for key, other in self.snapshots.items() if other["reason"] in reasons and key != kept]
+            for key in ring[: -policy["ring"]]:
+                del self.snapshots[key]
         self.remember()
 
     def expire(self, now_ms: int) -> None:

@@ -21,8 +21,8 @@ from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.wire import TokenBucket
 from lastgood_server.node.archive.shelves import MINUTE_MS
-from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.commands import Authored, CreateSpaceOp, Tx
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import Refusal
 from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import World, digest
@@ -129,9 +129,8 @@ class Members:
     def __init__(self, directory, sizes: dict[str, int], *, seed=0, count=3, level=LEVEL, undo_bytes=0, **options):
         self.directory, self.sizes, self.rng = directory, sizes, random.Random(seed)
         self.clock_reads = itertools.count()
-        self.all = [Member(self, f"n{number + 1}", **options) for number in range(count)]
+        self.all = [Member(self, f"n{number + 1}", level=level, **options) for number in range(count)]
         self.tamper, self._tasks = lambda args, answer: answer, set()
-        self.apply(RaiseLevel(Build(level, "")))
         self.apply(*(CreateSpaceOp(name, policy={"undo_bytes": undo_bytes}) for name in sizes))
         self.versions = {name: [SimpleNamespace(at_ms=self.wall_ms, digest=digest(b""))] for name in sizes}
         for name, size in sizes.items():

@@ -15,6 +15,7 @@ from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.rollback.undo_records import page_at_version
 from tests.unit.cluster.integrity.bench import PAGE, Bench, finder, rotten, story
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, slot_of
 
@@ -47,7 +48,7 @@ def test_pages_come_from_whoever_has_them():
     facts = {(facts["page"], facts["peer"]) for kind, facts in bench.told if kind == "page.repaired"}
     assert facts == {(0, "half"), (2, "whole"), (3, "whole")}
     assert bench.repairer.counts.found == bench.repairer.counts.repaired == 3
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_many_pages_are_looked_for_in_one_way_through_the_heap(monkeypatch):

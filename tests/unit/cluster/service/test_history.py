@@ -39,8 +39,8 @@ ANN = WithCaller("ann")
 
 
 @pytest.fixture
-def rig() -> Rig:
-    made = Rig()
+def rig(level: int) -> Rig:
+    made = Rig(level=level)
     for name in ROOMS:
         made.one(CreateSpaceOp(name))
         made.one(Tx(name, [(0, b"x")]))
@@ -101,7 +101,6 @@ async def test_a_rollback_and_its_undo_are_separate_rows(rig: Rig) -> None:
 
 
 async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
     for name in ROOMS:
         rig.one(Tx(name, [(0, b"y")]))
@@ -114,7 +113,6 @@ async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
 
 
 async def test_a_release_that_is_taken_back_is_one_row(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenHeldUpdateOp("v2", 5_000, ROOMS, keys="route/shop/"))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -126,7 +124,6 @@ async def test_a_release_that_is_taken_back_is_one_row(rig: Rig) -> None:
 
 
 async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -144,7 +141,6 @@ async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None
 
 
 async def test_the_same_rollback_twice_takes_an_update_back_once(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -166,6 +162,7 @@ async def test_what_is_no_release_has_a_row_of_its_own(rig: Rig) -> None:
     }
 
 
+@pytest.mark.parametrize("level", [BULK_OPERATIONS - 1])
 async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
     class Peer:
         id, problem, reachable = "n2", "refused", True
@@ -205,7 +202,6 @@ async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
 
 
 async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(TakeSnapshotsOp(["room-0"], label="good"))
     rig.one(RollbackOp("room-0", "@good"))
     (row,) = await told(rig)
@@ -213,7 +209,6 @@ async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
 
 
 async def test_an_import_takes_no_changes_back(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     for _ in range(5):
         rig.one(Tx("room-0", [(0, b"y")]))
     rig.one(TakeSnapshotsOp(["room-1"]))
@@ -223,7 +218,6 @@ async def test_an_import_takes_no_changes_back(rig: Rig) -> None:
 
 
 async def test_each_program_answers_for_its_own_deletions_and_restored_spaces_are_told(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(LEVEL, "")))
     rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
     for name, program in (("room-0", "game 2"), ("room-1", "lastgood")):
         rig.one(DeleteSpaceOp(name, ident=Authored(Author(None, program, "::1"))))
@@ -239,7 +233,6 @@ async def test_each_program_answers_for_its_own_deletions_and_restored_spaces_ar
 
 
 async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(LEVEL, "")))
     rig.one(OpenUpdateOp("v2", 5_000, prefix="room-"))
     rig.one(CreateSpaceOp("room-new"))
     rig.one(AbortUpdateOp(1))
@@ -249,8 +242,7 @@ async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
 
 @pytest.mark.parametrize("level", [BULK_OPERATIONS, LEVEL])
 async def test_a_rollback_of_more_spaces_than_events_are_kept_still_names_its_undo(level: int) -> None:
-    rig = Rig(limits=StateLimits(events_max=4))
-    rig.one(RaiseLevel(Build(level, "")))
+    rig = Rig(limits=StateLimits(events_max=4), level=level)
     rig.apply(*map(CreateSpaceOp, ROOMS))
     for _ in range(4):  # more than are spared
         rig.one(TakeSnapshotsOp(prefix="room-", label="good"))

@@ -15,6 +15,7 @@ from lastgood_server.node.archive.gaps import Kind
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.rig import Rig
@@ -52,9 +53,10 @@ class World:
         limits=None,
         age_ms_max=None,
         changes_ms=24 * HOUR_MS,
+        level=LEVEL,
     ) -> None:
         self.changes_ms = changes_ms
-        self.rig, self.age_ms_max = Rig(limits=limits), age_ms_max
+        self.rig, self.age_ms_max = Rig(limits=limits, level=level), age_ms_max
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
         self.folder, self.path = folder, f"{folder}/archive.sqlite"

@@ -15,13 +15,11 @@ from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     ConfirmUpdateOp,
     OpenUpdateOp,
-    RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.at_time import nearest
@@ -73,7 +71,6 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
 async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(sampler, "KNOWN_MAX", 2)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
-    world.rig.one(RaiseLevel(Build(LEVEL, "")))
     world.rig.machine.registry.spaces.objects_max = 3
     world.create(*names)
     start_ms = world.wall_ms
@@ -110,7 +107,6 @@ async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, mon
     monkeypatch.setattr(sampler, "KNOWN_MAX", known_max)
     rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
     world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
-    world.rig.one(RaiseLevel(Build(LEVEL, "")))
     world.create(*names)
     world.rig.one(TakeSnapshotsOp(prefix="room-", label="empty"))
     await world.go_on()
@@ -164,7 +160,6 @@ async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, 
     """`or_before` goes there. It is no state of an update that had failed by then, and not older than a snapshot."""
     monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
     world, rng = World(tmp_path, total_bytes=20 << 20), random.Random(5)
-    world.rig.one(RaiseLevel(Build(LEVEL, "")))
     world.create("room")
     start_ms = world.wall_ms
     for second in range(300):

@@ -10,8 +10,7 @@ import pytest
 
 from lastgood_server.node.archive import deltas, drafts, records, run_lookup
 from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
-from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.commands import RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.undo import record
 from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
@@ -25,7 +24,6 @@ class Days:
 
     def __init__(self, folder: Path, rng: random.Random) -> None:
         self.rng, self.world = rng, World(folder, undo_bytes=rng.choice([0, 20_000, 200_000]))
-        self.world.rig.one(RaiseLevel(Build(LEVEL, "")))
         self.world.rig.machine.registry.spaces.objects_max = rng.choice([1, 100])
         self.world.create(*SIZES, "other")
         self.start_ms = self.world.wall_ms

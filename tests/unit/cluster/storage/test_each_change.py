@@ -22,12 +22,10 @@ from lastgood_server.node.log.commands import (
     Authored,
     CreateSpaceOp,
     DeleteSpaceOp,
-    RaiseLevel,
     RollbackOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.undo import window
@@ -53,7 +51,6 @@ class Play:
 
     def __init__(self, folder, seed: int = 0, **options) -> None:
         self.rng, self.world = random.Random(seed), World(folder, **options)
-        self.world.rig.one(RaiseLevel(Build(LEVEL, "")))
         self.machine = self.world.rig.machine
         self.made: dict[str, list[Made]] = {}
         self.author, self.stays = AUTHORS[0], 0.0  # the chance that the next change has the same author

@@ -27,8 +27,7 @@ from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.sampling import GAP_MS
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, Tx
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest, give_up_gaps
@@ -286,7 +285,6 @@ async def play(folder: Path, day: Day, seed: int = 24) -> None:
 
 async def test_a_node_without_an_archive_gets_the_old_room_of_a_name_from_another(tmp_path):
     service = Service(tmp_path, Day(quiet=0, games=0, bursts=0, burst_s=0, archive_bytes=8 << 20, moments=0))
-    service.apply(RaiseLevel(Build(LEVEL, "")))
     for game in (b"old", b"new"):
         service.create(["room"], 0)
         for turn in range(9):

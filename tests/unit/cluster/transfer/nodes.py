@@ -43,7 +43,8 @@ class Sender:
 
 class Receiver:
     def __init__(self, folder, calls, log=None, fault=no_fault, limits=LIMITS, rate=0):
-        self.node = DurableNode(str(folder), log if log is not None else [], fault=fault, limits=limits)
+        # A new member has no entries of its own. It gets the feature level from the sender.
+        self.node = DurableNode(str(folder), log if log is not None else [], fault=fault, limits=limits, level=1)
         self.registry = new_registry()
         self.peers = []
         self.fetcher = Fetcher(

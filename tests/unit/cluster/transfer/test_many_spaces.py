@@ -11,8 +11,7 @@ from lastgood_server.cluster.transfer.client import FrameReader, TransferClient
 from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, RollbackOp, Tx
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx
 from lastgood_server.node.pages.page_table import Small, few_entries
 from lastgood_server.node.state.packed import Rows, retain
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
@@ -91,7 +90,6 @@ def rooms(tmp_path, calls, monkeypatch):
     """A sender of packed spaces, and a receiver that has missed changes of three."""
     monkeypatch.setattr("lastgood_server.node.state.space_cache.OBJECTS_MAX", 1)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
-    first.apply(RaiseLevel(THIS), now_ms=1)
     first.apply(*[CreateSpaceOp(f"s{number}") for number in range(SPACES)], now_ms=1)
     for entry in range(3):
         first.apply(*[Tx(f"s{number}", [(0, b"%d %d" % (number, entry))]) for number in range(SPACES)], now_ms=2)

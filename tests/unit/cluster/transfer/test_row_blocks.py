@@ -14,22 +14,18 @@ from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
-    RaiseLevel,
     RollbackOp,
     SetPolicyOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import THIS, Build
 from tests.tiers import slow_after
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
 from tests.unit.node.durable import DurableNode, Story
 
 
 def new_node(folder, **options) -> DurableNode:
-    node = DurableNode(str(folder), [], **options)
-    node.apply(RaiseLevel(THIS), now_ms=1)
-    return node
+    return DurableNode(str(folder), [], **options)
 
 
 def save(node, rng, numbers, nbytes=100, offset=0) -> None:
@@ -174,8 +170,7 @@ async def test_inconsistent_block_is_refused_and_the_transfer_is_retried(world, 
 
 def test_bytes_of_a_block(tmp_path):
     """docs/format.md, "Row blocks"."""
-    node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(7, "0.7.0")), now_ms=1)
+    node = DurableNode(str(tmp_path / "n"), [], level=7)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)
     node.apply(Tx("a", [(0, b"first")]), TakeSnapshotsOp(["a"]), Tx("a", [(4_096, b"second")]), now_ms=2)
     (block,) = state_wire.decode_state(checkpoint_of(node).chunks.read([0])[0]).blocks

@@ -8,7 +8,6 @@ from lastgood_server.node.log.commands import (
     BulkSnapshotOp,
     CreateSpaceOp,
     PastMoment,
-    RaiseLevel,
     Recalled,
     RecallSpacesOp,
     RollbackSpacesOp,
@@ -16,14 +15,12 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
 
 def test_a_rollback_to_a_prepared_state_with_the_present_pages_is_the_same_after_a_restart(tmp_path) -> None:
     node = DurableNode(str(tmp_path), [])
-    node.apply(RaiseLevel(Build(LEVEL, "new")), now_ms=1_000)
     node.apply(CreateSpaceOp("a1"), now_ms=1_000)
     node.apply(Tx("a1", [(0, memoryview(b"bad!"))]), Tx("a1", [], size=0), now_ms=2_000)
     (taken,) = node.apply(BulkSnapshotOp("a", 9), now_ms=3_000)
@@ -42,7 +39,6 @@ def test_a_rollback_to_a_prepared_state_with_the_present_pages_is_the_same_after
 
 def test_an_automatic_snapshot_has_no_author_after_a_transaction_of_any_size() -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.one(CreateSpaceOp("a", policy={"lvc_delta": 1}))
     rig.one(TakeSnapshotsOp(["a"]))
     seq = rig.machine.event_seq

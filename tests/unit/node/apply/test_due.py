@@ -10,7 +10,7 @@ from lastgood_server.cluster.service.conditions import answer_of
 from lastgood_server.node.apply.applier import KEYS_A_SLICE
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
-    DeleteSpaceOp,
+    DeleteCopyOp,
     Key,
     StagePart,
     TakeSnapshotsOp,
@@ -70,7 +70,7 @@ def test_timers_of_what_has_gone_do_not_pile_up(monkeypatch: pytest.MonkeyPatch)
         rig.apply(
             CreateSpaceOp("short", policy={"interval_s": 5_000}), TakeSnapshotsOp([*spaces, "short"], ttl_ms=10**6)
         )
-        rig.apply(DeleteSpaceOp("short"))
+        rig.apply(DeleteCopyOp("short"))  # a space that can be restored keeps its timers
         rig.now_ms += 1
         assert len(rig.machine.registry.timers) < 2 * (3 * 8 + 2) + 10 + 20, number
     due = rig.machine.registry.timers[:]

@@ -7,14 +7,13 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     InitCluster,
     OpenSessionOp,
-    RaiseLevel,
     RefoundOp,
     RollbackOp,
     Seat,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import CLUSTER_LINEAGE, Build
+from lastgood_server.node.log.levels import CLUSTER_LINEAGE
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.node.log.results import NoResult, Refusal, RollbackDone, SessionDone, SnapshotsDone, TxDone
 from lastgood_server.node.tables.lineage import ANCESTORS_MAX, JUMP
@@ -70,7 +69,6 @@ def test_a_successor_knows_its_ancestors_and_their_members(tmp_path) -> None:
     """Also after a restart from a checkpoint, and when an interrupted recovery was repeated."""
     node = DurableNode(str(tmp_path), [])
     node.apply(FIRST, now_ms=0)
-    node.apply(RaiseLevel(Build(CLUSTER_LINEAGE, "0.4.0")), now_ms=0)
     keys = [node.machine.registry.cluster_key]
     for key in ("half", "whole"):
         node.apply(RefoundOp(f"games-{key}", key), now_ms=0)
@@ -95,7 +93,7 @@ def test_a_successor_knows_its_ancestors_and_their_members(tmp_path) -> None:
 
 
 def test_below_its_level_a_successor_is_another_cluster_and_no_more() -> None:
-    rig = Rig()
+    rig = Rig(level=CLUSTER_LINEAGE - 1)
     rig.one(FIRST)
     before = rig.machine.registry.cluster_key
     rig.one(RefoundOp("games-2"))

@@ -12,6 +12,7 @@ from lastgood_server.node.pages.damage import LocalCorruption, RottenPage
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, StillRotten
 from lastgood_server.wal.checks import InvariantViolation
 from tests.unit.node.durable import DurableNode, Story, everything
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, slot_of
 
@@ -48,7 +49,7 @@ def test_an_entry_that_meets_rot_waits_and_goes_on_where_it_was(unread):
     assert outcomes == plain.apply(*operations) and not job.waiting and not rig.machine.busy
     assert rig.bytes_of("a") == plain.bytes_of("a")
     assert rig.machine.wal("a") == plain.machine.wal("a")
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_operations_before_it_in_the_entry_are_applied_once():
@@ -60,7 +61,7 @@ def test_operations_before_it_in_the_entry_are_applied_once():
     outcomes = job.step(1000)
     assert [done.lvc for done in outcomes[:3]] == [2, 3, 4]
     assert rig.bytes_of("a")[::PAGE] == b"123"
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_joint_transaction_writes_nothing_until_its_last_part_is_repaired():
@@ -100,7 +101,7 @@ def test_a_rollback_to_an_lvc_waits_with_the_space_as_it_was():
     (done,) = job.step(1000)
     assert done.to_lvc == 1 and rig.bytes_of("a") == b"x" * 3 * PAGE
     assert rig.bytes_of("a", snapshot="2") == before
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_without_anybody_who_repairs_the_node_halts():

@@ -14,7 +14,6 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     OwnedAdoptOp,
     OwnedTx,
-    RaiseLevel,
     RestoreSpaceOp,
     RollbackOp,
     RollbackSpacesOp,
@@ -23,7 +22,6 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from tests.unit.node.rig import Rig
 
 WRITE = [(0, memoryview(b"x"))]
@@ -50,7 +48,6 @@ STEPS = (
 
 def test_each_operation() -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "0.4.0")))
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
     told: list[set[str] | None] = []
     rig.machine.on_spaces(told.append)

@@ -11,6 +11,7 @@ from lastgood_server.node.log.commands import (
     AdoptOp,
     ConfirmUpdateOp,
     CreateSpaceOp,
+    DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
     ExtendUpdateOp,
@@ -20,7 +21,6 @@ from lastgood_server.node.log.commands import (
     OpenHeldUpdateOp,
     OpenUpdateOp,
     PinSnapshotOp,
-    RaiseLevel,
     RollbackOp,
     TakeSnapshotsOp,
     Tick,
@@ -28,11 +28,12 @@ from lastgood_server.node.log.commands import (
     WithCaller,
     encode_command,
 )
-from lastgood_server.node.log.levels import BULK_OPERATIONS, DEADLINES_COUNT_DOWNTIME, GROWING_UPDATES, Build
+from lastgood_server.node.log.levels import BULK_OPERATIONS, DEADLINES_COUNT_DOWNTIME, LEVEL
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone, UpdateInfo
 from lastgood_server.node.machine import SlicedEntry
 from tests.unit.node.durable import DurableNode
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
 DEADLINE_MS = 5_000
@@ -51,9 +52,9 @@ def reopened(folder: str, node: DurableNode) -> DurableNode:
 
 
 @pytest.fixture
-def rig() -> Rig:
+def rig(level: int) -> Rig:
     """Two rooms that hold `good`, and a third that nothing is ever done to."""
-    made = Rig()
+    made = Rig(level=level)
     for name in ("room-1", "room-2", "other"):
         made.one(CreateSpaceOp(name))
         write(made, name, b"good " + name.encode())
@@ -91,7 +92,6 @@ def resume(rig: Rig, off_ms: int) -> None:
 
 @pytest.mark.parametrize(("level", "counts"), [(DEADLINES_COUNT_DOWNTIME - 1, False), (DEADLINES_COUNT_DOWNTIME, True)])
 def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, level: int, counts: bool) -> None:
-    rig.one(RaiseLevel(Build(level, "")))
     soon, later = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=60_000)
     rig.one(TakeSnapshotsOp(["other"], label="brief", ttl_ms=DEADLINE_MS))
     write(rig, "room-1", b"bad!")
@@ -104,7 +104,6 @@ def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, le
 
 
 def test_no_wall_clock_ends_a_promise_or_an_update_in_a_running_cluster(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(DEADLINES_COUNT_DOWNTIME, "")))
     promised, longest = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=DEADLINE_MS_MAX)
     rig.one(ExtendUpdateOp(promised.id, DEADLINE_MS_MAX, []))
     rig.ahead_ms += 2 * DEADLINE_MS_MAX
@@ -148,7 +147,7 @@ def test_aborted_goes_back_and_fences_what_is_on_its_way(rig: Rig) -> None:
     assert late.code == "stale_epoch"
     assert rig.one(AbortUpdateOp(info.id)) == done
     assert rig.one(ConfirmUpdateOp(info.id)).code == "conflict"
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_the_deadline_decides_by_itself(rig: Rig) -> None:
@@ -219,7 +218,7 @@ def test_an_update_grows_and_goes_back_as_one(rig: Rig) -> None:
     assert [rig.bytes_of(name) for name in ("room-1", "room-2")] == [b"good room-1", b"good room-2"]
     assert rig.one(ExtendUpdateOp(info.id, DEADLINE_MS, ["other"])).code == "conflict"
     assert rig.machine.next_due_ms() is None
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_keys_go_back_with_the_spaces(rig: Rig) -> None:
@@ -325,14 +324,15 @@ def test_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "forbidden",
+    ("forbidden", "level"),
     [
-        RollbackOp("room-1", "1"),
-        RollbackOp("room-1", to_lvc=1),
-        AdoptOp("room-1", "other", "1"),
-        DeleteSpaceOp("room-1"),
-        DeleteSnapshotOp("room-1", "1"),
-        OpenUpdateOp("v3", DEADLINE_MS, ["room-1"]),
+        (RollbackOp("room-1", "1"), LEVEL),
+        (RollbackOp("room-1", to_lvc=1), LEVEL),
+        (AdoptOp("room-1", "other", "1"), BULK_OPERATIONS - 1),
+        (DeleteSpaceOp("room-1"), BULK_OPERATIONS - 1),
+        (DeleteCopyOp("room-1"), LEVEL),
+        (DeleteSnapshotOp("room-1", "1"), LEVEL),
+        (OpenUpdateOp("v3", DEADLINE_MS, ["room-1"]), LEVEL),
     ],
 )
 def test_what_an_open_update_forbids(rig: Rig, forbidden: object) -> None:
@@ -345,7 +345,6 @@ def test_what_an_open_update_forbids(rig: Rig, forbidden: object) -> None:
 
 
 def test_content_that_is_replaced_goes_back_with_the_update(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     good = rig.bytes_of("room-1")
     rig.one(TakeSnapshotsOp(["other"]))
     info = opened(rig, "room-1")
@@ -353,7 +352,7 @@ def test_content_that_is_replaced_goes_back_with_the_update(rig: Rig) -> None:
     assert rig.bytes_of("room-1") == rig.bytes_of("other") != good
     (part,) = rig.one(AbortUpdateOp(info.id)).parts
     assert (rig.bytes_of("room-1"), part.rollback.to_lvc) == (good, rig.machine.space("room-1").lvc - 2)
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_the_snapshot_outlives_ring_and_time_to_live_while_the_update_is_open(rig: Rig) -> None:
@@ -372,7 +371,7 @@ def test_the_snapshot_outlives_ring_and_time_to_live_while_the_update_is_open(ri
     assert rig.bytes_of("small") == b"good small", "far outside of the undo window"
     left = done.parts[0].rollback.left_snapshot
     assert [kept.id for kept in rig.machine.snapshots("small")] == [left], "its time to live was over"
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_a_retry_gets_what_was_decided(rig: Rig) -> None:
@@ -382,12 +381,14 @@ def test_a_retry_gets_what_was_decided(rig: Rig) -> None:
     assert [info.id for info in rig.machine.of_updates.newest(None)] == [1]
 
 
-def test_bounds() -> None:
-    rig = Rig(limits=StateLimits(update_spaces_max=2, updates_open_max=3, updates_kept_max=3))
+@pytest.mark.parametrize("level", [BULK_OPERATIONS - 1, LEVEL])
+def test_bounds(level: int) -> None:
+    rig = Rig(limits=StateLimits(update_spaces_max=2, updates_open_max=3, updates_kept_max=3), level=level)
     names = [f"s{number}" for number in range(4)]
     for name in names:
         rig.one(CreateSpaceOp(name))
-    assert rig.one(OpenUpdateOp("v", DEADLINE_MS, prefix="")).code == "bad_request"
+    if level < BULK_OPERATIONS:  # from then on, a prefix may cover any number of spaces
+        assert rig.one(OpenUpdateOp("v", DEADLINE_MS, prefix="")).code == "bad_request"
     assert isinstance(rig.one(OpenUpdateOp("v", DEADLINE_MS, ["s0"])), UpdateInfo)
     assert rig.one(ExtendUpdateOp(1, DEADLINE_MS, ["s1", "s2"])).code == "bad_request"
     rig.one(ConfirmUpdateOp(1))
@@ -434,7 +435,6 @@ def test_a_restart_in_the_window_changes_nothing(tmp_path) -> None:
     both(OpenUpdateOp("v2", 5_000, ["a", "b"]), now_ms=1_002)
     both(Tx("a", [(0, memoryview(b"bad!"))]), now_ms=1_003)
     both(CreateSpaceOp("c"), ExtendUpdateOp(2, 5_000, ["c"], fence=True), now_ms=1_003)
-    both(RaiseLevel(Build(GROWING_UPDATES, "0.2.0")), now_ms=1_003)
     both(KvOp([KvStep("set", "k", b"good")]), OpenHeldUpdateOp("v3", 4_999, keys="k"), now_ms=1_003)
     both(KvOp([KvStep("set", "k", b"bad"), KvStep("set", "k2", b"bad")]), now_ms=1_003)
     for round_ in range(2):  # from a checkpoint, and from a later one that holds differences only

@@ -29,6 +29,8 @@ from lastgood_server.wal.disk import RealDisk
 from tests.tiers import slow_after, slow_except
 from tests.unit.node.durable import DurableNode, Story, everything, same
 
+UNPACKED_OFFSET = 100 * 4096  # a space with a page this far into a leaf is not packed into one row
+
 
 def write(name: str, offset: int, text: bytes) -> Tx:
     return Tx(name, [(offset, memoryview(text))])
@@ -132,7 +134,7 @@ def test_slots_of_the_durable_checkpoint_are_not_reused(tmp_path):
             node.apply(write("a", page * 4096, b"new" * 1000), now_ms=1)
     node.heaps.sync()
     node.close()
-    again = DurableNode(str(tmp_path / "n"), log[:21])
+    again = DurableNode(str(tmp_path / "n"), log[: node.durable[-1]])
     assert again.replayed == 0
     assert everything(again)["spaces"] == expected
 
@@ -155,7 +157,7 @@ def test_only_differences_are_written(tmp_path):
         node.apply(CreateSpaceOp(f"s{number:02}"), write(f"s{number:02}", 0, b"x"), now_ms=1)
     node.apply(write("s00", 0, b"y" * (1000 * 4096)), now_ms=1)
     node.checkpoint()
-    assert dict(puts)["leaf"] == 49 + 4 and dict(puts)["space"] == 50
+    assert dict(puts)["leaf"] == 4 and dict(puts)["space"] == 50, "a packed space has no separate leaf"
     puts.clear()
     node.apply(write("s00", 300 * 4096, b"z"), now_ms=1)
     node.checkpoint()
@@ -209,7 +211,7 @@ def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
         story.step(node)
     node.checkpoint()
     assert tries == [100_000, 0]
-    assert node.checkpointer.failures == 0 and node.storage.base.index == 20
+    assert node.checkpointer.failures == 0 and node.storage.base.index == len(node.log)
     assert ballast.held_bytes == 100_000
 
 
@@ -271,7 +273,7 @@ def test_an_error_of_writing_back_ends_the_process_though_the_sync_after_it_succ
 
 
 def test_nothing_new_no_checkpoint(tmp_path):
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)  # has no entry yet
     assert not node.checkpointer.start()
     node.apply(CreateSpaceOp("a"), now_ms=1)
     assert node.checkpointer.start() and not node.checkpointer.start()
@@ -363,7 +365,7 @@ def test_thin_undo_segments_are_copied_forward(tmp_path):
 def test_a_long_window_is_joined_from_its_pieces(tmp_path):
     log = []
     node = DurableNode(str(tmp_path / "n"), log)
-    node.apply(CreateSpaceOp("a"), now_ms=1)
+    node.apply(CreateSpaceOp("a"), write("a", UNPACKED_OFFSET, b"x"), now_ms=1)
     for number in range(90):
         node.apply(write("a", 0, b"%d" % number), now_ms=1)
         node.checkpoint()
@@ -372,7 +374,7 @@ def test_a_long_window_is_joined_from_its_pieces(tmp_path):
     ledger = node.storage.ledger
     node.close()
     again = DurableNode(str(tmp_path / "n"), log)
-    assert [row.log_seq for row in again.machine.wal("a", limit=100)] == list(range(71, 91))
+    assert [row.log_seq for row in again.machine.wal("a", limit=100)] == list(range(72, 92))
     assert facts(again.storage.ledger) == facts(ledger)
 
 
@@ -397,7 +399,7 @@ def test_the_ledger_in_memory_is_what_is_stored(tmp_path, seed):
 
 def test_damage_and_other_versions_are_named(tmp_path):
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(CreateSpaceOp("a"), write("a", 0, b"x"), TakeSnapshotsOp(["a"]), now_ms=1)
+    node.apply(CreateSpaceOp("a"), write("a", UNPACKED_OFFSET, b"x"), TakeSnapshotsOp(["a"]), now_ms=1)
     node.checkpoint()
     store = node.storage.store
     for table in ("leaf", "space", "snapshot", "window", "blob", "event", "state"):
@@ -419,7 +421,7 @@ def test_a_refusal_has_one_text_before_and_after_a_restart(tmp_path):
     assert node.checkpoint()
     asked = CreateSpaceOp("a", policy={"interval_s": 5, "dirty_ratio": 0.5})
     before = node.apply(asked, now_ms=2)
-    del log[1:]
+    del log[-1]
     node.close()
     node = DurableNode(str(tmp_path / "n"), log)
     assert node.replayed == 0
@@ -479,6 +481,7 @@ def test_an_install_is_made_in_its_thread_and_only_swapped_on_the_loop(tmp_path,
     log: list[bytes] = []
     source = DurableNode(str(tmp_path / "source"), log)
     source.apply(*[CreateSpaceOp(f"s{number}") for number in range(30)], now_ms=1)
+    source.apply(*[write(f"s{number}", UNPACKED_OFFSET, b"x") for number in range(30)], now_ms=1)
     node = DurableNode(str(tmp_path / "node"), list(log))
     made: list[int] = []
     restore = node_freeze._restore_space
@@ -488,5 +491,5 @@ def test_an_install_is_made_in_its_thread_and_only_swapped_on_the_loop(tmp_path,
     checkpointer.commit_install(run)
     assert len(made) == 30
     checkpointer.finish_install(run)
-    assert len(made) == 30 and node.storage.base.index == 1
+    assert len(made) == 30 and node.storage.base.index == len(log)
     same(node, source)

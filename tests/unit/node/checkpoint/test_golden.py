@@ -67,7 +67,7 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "node" / "checkpoint-rows.txt"
 
 
 def every_kind_of_row(folder: Path) -> DurableNode:
-    node = DurableNode(str(folder), [])
+    node = DurableNode(str(folder), [], level=1)
     node.apply(CreateSpaceOp("a"), OpenSessionOp(), now_ms=1_000)
     node.apply(
         Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))], ident=Key("k", b"f" * 16)), now_ms=1_001
@@ -105,7 +105,7 @@ def test_rows(tmp_path):
 
 
 def test_rows_of_keys(tmp_path):
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(2, "0.2.0")), now_ms=1_000)
     node.apply(KvOp([KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("set", "c", b"1")]), now_ms=1_001)
     node.apply(KvOp([KvStep("set", "a/b", b"2"), KvStep("delete", "c")]), now_ms=1_002)
@@ -115,7 +115,7 @@ def test_rows_of_keys(tmp_path):
 
 
 def test_rows_of_marks(tmp_path):
-    node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits(update_spaces_max=1))
+    node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits(update_spaces_max=1), level=1)
     node.apply(RaiseLevel(Build(3, "0.3.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
     node.apply(TakeSnapshotsOp(prefix="", label="good"), OpenUpdateOp("v2", 5_000, prefix=""), now_ms=1_002)
@@ -127,7 +127,7 @@ def test_rows_of_marks(tmp_path):
 
 def test_rows_of_the_clock(tmp_path):
     """And when a space was deleted, came back, and was deleted again."""
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(DELETION_HISTORY, "0.4.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), DeleteSpaceOp("a"), now_ms=1_001)
     node.apply(RestoreSpaceOp("a"), now_ms=2_500)
@@ -140,7 +140,7 @@ def test_rows_of_the_clock(tmp_path):
 
 def test_rows_of_rollbacks(tmp_path):
     """A packed space and a large one remember a rollback of the whole state, of a part, and of some members."""
-    node, names = DurableNode(str(tmp_path / "n"), []), {1: "a", 2: "b"}
+    node, names = DurableNode(str(tmp_path / "n"), [], level=1), {1: "a", 2: "b"}
     node.apply(RaiseLevel(Build(ROLLBACK_HISTORY, "0.5.0")), now_ms=1_000)
     node.apply(*map(CreateSpaceOp, names.values()), now_ms=1_001)
     node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
@@ -159,7 +159,7 @@ def test_rows_of_rollbacks(tmp_path):
 
 def test_rows_of_last_changes(tmp_path):
     """A packed space and a large one have the place and time of their last change, and the head those of the level."""
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(LAST_CHANGE_TIMES, "0.6.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
     node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
@@ -173,7 +173,7 @@ def test_rows_of_last_changes(tmp_path):
 
 def test_the_row_of_a_blob_with_holes(tmp_path):
     """Of five records of 194 bytes, the second and the fourth are still in their windows."""
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(SPARSE_UNDO_BLOBS, "0.6.0")), now_ms=1)
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):
@@ -217,7 +217,7 @@ def test_a_leaf_that_does_not_compress(tmp_path):
 
 def test_rows_of_packed_spaces(tmp_path):
     """From level PACKED_SPACES on a small space is one row, with its snapshots and all that its undo records hold."""
-    node = DurableNode(str(tmp_path / "n"), [])
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(PACKED_SPACES, "0.3.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))]), now_ms=1_001)
     node.apply(TakeSnapshotsOp(["a"], label="base", ttl_ms=9_000), now_ms=1_002)

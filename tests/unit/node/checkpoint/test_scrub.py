@@ -11,9 +11,11 @@ from lastgood_server.node.checkpoint.scrub import ScrubReport, heap_steps, journ
 from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.heap import HASHED
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from tests.unit.node.durable import DurableNode, Story, everything
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, flip, run, slot_of
 
@@ -48,11 +50,11 @@ def test_pages_are_compared_and_rotten_ones_told():
     assert heap.rotten == {slot} and heap.flag_of[slot] == HASHED
     assert (report.pages, report.pages_rotten, report.pages_unhashed) == (300, 1, 1)
     assert report.nbytes == 300 * PAGE
-    rig.check_references()
+    check_references(rig.heaps)
     rotter.repair()
     run(heap_steps(rig.heaps, again := ScrubReport()))
     assert again.pages_rotten == 0
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_pages_that_change_while_they_are_read_are_not_taken_for_rotten():
@@ -75,7 +77,7 @@ def test_pages_that_change_while_they_are_read_are_not_taken_for_rotten():
     between()
     held.drop()
     assert report.pages_rotten == 0 and not rig.heaps.get(PAGE).rotten
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_closed_segments_of_the_journal(tmp_path):
@@ -118,9 +120,11 @@ def test_records_of_the_undo_log(node, tmp_path):
         told.append((blob, damage))
 
     run(undo_steps(lambda: book, node.storage.undo, report, damaged))
-    assert not told and report.undo_records == sum(len(blob.pieces) for blob in book.blobs.values()) > 5
+    assert (
+        not told and report.undo_records == sum(len([*without_holes(blob.pieces)]) for blob in book.blobs.values()) > 5
+    )
     number = sorted(book.blobs)[1]
-    ((position, size),) = book.blobs[number].pieces
+    position, size = next(iter(without_holes(book.blobs[number].pieces)))
     segment = Path(tmp_path / "n" / "undo" / f"{position >> 32:016x}.seg")
     flip(segment, (position & 0xFFFFFFFF) + 32 + size // 2)
     run(undo_steps(lambda: book, node.storage.undo, report, damaged))

@@ -335,7 +335,7 @@ def test_a_command_of_another_version_is_refused(at):
 
 
 def records() -> list[memoryview]:
-    rig = Rig()
+    rig = Rig(level=1)
     rig.apply(CreateSpaceOp("a"))
     rig.apply(Tx("a", [(4090, b"0123456789")]), TakeSnapshotsOp(["a"]))
     rig.apply(Tx("a", [(4092, b"abcdefghij"), (0, b"x")], size=4094, tx_id="mine"))
@@ -362,7 +362,7 @@ def test_undo_records():
 
 def test_an_undo_record_of_a_shorter_last_page():
     """From level 3 on it has the bytes that were cut off. They take no log_seq of their own."""
-    rig = Rig()
+    rig = Rig(level=1)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
     raw = rig.machine.registry.book.raw(rig.machine.registry.by_name["a"].window, 2)
@@ -385,7 +385,7 @@ def test_an_undo_record_of_another_version_is_refused():
 
 def story_events() -> bytes:
     """One event of each type that apply makes."""
-    rig = Rig()
+    rig = Rig(level=1)
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), TakeSnapshotsOp(["a"], label="v1", ttl_ms=10))
     rig.apply(Tx("a", [(0, b"y")]), RollbackOp("a", "@v1", reason="bad"))
     rig.now_ms += 10
@@ -435,7 +435,7 @@ if __name__ == "__main__":
 
 def test_a_block_of_the_archive():
     """Compressed bytes depend on the library's version, so the file has the four parts before compression."""
-    rig = Rig()
+    rig = Rig(level=1)
     follower = rig.undo.follow(0)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")], tx_id="first"))

@@ -25,7 +25,7 @@ SECOND, THIRD = Build(2, "0.2.0"), Build(3, "0.3.0")
 
 
 def raised(folder: Path, build: Build = SECOND) -> DurableNode:
-    node = DurableNode(str(folder), [])
+    node = DurableNode(str(folder), [], level=1)
     node.apply(CreateSpaceOp("a"), now_ms=1_000)
     node.apply(RaiseLevel(build), now_ms=0)
     node.checkpoint()
@@ -54,7 +54,7 @@ def reopen(folder: Path, build: Build) -> None:
 
 
 def test_it_goes_up_only(tmp_path):
-    node = DurableNode(str(tmp_path), [])
+    node = DurableNode(str(tmp_path), [], level=1)
     registry = node.machine.registry
     assert registry.level == 1 and registry.needs == FIRST
     for build, level in ((THIRD, 3), (SECOND, 3), (THIRD._replace(release="0.4.0"), 3), (Build(4, "1.0"), 4)):
@@ -67,11 +67,11 @@ def test_a_restart_knows_it_from_the_checkpoint_and_from_the_log(tmp_path):
     node = raised(tmp_path)
     log = node.log
     node.close()
-    node = DurableNode(str(tmp_path), log, build=THIRD)
+    node = DurableNode(str(tmp_path), log, build=THIRD, level=1)
     assert node.replayed == 0 and node.machine.registry.needs == SECOND
     node.apply(RaiseLevel(THIRD), now_ms=0)
     node.close()
-    node = DurableNode(str(tmp_path), log, build=THIRD)
+    node = DurableNode(str(tmp_path), log, build=THIRD, level=1)
     assert node.replayed == 1 and node.machine.registry.needs == THIRD
     assert node.machine.registry.limits == msgspec.structs.replace(LIMITS, spaces_max=SPACES_MAX)
 
@@ -97,7 +97,7 @@ def test_a_release_without_levels_refuses_the_state(tmp_path):
     meta = msgspec.msgpack.decode(head(raised(tmp_path / "a")))[-1]
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(meta, FirstMeta)
-    node = DurableNode(str(tmp_path / "b"), [])
+    node = DurableNode(str(tmp_path / "b"), [], level=1)
     node.apply(CreateSpaceOp("a"), now_ms=1_000)
     node.checkpoint()
     assert msgspec.convert(msgspec.msgpack.decode(head(node))[-1], FirstMeta).limits == LIMITS
@@ -118,7 +118,7 @@ def test_a_build_that_cannot_do_it_leaves_the_files_alone(tmp_path):
 
 def digests(folder: Path, build: Build) -> list[bytes | None]:
     """Of the audit and of the checkpoint of a state at that level."""
-    node = DurableNode(str(folder), [])
+    node = DurableNode(str(folder), [], level=1)
     found: list[bytes | None] = []
     node.machine.audit_with(Auditor(lambda task: task(), lambda task: task(), lambda _, digest: found.append(digest)))
     node.apply(RaiseLevel(build), now_ms=0)

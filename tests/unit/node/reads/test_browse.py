@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, Tx
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
 from lastgood_server.node.reads import queries as reads
 from tests.unit.node.rig import Rig
 
@@ -19,7 +18,6 @@ def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "A_SLICE", 2)
     rig = Rig()
     rig.machine.registry.spaces.objects_max = objects_max
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     for name in ("room-a", "room-b", "room-c", "room-d", "hall", ".arriving"):
         rig.one(CreateSpaceOp(name))
     for name, size in (("room-c", 5), ("room-a", 3), ("hall", 4), ("room-a", 2)):

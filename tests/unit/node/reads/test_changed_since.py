@@ -14,7 +14,6 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PastMoment,
     PrepareSpacesOp,
-    RaiseLevel,
     Recalled,
     RecallSpacesOp,
     Replacement,
@@ -27,7 +26,6 @@ from lastgood_server.node.log.commands import (
     encode_command,
     pack_pages,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, SpacesRolledBack
 from lastgood_server.node.reads import changed_since as sinces
@@ -38,6 +36,7 @@ from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot
 from lastgood_server.node.snapshots.take import PREPARING_MS
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
 WALL_MS = 3_600_000  # ahead of the rig's clock
@@ -48,7 +47,6 @@ class World:
 
     def __init__(self, seed: int = 0, many: int = 1_024) -> None:
         self.rig, self.rng = Rig(limits=StateLimits(update_spaces_max=many)), random.Random(seed)
-        self.rig.one(RaiseLevel(Build(LEVEL, "new")))
         self.at_ms = 0  # what was deleted before that is not restored
         self.packs = 0.0  # the chance that a state waits for its space
 
@@ -143,7 +141,7 @@ def test_all_are_what_they_were(seed: int, many: int) -> None:
         for _ in range(rng.choice([0, 40])):
             rig.one(Tick())
         assert world.all() == now
-        rig.check_references()
+        check_references(rig.heaps)
     assert turned > 1
 
 
@@ -205,7 +203,7 @@ def test_what_was_changed_and_then_deleted_comes_back_as_it_was() -> None:
     assert (done.made, done.restored, world.all()) == (1, 2, was)
     rig.one(RollbackSpacesOp(f"@{done.undo}", "a"))
     assert world.all() == before
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_each_space_is_looked_at_by_itself() -> None:
@@ -274,7 +272,6 @@ def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pyte
 @pytest.mark.parametrize("waits", [False, True])
 def test_a_restarted_node_knows_what_the_log_has_told(tmp_path, waits: bool) -> None:
     node = DurableNode(str(tmp_path), [], limits=StateLimits(update_spaces_max=1))
-    node.apply(RaiseLevel(Build(LEVEL, "new")), now_ms=1_000)
     node.apply(CreateSpaceOp("a1"), CreateSpaceOp("a2"), now_ms=1_000)
     for text in (b"good", b"bad!"):
         node.apply(Tx("a1", [(0, memoryview(text))]), now_ms=1_000)
@@ -300,7 +297,6 @@ def test_a_restarted_node_knows_what_the_log_has_told(tmp_path, waits: bool) -> 
 
 def test_what_waits_in_vain_is_forgotten(tmp_path) -> None:
     node = DurableNode(str(tmp_path), [])
-    node.apply(RaiseLevel(Build(LEVEL, "new")), now_ms=1_000)
     node.apply(CreateSpaceOp("a1"), Tx("a1", [(0, memoryview(b"bad!"))]), now_ms=1_000)
     (taken,) = node.apply(BulkSnapshotOp("a", 9), now_ms=3_000)
     one = Replacement(node.machine.space("a1").uid, 1, 0, 0, (), pack_pages([]), 1)

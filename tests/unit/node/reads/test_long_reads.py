@@ -13,7 +13,6 @@ from lastgood_server.node.log.commands import (
     DeleteCopyOp,
     DeleteSpaceOp,
     OpenUpdateOp,
-    RaiseLevel,
     RollbackOp,
     StagePart,
     TakeSnapshotsOp,
@@ -21,7 +20,6 @@ from lastgood_server.node.log.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import SPARE_BYTES
@@ -84,9 +82,16 @@ def test_a_record_that_drops_out_before_it_was_reached_ends_it_by_name(rig: Rig)
     assert found.code == "outside_window"
 
 
-def test_a_space_that_is_deleted_meanwhile_is_not_found(rig: Rig) -> None:
+def test_read_of_a_restorable_space_completes_after_its_deletion(rig: Rig) -> None:
+    lvc = rig.machine.space("a").lvc - 200
+    expected = rig.bytes_of("a", at_lvc=lvc)
+    version, _ = drive(rig, rig.machine.of_versions.past_slices("a", lvc), lambda: rig.one(DeleteSpaceOp("a")))
+    assert version.read(0, version.size) == expected
+
+
+def test_a_space_that_is_deleted_permanently_meanwhile_is_not_found(rig: Rig) -> None:
     slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
-    found, _ = drive(rig, slices, lambda: rig.one(DeleteSpaceOp("a")))
+    found, _ = drive(rig, slices, lambda: rig.one(DeleteCopyOp("a")))
     assert isinstance(found, Refusal)
     assert found.code == "not_found"
 
@@ -129,7 +134,7 @@ def test_a_list_of_versions_ends_where_records_drop_out_meanwhile(rig: Rig) -> N
     assert 100 < len(found) < WRITES
     slices = rig.machine.of_versions.version_slices("a")
     assert next(slices) is None
-    rig.one(DeleteSpaceOp("a"))
+    rig.one(DeleteCopyOp("a"))
     assert len(drive(rig, slices)[0]) == 1
     assert drive(rig, rig.machine.of_versions.version_slices("a"))[0].code == "not_found"
 
@@ -323,7 +328,6 @@ def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkey
 
     def started():
         rig = Rig(limits=StateLimits(undo_records_max=20))
-        rig.one(RaiseLevel(Build(LEVEL, "any")))
         rig.one(CreateSpaceOp("a"))
         for number, nbytes in enumerate([90_000, 10, 10, 90_000, 10, 0, 10, 10, 90_000]):
             rig.now_ms += 1
@@ -357,7 +361,6 @@ def test_a_space_may_be_purged_while_the_time_of_its_last_change_is_read(monkeyp
     monkeypatch.setattr(window, "CHUNK_BYTES", 30)  # so that the read pauses within the head of the record
     monkeypatch.setattr(window, "BLOB_BYTES", 10)
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "any")))
     rig.one(CreateSpaceOp("a"))
     rig.one(Tx("a", [(0, b"x" * 1_000)]))
     registry = rig.machine.registry

@@ -2,8 +2,7 @@
 
 import pytest
 
-from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RollbackSpacesOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.commands import CreateSpaceOp, RollbackSpacesOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.reads.pinned import SmallSpace, glance, pin_live, pin_snapshot
 from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from tests.unit.node.rig import Rig
@@ -14,7 +13,6 @@ NAMES = [f"room-{number}" for number in range(1_100)]  # so many that operations
 @pytest.mark.parametrize("packed", [False, True])
 def test_it_has_what_a_pinned_version_has(packed):
     rig = Rig()
-    rig.one(RaiseLevel(THIS))
     rig.apply(*map(CreateSpaceOp, NAMES))
     registry, names = rig.machine.registry, NAMES[-5:]
     empty, hole, large, kept, changed = names

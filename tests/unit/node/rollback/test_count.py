@@ -6,8 +6,7 @@ import random
 
 import pytest
 
-from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.commands import CreateSpaceOp, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.rollback.count import rolled_back
 from tests.unit.node.rig import Rig
 
@@ -15,7 +14,6 @@ from tests.unit.node.rig import Rig
 @pytest.mark.parametrize("seed", range(200))
 def test_changes_are_counted_as_a_person_does(seed: int) -> None:
     rig, rng = Rig(), random.Random(seed)
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.one(CreateSpaceOp("a", policy={"ring": 64}))
     made: dict[int, frozenset[int]] = {0: frozenset()}  # LVC -> the changes that it has
     snapshots: dict[int, int] = {}
@@ -45,7 +43,6 @@ def test_changes_are_counted_as_a_person_does(seed: int) -> None:
 def test_a_rollback_to_a_version_that_the_space_never_had_counts_as_a_change() -> None:
     """The space was deleted and made again after the leader had chosen the version. Counting would never end."""
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("older", label="then"))
     rig.one(RecallOp("a", "older", "@then", lvc=2))
     assert rolled_back(rig.machine.registry.by_name["a"], 1) == []

@@ -83,7 +83,7 @@ class Life:
         self.model = Model()
         self.epochs: dict[str, int] = {}
         self.turned: set[str] = set()  # kinds of rollbacks that were not refused
-        self.do(LATEST)
+        self.do(LATEST)  # for the model
 
     def begin(self, log: list[bytes]) -> None:
         """Of seven spaces or more some are packed all the time."""
@@ -343,7 +343,6 @@ NAMES = ("a1", "a2", "b1")
 def rig(request) -> Rig:
     """Three spaces that hold `old`; more than one, or none of them, follow bulk operations in their turn."""
     made = Rig(limits=limits(request.param))
-    made.one(LATEST)
     made.apply(*[CreateSpaceOp(name, policy={"labelled": 1}) for name in NAMES])
     write(made, b"old")
     return made
@@ -385,7 +384,6 @@ def test_who_makes_a_space_again_takes_nothing_from_the_one_of_before(many, tmp_
     kept, other = {"labelled": 3, "interval_s": 60}, {"labelled": 1, "ring": 1, "interval_s": 0}
     log: list[bytes] = []
     node = DurableNode(str(tmp_path), log, limits=limits(many))
-    node.apply(LATEST, now_ms=1)
     node.apply(CreateSpaceOp("a1", max_pages=9, policy=kept), now_ms=1)
     for label in ("good", "better"):
         write_one = Tx("a1", [(0, memoryview(label.encode()))])
@@ -473,7 +471,6 @@ def test_a_rollback_to_before_an_update_is_about_its_spaces_only(rig: Rig) -> No
 
 def test_each_space_of_a_small_share_gets_a_new_epoch() -> None:
     rig = Rig(limits=limits(0))
-    rig.one(LATEST)
     rig.apply(CreateSpaceOp("aa4"), OpenHeldUpdateOp("v2", 60_000, keys="route/a/"))
     before = rig.machine.space("aa4").epoch
     rig.one(GrowUpdateOp(1, 60_000, "a", 3_000))  # of one space
@@ -542,7 +539,6 @@ def test_a_space_that_was_made_anew_does_not_keep_the_others_of_its_update(rig: 
 def test_a_restarted_node_follows_marks_when_the_others_do(tmp_path) -> None:
     """It has no timers of snapshots that went before their time."""
     node = DurableNode(str(tmp_path), [], limits=limits(1))
-    node.apply(LATEST, now_ms=1_000)
     node.apply(CreateSpaceOp("a", policy={"ring": 1}), CreateSpaceOp("b"), now_ms=1_000)
     node.apply(TakeSnapshotsOp(["a"], ttl_ms=500), TakeSnapshotsOp(["a"]), now_ms=1_100)
     node.checkpoint()
@@ -579,7 +575,6 @@ def test_a_name_that_is_used_again_has_one_space_after_a_rollback(tmp_path):
 def test_to_undo_a_rollback_changes_only_what_that_changed(together: bool, many: int, prefix: str | None) -> None:
     """Whatever people have done since in other spaces stays, however often it goes to and fro."""
     rig = Rig(limits=limits(many))
-    rig.one(LATEST)
 
     def now() -> dict[str, str]:
         return {info.name: rig.bytes_of(info.name).decode() for info in rig.machine.list_spaces()}
@@ -648,7 +643,6 @@ def test_a_rollback_of_a_prefix_leaves_what_else_its_update_was_over(tmp_path):
 @pytest.mark.parametrize("newer", [{"prefix": "b"}, {"spaces": ["b1"]}])
 def test_a_prefix_goes_back_to_its_own_update_of_a_label(newer: dict[str, Any]) -> None:
     rig = Rig()
-    rig.one(LATEST)
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("b1"))
     for name, over in (("a1", {"prefix": "a"}), ("b1", newer)):
         number = rig.one(OpenUpdateOp("v2", 60_000, **over)).id
@@ -666,7 +660,6 @@ def guarded(rig: Rig, name: str, label: str) -> None:
 
 def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
     rig, names = Rig(), ["a1", "a2", "a3", "b"]
-    rig.one(LATEST)
     rig.apply(*map(CreateSpaceOp, names))
     for name, label in [("a1", "v8"), ("a1", "v9"), ("a2", "v9"), ("a3", "v7"), ("b", "v9")]:
         guarded(rig, name, label)
@@ -681,7 +674,6 @@ def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
 @pytest.mark.parametrize("prefix", [None, "a"])
 def test_named_spaces_that_were_deleted_come_back_with_their_update(prefix: str | None) -> None:
     rig, names = Rig(), ["a1", "a2", "b"]
-    rig.one(LATEST)
     rig.apply(*map(CreateSpaceOp, names))
     rig.apply(*(Tx(name, [(0, memoryview(b"good"))]) for name in names))
     number = rig.one(OpenUpdateOp("v9", 60_000, names)).id
@@ -700,7 +692,6 @@ def test_named_spaces_that_were_deleted_come_back_with_their_update(prefix: str 
 
 def test_the_refusal_of_too_wide_a_prefix_names_that_of_the_update() -> None:
     rig = Rig()
-    rig.one(LATEST)
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("ab1"))
     rig.one(ConfirmUpdateOp(rig.one(OpenUpdateOp("v9", 60_000, prefix="ab")).id))
     assert "over the prefix 'ab'" in rig.one(RollbackSpacesOp("update:v9", "a")).detail
@@ -708,7 +699,6 @@ def test_the_refusal_of_too_wide_a_prefix_names_that_of_the_update() -> None:
 
 def test_a_space_whose_update_is_forgotten_is_not_passed_over() -> None:
     rig = Rig(limits=StateLimits(updates_kept_max=1))
-    rig.one(LATEST)
     for name in ("a1", "a2"):
         rig.one(CreateSpaceOp(name))
         guarded(rig, name, "v9")
@@ -741,7 +731,6 @@ def test_a_route_goes_back_with_its_spaces_or_nothing_does(rig: Rig) -> None:
 def test_a_namesake_does_not_hide_what_was_deleted_before_it() -> None:
     """A service makes the space that it misses, and whoever deletes that one has deleted it last."""
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     old = rig.one(CreateSpaceOp("a")).info.uid
     rig.apply(Tx("a", [(0, memoryview(b"good"))]), DeleteSpaceOp("a"), CreateSpaceOp("a"))
     refused = rig.one(RestoreSpaceOp("a"))
@@ -754,8 +743,7 @@ def test_a_namesake_does_not_hide_what_was_deleted_before_it() -> None:
 
 def test_a_label_of_before_an_upgrade_is_of_use_after_it() -> None:
     """Level 2 took snapshots of many spaces one by one, more of them than one update may have."""
-    rig = Rig(limits=limits(3))
-    rig.one(RaiseLevel(Build(2, "0.2.0")))
+    rig = Rig(limits=limits(3), level=2)
     for number in range(6):
         rig.one(CreateSpaceOp(f"a{number}"))
         rig.one(Tx(f"a{number}", [(0, memoryview(b"good"))]))
@@ -792,7 +780,6 @@ def counts(done) -> tuple[int, int]:
 @pytest.mark.parametrize("full", [True, False])
 def test_a_rollback_counts_only_changes_that_somebody_made(many: int, together: bool, full: bool) -> None:
     rig = Rig(limits=limits(many))
-    rig.one(LATEST)
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")))
     rig.apply(put("a1"), put("a2"))
     for names in [["a1", "a2"]] if together else [["a1"], ["a2"]]:

@@ -30,8 +30,7 @@ def test_the_space_with_the_newest_epoch_keeps_the_name(
     states = []
     for restarts in (False, True):  # a node that starts may give the name to the other space
         folder = str(tmp_path / str(restarts))
-        node = DurableNode(folder, [])
-        node.apply(ops.RaiseLevel(Build(DELETION_HISTORY - 1, "0.3.0")), now_ms=1)
+        node = DurableNode(folder, [], level=DELETION_HISTORY - 1)
         node.apply(CREATE, DELETE, CREATE, now_ms=1)
         node.apply(DELETE, ops.RestoreSpaceOp("a", uid=1), now_ms=2)
         node.apply(DELETE, now_ms=3)

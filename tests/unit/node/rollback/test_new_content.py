@@ -12,7 +12,6 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
     OpenUpdateOp,
-    RaiseLevel,
     Replacement,
     ReplaceSpacesOp,
     RollbackSpacesOp,
@@ -23,11 +22,11 @@ from lastgood_server.node.log.commands import (
     encode_replacements,
     pack_pages,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, slot_of
 
@@ -50,7 +49,6 @@ def room(spaces: list[Replacement]) -> dict[int, int]:
 def test_as_a_dict_would_do_it(seed: int) -> None:
     """Random writes, replacements and ways back; each space follows at some time, and nobody can tell when."""
     rig, rng = Rig(), random.Random(seed)
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     truth = {f"a{number}": b"" for number in range(30)}
     rig.apply(*map(CreateSpaceOp, truth))
     left: dict[str, dict[str, bytes]] = {}
@@ -100,12 +98,11 @@ def test_as_a_dict_would_do_it(seed: int) -> None:
         rig.one(Tick())
     bulk = rig.machine.registry.bulk
     assert not (bulk.replacements or bulk.pages_awaited or bulk.pending), "all have followed"
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_what_is_refused_changes_nothing() -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"bad!"))]))
     spaces = [made(rig.machine, name, b"good") for name in ("a1", "a2")]
     rig.one(OpenUpdateOp("v2", 1_000, ["a2"]))
@@ -123,7 +120,6 @@ def test_a_restarted_node_goes_on_where_it_was(tmp_path) -> None:
     """Some spaces have followed then, and some not."""
     names, limits = [f"a{number}" for number in range(40)], StateLimits()
     node = DurableNode(str(tmp_path), [], limits=limits)
-    node.apply(RaiseLevel(Build(LEVEL, "new")), now_ms=1_000)
     node.apply(*map(CreateSpaceOp, names), now_ms=1_000)
     node.apply(*(Tx(name, [(0, memoryview(b"bad!"))]) for name in names), now_ms=1_000)
     spaces = [made(node.machine, name, b"good" + name.encode()) for name in names]
@@ -144,7 +140,6 @@ def test_a_restarted_node_goes_on_where_it_was(tmp_path) -> None:
 
 def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"good"))]))
     rig.one(TakeSnapshotsOp(prefix="a", label="evening"))
     rig.apply(Tx("a1", [(0, memoryview(b"bad!"))]), Tx("a2", [(0, memoryview(b"more"))]))
@@ -158,7 +153,6 @@ def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
 @pytest.mark.parametrize("is_replaced", [True, False])
 def test_a_rotten_page_is_neither_copied_nor_ends_the_node(unread: bool, is_replaced: bool) -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"good\0\0"))]), TakeSnapshotsOp(["a"]))
     whole = made(rig.machine, "a", b"best")
     spaces = [whole if is_replaced else msgspec.structs.replace(whole, pages=[], content=pack_pages([]))]
@@ -167,4 +161,4 @@ def test_a_rotten_page_is_neither_copied_nor_ends_the_node(unread: bool, is_repl
         rig.one(ReplaceSpacesOp("x", spaces, room(spaces)))
         rig.one(Tick())
         assert rig.bytes_of("a") == b"best"
-        rig.check_references()
+        check_references(rig.heaps)

@@ -11,13 +11,11 @@ from lastgood_server.node.log.commands import (
     ConfirmUpdateOp,
     CreateSpaceOp,
     OpenUpdateOp,
-    RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import THIS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.rollback.catch_up import CatchUp
 from lastgood_server.node.state.audit import space_digest
@@ -76,7 +74,6 @@ def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
 
     monkeypatch.setattr(CatchUp, "follow_packed", on_one_node)
     for node in (short, long):
-        node.apply(RaiseLevel(THIS), now_ms=0)
         node.apply(*[CreateSpaceOp(name, policy=policy) for name, policy in POLICIES.items()], now_ms=0)
     for now_ms in range(0, 250_000, 500):
         operation = some_operation(rng, [*long.machine.registry.updates.open])

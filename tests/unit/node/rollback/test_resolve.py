@@ -9,13 +9,11 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
     OpenUpdateOp,
-    RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.rollback import count
 from lastgood_server.node.tables import bulk
@@ -24,7 +22,6 @@ from tests.unit.node.rig import Rig
 
 def rooms(**limits: int) -> Rig:
     rig = Rig(limits=StateLimits(**limits))
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(*map(CreateSpaceOp, ("a1", "a2", "a3", "b1")))
     rig.now_ms += 1
     return rig

@@ -21,7 +21,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, LEVEL, UPDATE_HOLDERS, Build
+from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
 from lastgood_server.node.snapshots.take import REMOVED_MAX
@@ -32,10 +32,8 @@ RAISED = RaiseLevel(Build(UPDATE_HOLDERS, "0.2.0"))
 
 
 @pytest.fixture
-def rig() -> Rig:
-    rig = Rig()
-    rig.apply(RAISED)
-    return rig
+def rig(level: int) -> Rig:
+    return Rig(level=level)
 
 
 def ids(rig: Rig, name: str = "a") -> list[int]:
@@ -131,7 +129,6 @@ def test_back_to_before_an_update_by_its_name(rig):
 
 def test_a_space_made_after_an_update_over_its_name_was_not_in_it():
     rig = Rig(limits=StateLimits(update_spaces_max=0))  # so that spaces are known to it by their prefix alone
-    rig.apply(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("a2"))
     rig.apply(OpenUpdateOp("v2", 5000, prefix="a"), ConfirmUpdateOp(1), DeleteSpaceOp("a2"))
     rig.now_ms += 1
@@ -164,7 +161,7 @@ def test_a_policy_changes_in_what_is_named(rig):
 
 
 def test_before_the_level_all_is_as_it_was():
-    rig = Rig()
+    rig = Rig(level=UPDATE_HOLDERS - 1)
     assert refused(rig.one(CreateSpaceOp("a", policy={"labelled": 3})))[1] == "policy has no member 'labelled'"
     rig.apply(CreateSpaceOp("a", policy={"ring": 2}), TakeSnapshotsOp(["a"], label="good"))
     assert refused(rig.one(TakeSnapshotsOp(["a"], kind="import")))[0] == "bad_request"
@@ -174,7 +171,7 @@ def test_before_the_level_all_is_as_it_was():
 
 
 def test_an_upgrade_removes_nothing():
-    rig = Rig()
+    rig = Rig(level=1)
     rig.apply(CreateSpaceOp("a", policy={"ring": 70}), CreateSpaceOp("b"), CreateSpaceOp("c", policy={"ring": 70}))
     for number in range(70):
         rig.apply(
@@ -188,7 +185,7 @@ def test_an_upgrade_removes_nothing():
 
 
 def test_a_restart_remembers(tmp_path):
-    node = DurableNode(str(tmp_path), [])
+    node = DurableNode(str(tmp_path), [], level=1)
     node.apply(CreateSpaceOp("a", policy={"ring": 1}), TakeSnapshotsOp(["a"], label="v0"), now_ms=1_000)
     node.apply(RAISED, now_ms=0)
     node.apply(SetPolicyOp("a", {"labelled": 1}), TakeSnapshotsOp(["a"], label="v1"), now_ms=0)
@@ -206,7 +203,6 @@ def test_a_restart_remembers(tmp_path):
 def test_a_label_that_somebody_deleted_does_not_come_to_mean_something_else() -> None:
     """`room@14:05` is a time only where there never was such a label."""
     rig = Rig()
-    rig.one(RaiseLevel(Build(LEVEL, "new")))
     rig.apply(CreateSpaceOp("a"), TakeSnapshotsOp(["a"], label="14:05"), TakeSnapshotsOp(["a"], label="ttl", ttl_ms=5))
     rig.one(DeleteSnapshotOp("a", "@14:05"))
     rig.now_ms += 10
@@ -226,7 +222,6 @@ def test_a_label_that_somebody_deleted_does_not_come_to_mean_something_else() ->
     ],
 )
 def test_only_the_pins_of_backups_allow_deleting_a_space(rig, level, label, holders, is_deleted):
-    rig.apply(RaiseLevel(Build(level, "test")))
     rig.apply(CreateSpaceOp("a"), TakeSnapshotsOp(["a"], label=label, ttl_ms=5_000))
     rig.apply(*(PinSnapshotOp("a", "1", holder) for holder in holders))
     assert getattr(rig.one(DeleteSpaceOp("a")), "code", None) == (None if is_deleted else "pinned")

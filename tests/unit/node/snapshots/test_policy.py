@@ -6,13 +6,12 @@ from msgspec import UNSET
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     PinSnapshotOp,
-    RaiseLevel,
     SetPolicyOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import SNAPSHOT_THINNING, STABLE_BULK_LABELS, Build
+from lastgood_server.node.log.levels import LEVEL, SNAPSHOT_THINNING, STABLE_BULK_LABELS
 from lastgood_server.node.log.limits import RING_MAX, StateLimits
 from lastgood_server.node.snapshots.policy import decide_snapshot, lately_max, make_policy
 from tests.unit.node.rig import Rig
@@ -20,9 +19,9 @@ from tests.unit.node.rig import Rig
 PAGE = 4096
 
 
-def rig_with_baseline(chain_max=64, **policy):
+def rig_with_baseline(chain_max=64, level=LEVEL, **policy):
     """Returns a state machine whose space `a` has 8 pages and a full snapshot with id 1."""
-    rig = Rig(limits=StateLimits(chain_max=chain_max))
+    rig = Rig(limits=StateLimits(chain_max=chain_max), level=level)
     rig.apply(CreateSpaceOp("a", policy=policy), Tx("a", [(0, b"x" * 8 * PAGE)]), TakeSnapshotsOp(["a"]))
     return rig
 
@@ -127,8 +126,7 @@ def test_requested_ttl_overrides_the_policy_and_applies_again_after_unpinning(re
     ("level", "kept"), [(SNAPSHOT_THINNING - 1, 6), (SNAPSHOT_THINNING, 4), (SNAPSHOT_THINNING + 1, 4)]
 )
 def test_recent_automatic_snapshots_are_thinned_from_their_feature_level_on(level, kept):
-    rig = rig_with_baseline(lvc_delta=1)
-    rig.apply(RaiseLevel(Build(level, "")))
+    rig = rig_with_baseline(level=level, lvc_delta=1)
     automatic_ids = [write(rig, 0).id for _ in range(6)]
     assert snapshot_ids(rig) == [1, *automatic_ids[-kept:]]
     rig.apply(SetPolicyOp("a", policy={"ring": 1}))
@@ -151,7 +149,6 @@ def test_automatic_snapshot_is_reported_as_an_event():
     ("level", "recorded"), [(STABLE_BULK_LABELS - 1, UNSET), (STABLE_BULK_LABELS, "a"), (STABLE_BULK_LABELS + 1, "a")]
 )
 def test_only_labelled_snapshots_of_a_prefix_record_it(level, recorded):
-    rig = rig_with_baseline()
-    rig.apply(RaiseLevel(Build(level, "")))
+    rig = rig_with_baseline(level=level)
     rig.apply(TakeSnapshotsOp(["a"], label="v1"), TakeSnapshotsOp(prefix="a"), TakeSnapshotsOp(prefix="a", label="v2"))
     assert [snapshot.prefix for snapshot in rig.machine.snapshots("a")] == [recorded, UNSET, UNSET, UNSET]

@@ -10,14 +10,12 @@ from lastgood_server.node.log.commands import (
     DeleteSnapshotOp,
     DeleteSpaceOp,
     PinSnapshotOp,
-    RaiseLevel,
     RollbackOp,
     SetPolicyOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import SNAPSHOT_THINNING, Build
 from lastgood_server.node.log.results import (
     NoResult,
     PolicyRecord,
@@ -180,9 +178,12 @@ def test_a_full_ring_keeps_the_snapshot_that_one_goes_back_to(rig):
         assert rig.one(RollbackOp("b", snapshot="2")).left_snapshot == left
         assert rig.bytes_of("b") == b"2"
         assert ids(rig, "b")[:1] == [left] and 2 in ids(rig, "b")
-    assert ids(rig, "b") == [6, 5, 2, 1]
+    assert ids(rig, "b") == [6, 5, 3, 2, 1], "the snapshots of rollbacks have their own ring"
+    for left in (7, 8):
+        assert rig.one(RollbackOp("b", snapshot="5")).left_snapshot == left
+    assert ids(rig, "b") == [8, 7, 5, 3, 2, 1]
     rig.apply(Tx("b", [(0, b"4")]))
-    assert ids(rig, "b") == [7, 6, 1]
+    assert ids(rig, "b") == [9, 8, 7, 3, 1]
 
 
 def test_pins_keep_and_unpinning_lets_go(rig):
@@ -317,14 +318,14 @@ def test_epochs_never_repeat_for_a_name(rig):
     assert rig.machine.space("a").epoch == 3
     rig.apply(DeleteSpaceOp("a"), CreateSpaceOp("a"))
     info = rig.machine.space("a")
-    assert (info.uid, info.epoch) == (4, 4)
+    assert (info.uid, info.epoch) == (5, 5), "the deletion also takes a number"
     assert code(rig.one(Tx("a", [(0, b"x")], epoch=3))) == "stale_epoch"
 
 
 def test_a_rollback_can_be_rolled_back_and_says_what_it_did(rig):
     rig.apply(Tx("a", [(0, b"good")]), TakeSnapshotsOp(["a"], label="good"), Tx("a", [(0, b"evil")]))
     done = rig.one(RollbackOp("a", snapshot="@good", reason="bad update"))
-    assert done == RollbackDone(3, 2, 2, 1, 1, 2, 1, True)
+    assert done == RollbackDone(3, 2, 2, 1, 1, 2, 1, True, undone=1)
     assert rig.bytes_of("a") == b"good"
     event = rig.machine.events(0, types=frozenset({"rollback.confirmed"}))[0]
     assert event.body["reason"] == "bad update" and event.body["left_snapshot"] == 2
@@ -371,7 +372,6 @@ def test_after_the_last_interval_snapshots_and_writes_go_on(rig: Rig):
 def test_few_automatic_ones_of_the_last_hour_stay_and_push_out_nothing_else(rig):
     """A busy space takes one every few seconds: sixteen of them cost more than its state, and soon none was left of
     before a rollback."""
-    rig.one(RaiseLevel(Build(SNAPSHOT_THINNING, "")))
     rig.apply(CreateSpaceOp("b", policy={"lvc_delta": 1}), TakeSnapshotsOp(["b"]))
     rig.apply(Tx("b", [(0, b"bad")]), RollbackOp("b", snapshot="1"))
     assert ids(rig, "b") == [3, 2, 1]

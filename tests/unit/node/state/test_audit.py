@@ -10,6 +10,7 @@ from lastgood_server.node.log.commands import (
     AdoptOp,
     Audit,
     CreateSpaceOp,
+    DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
     OpenSessionOp,
@@ -140,9 +141,9 @@ def test_only_what_changed_is_looked_at_again():
     seen = []
     take = rig.auditor.take
     rig.auditor.take = lambda view: (seen.append(view), take(view))
-    rig.apply(Tx("s-7", [(0, b"x")]), DeleteSpaceOp("s-9"))
+    rig.apply(Tx("s-7", [(0, b"x")]), DeleteSpaceOp("s-8"), DeleteCopyOp("s-9"))
     rig.audit()
-    assert (len(seen[0].spaces), len(seen[0].gone), seen[0].known) == (1, 1, None)
+    assert (len(seen[0].spaces), len(seen[0].gone), seen[0].known) == (2, 1, None)
 
 
 def test_many_spaces_are_fixed_in_slices():

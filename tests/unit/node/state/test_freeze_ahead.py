@@ -11,6 +11,7 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.node.log.commands import Audit, CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
+from lastgood_server.node.log.levels import FAIR_EVICTION
 from lastgood_server.node.pages.heap import COLLECTED_LEAVES
 from lastgood_server.node.state import idempotency
 from tests.tiers import slow_after
@@ -71,7 +72,9 @@ def test_a_whole_state_that_was_prepared_is_the_present_one(tmp_path, seed):
 
 
 def test_changed_sessions_and_windows_that_others_cut_are_imaged_ahead(tmp_path, monkeypatch):
-    here = DurableNode(str(tmp_path / "n"), [])
+    here = DurableNode(
+        str(tmp_path / "n"), [], level=FAIR_EVICTION - 1
+    )  # one space can evict the records of all others
     here.apply(*[CreateSpaceOp(f"s{number}") for number in range(20)], now_ms=1)
     here.apply(*[Tx(f"s{number}", [(0, b"x")]) for number in range(20)], now_ms=1)
     here.apply(*[OpenSessionOp() for _ in range(20)], now_ms=1)
@@ -137,8 +140,8 @@ def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*[CreateSpaceOp(f"s{number}", ident=Key(f"k{number}", b"f")) for number in range(40)], now_ms=1)
     made: list[int] = []
-    image, key_image = lastgood_server.node.state.freeze._space_image, idempotency.KeyImage
-    monkeypatch.setattr(lastgood_server.node.state.freeze, "_space_image", lambda *a: made.append(1) or image(*a))
+    image, key_image = lastgood_server.node.state.freeze.pack, idempotency.KeyImage
+    monkeypatch.setattr(lastgood_server.node.state.freeze, "pack", lambda *a: made.append(1) or image(*a))
     monkeypatch.setattr(idempotency, "KeyImage", lambda *a: made.append(1) or key_image(*a))
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 7)
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD", 7)

@@ -21,7 +21,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import PACKED_SPACES, THIS, Build
+from lastgood_server.node.log.levels import PACKED_SPACES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.long_reads import few_back
 from lastgood_server.node.reads.pinned import pin_live
@@ -70,8 +70,6 @@ def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed
     audits, plain_audits = Audited(), Audited()
     plain = plain_audits.listen(DurableNode(str(tmp_path / "plain"), []))
     node = audits.listen(packs(DurableNode(str(tmp_path / "n"), log)))
-    plain.apply(RaiseLevel(THIRD), now_ms=0)
-    node.apply(RaiseLevel(THIRD), now_ms=0)
     for _ in range(250):
         operations = [story.operation(plain) for _ in range(rng.choice([1, 1, 3]))]
         story.now_ms += rng.choice([0, 1, 50, 700])
@@ -99,7 +97,6 @@ def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed
 @pytest.mark.parametrize("end", ["confirmed", "aborted", "expired"])
 def test_the_end_of_an_update_frees_spaces_that_are_packed_meanwhile(tmp_path, objects_max, end):
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(THIRD), now_ms=0)
     names = [f"s{number}" for number in range(5)]
     node.apply(*map(CreateSpaceOp, names), *[Tx(name, [(0, b"good" * 1_000)]) for name in names], now_ms=1)
     packs(node, objects_max)
@@ -122,7 +119,7 @@ def test_the_end_of_an_update_frees_spaces_that_are_packed_meanwhile(tmp_path, o
 def test_too_many_objects_are_packed_before_a_checkpoint(tmp_path):
     """After the level was raised all spaces are objects, and maybe nobody looks another one up."""
     log: list[bytes] = []
-    node = DurableNode(str(tmp_path / "n"), log)
+    node = DurableNode(str(tmp_path / "n"), log, level=PACKED_SPACES - 1)
     names = [f"s{number:03}" for number in range(200)]
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
     node.apply(*[Tx(name, [(5_000, b"x")]) for name in names], now_ms=1)
@@ -149,7 +146,6 @@ def test_too_many_objects_are_packed_before_a_checkpoint(tmp_path):
 def test_a_small_space_with_many_undo_records(tmp_path):
     """It is no row, but it has the digest of one."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(THIRD), now_ms=1)
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), now_ms=1)
     (image,) = node.machine.freeze(whole=True).spaces.values()
     longer = replace(image, window=replace(image.window, count=1 << 20))
@@ -161,7 +157,6 @@ def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path,
     """As many objects go as come, so by itself it would wait until there is too much for one look."""
     node = packs(DurableNode(str(tmp_path / "n"), []))
     names = [f"s{number:03}" for number in range(UNPACKED_MAX + 1)]
-    node.apply(RaiseLevel(THIRD), now_ms=1)
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
     looks: list[int] = []
     monkeypatch.setattr("gc.collect", looks.append)
@@ -171,7 +166,6 @@ def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path,
 
 def test_busy_rooms_stay_in_their_rows_and_out_of_the_collector(tmp_path):
     node, names = DurableNode(str(tmp_path / "n"), [], limits=StateLimits()), [f"s{number}" for number in range(30)]
-    node.apply(RaiseLevel(THIS), now_ms=1)
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
     machine, spaces = node.machine, node.machine.registry.spaces
     for turn in range(1, 131):
@@ -188,7 +182,6 @@ def test_busy_rooms_stay_in_their_rows_and_out_of_the_collector(tmp_path):
 
 def test_the_past_of_a_space_is_read_without_unpacking_it_also_after_a_rollback(tmp_path):
     node = packs(DurableNode(str(tmp_path / "n"), []))
-    node.apply(RaiseLevel(THIRD), now_ms=1)
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"1")]), Tx("a", [(0, b"2")]), now_ms=1)
     node.apply(RollbackOp("a", snapshot=None, to_lvc=1), now_ms=1)
     node.apply(Tx("a", [(0, b"3")]), Tx("a", [(0, b"4")]), now_ms=1)

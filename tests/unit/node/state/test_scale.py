@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from concurrent.futures import ThreadPoolExecutor
 
-from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.levels import THIS
 from lastgood_server.node.log.results import RollbackDone, TxDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
@@ -52,19 +53,17 @@ def test_threads_hash_while_writes_go_on(tmp_path):
         submit=pool.submit,
         monotonic_ms=lambda: 0.0,
     )
-    rig, twin = Rig(), machine
+    rig, twin = Rig(level=1), machine
     rng = random.Random(1)
     roots: dict[int, bytes] = {}
-    index = 0
 
     def apply(*operations):
-        nonlocal index
-        index += 1
         outcomes = rig.apply(*operations)
-        assert twin.apply(index, 1, rig.raws[-1]) == outcomes
+        assert twin.apply(rig.index, 1, rig.raws[-1]) == outcomes
         twin.poll()
         return outcomes
 
+    apply(RaiseLevel(THIS))
     apply(CreateSpaceOp("a"))
     for _ in range(40):
         for _ in range(5):

@@ -11,14 +11,12 @@ from lastgood_server.node.log.commands import (
     KvOp,
     KvStep,
     OpenSessionOp,
-    RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
     Seat,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.rollback.catch_up import FOLLOWING_A_TICK, pending_authors
 from lastgood_server.node.tables import authors
 from lastgood_server.node.tables.authors import AuthorBook
@@ -32,7 +30,6 @@ ROOMS = 2 * FOLLOWING_A_TICK  # more than follow a rollback at once
 @pytest.fixture
 def rig() -> Rig:
     made = Rig()
-    made.one(RaiseLevel(Build(LEVEL, "")))
     made.apply(CreateSpaceOp("a"), OpenSessionOp())
     return made
 
@@ -87,7 +84,6 @@ def test_a_rollback_of_many_spaces_names_who_asked_whenever_a_space_follows(rig:
 def test_authors_outlive_a_restart(tmp_path) -> None:
     log: list[bytes] = []
     node = DurableNode(str(tmp_path / "n"), log)
-    node.apply(RaiseLevel(Build(LEVEL, "")), now_ms=1)
     node.apply(CreateSpaceOp("a"), KvOp([KvStep("set", "k", b"v")], ident=Authored(BOB)), now_ms=1)
     node.apply(Tx("a", [(0, b"x")], ident=Authored(ANN)), now_ms=1)
     node.checkpoint()

@@ -16,7 +16,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, ROLLBACK_HISTORY, Build
+from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.long_reads import at_once
@@ -26,15 +26,13 @@ from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, same
 from tests.unit.node.rig import Rig
 
-FIFTH, SIXTH = Build(ROLLBACK_HISTORY, "0.5.0"), Build(EVICT_DELETED_FIRST, "0.6.0")
+FIFTH = Build(EVICT_DELETED_FIRST - 1, "0.5.0")
 TOTAL = 100_000
 WALL_MS = 3_600_000  # ahead of the rig's clock
 
 
-def raised(build: Build = SIXTH) -> Rig:
-    rig = Rig(limits=StateLimits(undo_bytes_total=TOTAL))
-    rig.apply(RaiseLevel(build))
-    return rig
+def raised(build: Build = THIS) -> Rig:
+    return Rig(limits=StateLimits(undo_bytes_total=TOTAL), level=build.level)
 
 
 def save(rig: Rig, name: str, times: int = 1, nbytes: int = 1_000) -> None:
@@ -61,10 +59,10 @@ def with_deleted_rooms(build: Build, ago_ms: int) -> list[int]:
 
 
 def test_long_deleted_spaces_lose_their_records_first_in_the_order_of_deletion():
-    assert with_deleted_rooms(SIXTH, FRESH_MS + 1) == [4] * 17 + [0] * 3 + [30]
+    assert with_deleted_rooms(THIS, FRESH_MS + 1) == [4] * 17 + [0] * 3 + [30]
 
 
-@pytest.mark.parametrize(("build", "ago_ms"), [(SIXTH, FRESH_MS - 1_000), (FIFTH, 10 * FRESH_MS)])
+@pytest.mark.parametrize(("build", "ago_ms"), [(THIS, FRESH_MS - 1_000), (FIFTH, 10 * FRESH_MS)])
 def test_just_deleted_spaces_keep_their_share_and_so_do_all_below_the_level(build, ago_ms):
     *rooms, living = with_deleted_rooms(build, ago_ms)
     assert rooms == [4] * 20 and living < 30
@@ -85,7 +83,7 @@ def test_pages_that_deleted_spaces_retain_go_first_too():
     assert records(rig) == {"plain": 1, "dead": 0, "living": 4}
 
 
-@pytest.mark.parametrize(("build", "lost"), [(FIFTH, 2), (SIXTH, 10)])
+@pytest.mark.parametrize(("build", "lost"), [(FIFTH, 2), (THIS, 10)])
 def test_the_common_bound_takes_an_eighth_of_a_window(build, lost):
     rig = raised(build)
     rig.one(CreateSpaceOp("busy"))
@@ -107,13 +105,13 @@ def test_one_slice_evicts_from_few_spaces():
 def test_a_node_that_restarts_and_packs_evicts_the_same(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(window, "DELETED_MAX", 2)
     rng, now_ms = random.Random(seed), 0
-    lasting = DurableNode(str(tmp_path / "lasting"), [])
-    other = DurableNode(str(tmp_path / "other"), [])
+    lasting = DurableNode(str(tmp_path / "lasting"), [], level=1)
+    other = DurableNode(str(tmp_path / "other"), [], level=1)
     for turn in range(400):
         name, kind = f"room-{rng.randrange(turn // 8, turn // 8 + 6)}", rng.random()
         now_ms += rng.choice([0, 0, 1, FRESH_MS // 8])
         if turn in (0, 60):
-            operations = [RaiseLevel(SIXTH if turn else FIFTH)]
+            operations = [RaiseLevel(THIS if turn else FIFTH)]
         elif kind < 0.15:
             operations = [DeleteSpaceOp(name), DeleteSpaceOp(f"room-{turn // 8}")]
         elif kind < 0.2:
@@ -198,7 +196,7 @@ def test_a_change_below_the_level_is_known_to_be_older_than_the_level():
     registry = rig.machine.registry
     assert at_once(lvc_at(registry, "room-old", rig.now_ms + WALL_MS)) == 1, "nothing has happened since"
     rig.now_ms += 5_000
-    rig.one(RaiseLevel(SIXTH))
+    rig.one(RaiseLevel(THIS))
     after_ms = rig.now_ms + WALL_MS
     rig.now_ms += 5_000
     rig.one(Tick())

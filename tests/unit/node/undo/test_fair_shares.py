@@ -9,26 +9,21 @@ import pytest
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
-    RaiseLevel,
     RollbackOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import FAIR_EVICTION, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo import eviction
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
-THIRD = Build(FAIR_EVICTION, "0.3.0")
 TOTAL = 400_000
 
 
 def raised(total: int = TOTAL) -> Rig:
-    rig = Rig(limits=StateLimits(undo_bytes_total=total))
-    rig.apply(RaiseLevel(THIRD))
-    return rig
+    return Rig(limits=StateLimits(undo_bytes_total=total))
 
 
 def undo_from(rig: Rig, *names: str) -> list[int]:
@@ -65,8 +60,7 @@ def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(eviction, "FEW", 2)
     rng = random.Random(seed)
     log: list[bytes] = []
-    lasting = DurableNode(str(tmp_path / "lasting"), log, build=THIRD)
-    lasting.apply(RaiseLevel(THIRD), now_ms=0)
+    lasting = DurableNode(str(tmp_path / "lasting"), log)
     lasting.apply(*map(CreateSpaceOp, "abcde"), TakeSnapshotsOp(list("abcde")), now_ms=0)
     for turn in range(1, 200):
         name = rng.choice("aabcde")
@@ -79,10 +73,10 @@ def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
             lasting.apply(Tx(name, [(0, rng.randbytes(rng.choice([10, 3_000, 20_000])))]), now_ms=turn)
         if turn == 100:
             lasting.checkpoint()
-            restarted = DurableNode(str(tmp_path / "restarted"), log[:], build=THIRD)
+            restarted = DurableNode(str(tmp_path / "restarted"), log[:])
             restarted.checkpoint()
             restarted.close()
-    restarted = DurableNode(str(tmp_path / "restarted"), log, build=THIRD)
+    restarted = DurableNode(str(tmp_path / "restarted"), log)
     assert 0 < restarted.replayed < len(log) and everything(restarted) == everything(lasting)
     lasting.close()
     restarted.close()

@@ -10,8 +10,8 @@ import pytest
 from lastgood_server.cluster.transfer.undo_chunks import read_chunks, read_pieces, undo_chunks
 from lastgood_server.node.checkpoint.scrub import ScrubReport, undo_steps
 from lastgood_server.node.checkpoint.verify import verify
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, RollbackOp, Tx
-from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS, Build
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx
+from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo import window
 from lastgood_server.node.undo.record import HOLE
@@ -29,9 +29,7 @@ def segments_of_an_eighth(monkeypatch):
 
 
 def opened(folder, level: int = SPARSE_UNDO_BLOBS) -> DurableNode:
-    node = DurableNode(str(folder), [], limits=LIMITS)
-    node.apply(RaiseLevel(Build(level, "any")), now_ms=1)
-    return node
+    return DurableNode(str(folder), [], limits=LIMITS, level=level)
 
 
 def play(node: DurableNode, rounds: int) -> int:

@@ -10,6 +10,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSna
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads.long_reads import at_once
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.undo.trails import followed
 
@@ -47,4 +48,4 @@ def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatc
     assert found == expected
     assert at_once(rig.machine.of_versions.back_slices("a", uid, 0)) == []
     assert isinstance(at_once(rig.machine.of_versions.back_slices("b", uid, 1)), Refusal)
-    rig.check_references()
+    check_references(rig.heaps)

@@ -17,8 +17,8 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
 from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
-from lastgood_server.node.log.commands import RaiseLevel, RollbackOp
-from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS, Build
+from lastgood_server.node.log.commands import RollbackOp
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.undo.record import without_holes
@@ -95,9 +95,13 @@ class Follower:
     def __init__(self, seed: int, tmp_path) -> None:
         self.story = Turns(seed)
         self.rng = self.story.rng
-        self.leader = DurableNode("/leader", [], disk=SimDisk(seed), checkpoint_folder=str(tmp_path / "leader"))
-        if seed % 2:
-            self.leader.apply(RaiseLevel(Build(SPARSE_UNDO_BLOBS, "0.6.0")), now_ms=0)
+        self.leader = DurableNode(
+            "/leader",
+            [],
+            disk=SimDisk(seed),
+            checkpoint_folder=str(tmp_path / "leader"),
+            level=LEVEL if seed % 2 else 1,
+        )
         self.disk, self.folder = SimDisk(seed + 1), str(tmp_path / "node")
         self.full_at: str | None = None  # the checkpoint finds no room at this step
         self.image: Image | None = None
@@ -109,7 +113,7 @@ class Follower:
         self.disk.capacity_bytes = None
         self.full_at = None
         self.image = self.job = None
-        self.node = DurableNode("/node", log, disk=self.disk, fault=self.fault, checkpoint_folder=self.folder)
+        self.node = DurableNode("/node", log, disk=self.disk, fault=self.fault, checkpoint_folder=self.folder, level=1)
 
     def fault(self, step: str) -> None:
         if step == self.full_at:

@@ -10,17 +10,16 @@ from lastgood_server.node.log.commands import (
     AdoptOp,
     CreateSpaceOp,
     DeleteSpaceOp,
-    RaiseLevel,
     RecallOp,
     RollbackOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import BULK_OPERATIONS, Build
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.digest import leaf_digest, root_digest
 from lastgood_server.node.reads.pinned import DIGEST_ROW, pin_snapshot
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
 PAGE = 4096
@@ -69,13 +68,12 @@ def test_a_space_becomes_what_the_snapshot_is_and_goes_back(rig: Rig) -> None:
     assert rig.bytes_of("a") == before
     assert isinstance(rig.one(RollbackOp("a", snapshot="@old")), RollbackDone)
     rig.one(DeleteSpaceOp("b"))
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_an_older_version_that_came_by_another_space_is_told_by_its_own_number(rig: Rig) -> None:
     at = rig.machine.space("a").lvc
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == 30
-    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == at + 1, "an import undoes no changes"
     assert rig.one(RecallOp("a", "b", "1", lvc=7)).to_lvc == 7
     told = [event.body["to_lvc"] for event in rig.machine.registry.events.other_ring if "to_lvc" in event.body]

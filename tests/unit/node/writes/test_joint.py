@@ -5,7 +5,6 @@ import pytest
 from lastgood_server.node.apply.disk_reserve import slots_needed, undo_bytes
 from lastgood_server.node.apply.touched import touched
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.results import JointDone, Replayed
 from tests.unit.node.rig import Rig
 
@@ -16,7 +15,6 @@ WRITES = [(0, b"new")]
 @pytest.fixture
 def rig():
     rig = Rig()
-    rig.apply(ops.RaiseLevel(Build(LEVEL, "new")))
     rig.apply(*(ops.CreateSpaceOp(name, max_pages=1) for name in ("a1", "a2", "b")))
     return rig
 

@@ -10,7 +10,6 @@ from lastgood_server.node.log.commands import (
     DeleteSpaceOp,
     OwnedAdoptOp,
     OwnedTx,
-    RaiseLevel,
     RecallOp,
     RestoreSpaceOp,
     RollbackOp,
@@ -19,15 +18,14 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import SPACE_OWNERS, Build
 from lastgood_server.node.log.results import Refusal, RollbackDone, TxDone
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
 
 @pytest.fixture
 def rig() -> Rig:
     rig = Rig()
-    rig.one(RaiseLevel(Build(SPACE_OWNERS, "0.4.0")))
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), TakeSnapshotsOp(["a"], label="savepoint"))
     return rig
 
@@ -57,7 +55,7 @@ def test_only_the_owner_writes(rig):
     left = rig.one(TakeOverOp("a", leave=True))
     assert "it has none" in refused(rig.one(OwnedTx("a", writes, owner=second.epoch)))
     assert rig.one(Tx("a", writes, epoch=left.epoch)).lvc == 3
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_only_the_owner_replaces_the_content(rig):
@@ -72,7 +70,7 @@ def test_only_the_owner_replaces_the_content(rig):
     rig.one(TakeOverOp("a", leave=True))
     assert "it has none" in refused(rig.one(OwnedAdoptOp("a", "b", "1", owner=owner)))
     assert isinstance(rig.one(AdoptOp("a", "b", "1")), RollbackDone)
-    rig.check_references()
+    check_references(rig.heaps)
 
 
 def test_a_rollback_leaves_the_owner(rig):

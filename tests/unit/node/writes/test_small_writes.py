@@ -13,13 +13,12 @@ from lastgood_server.node.log.commands import (
     Authored,
     CreateSpaceOp,
     OpenSessionOp,
-    RaiseLevel,
     RollbackOp,
     Seat,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.writes.small_writes import is_small
 from tests.tiers import slow_after
@@ -53,13 +52,12 @@ def some_tx(rng: Random, space, ident: Seat | None = None) -> Tx:
 def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
     """Alone and with others in an entry, some of them twice; undo windows reach each of their bounds."""
     rng, small, seq = Random(seed), 0, 0
-    short, long = (DurableNode(str(tmp_path / name), []) for name in ("short", "long"))
+    level = LEVEL if seed % 4 < 2 else 1
+    short, long = (DurableNode(str(tmp_path / name), [], level=level) for name in ("short", "long"))
     short.machine.registry.spaces.objects_max = seed % 3
     for node in (short, long):
         if seed % 2:
             node.machine.registry.set_limits(StateLimits(undo_records_max=30, undo_bytes_total=200_000))
-        if seed % 4 < 2:
-            node.apply(RaiseLevel(THIS), now_ms=0)
         node.apply(OpenSessionOp(), now_ms=0)
         policy = {"undo_bytes": 60_000, "lvc_delta": 12}
         node.apply(*[CreateSpaceOp(name, policy=policy) for name in ("room", "hall")], now_ms=0)
@@ -93,7 +91,6 @@ def test_a_state_that_gets_shorter_keeps_what_was_cut_and_no_page(tmp_path, monk
         monkeypatch.setattr(lastgood_server.node.writes.small_writes, "is_small", lambda *asked: False)
     rng, states = Random(7), [b""]
     node = DurableNode(str(tmp_path), [], limits=StateLimits())
-    node.apply(RaiseLevel(THIS), now_ms=0)
     node.apply(CreateSpaceOp("room"), now_ms=0)
     machine = node.machine
     for number in range(200):
@@ -122,7 +119,6 @@ def test_a_power_cut_leaves_what_shorter_states_were_before(tmp_path, seed):
     rng, states, log, disk = Random(seed), [b""], [], SimDisk(seed)
     options = {"disk": disk, "checkpoint_folder": str(tmp_path), "limits": StateLimits()}
     node = DurableNode("/n", log, **options)
-    node.apply(RaiseLevel(THIS), now_ms=0)
     node.apply(CreateSpaceOp("room"), now_ms=0)
     for number in range(150):
         state = rng.randbytes(rng.randrange(1, 900))
@@ -150,8 +146,7 @@ def test_a_long_entry_of_small_writes_lets_the_loop_run(tmp_path):
 @pytest.mark.parametrize("is_packed", [False, True])
 @pytest.mark.parametrize(("offsets", "program"), [([], "game"), ([256 * PAGE], None)])
 def test_an_automatic_snapshot_at_level_5_has_the_author_of_that_release(tmp_path, is_packed, offsets, program):
-    node = DurableNode(str(tmp_path), [])
-    node.apply(RaiseLevel(THIS._replace(level=5)), now_ms=0)
+    node = DurableNode(str(tmp_path), [], level=5)
     node.apply(CreateSpaceOp("room", policy={"lvc_delta": 1}), Tx("room", [(0, b"abc")]), now_ms=0)
     node.apply(TakeSnapshotsOp(["room"]), now_ms=0)
     if is_packed:

@@ -11,7 +11,6 @@ from lastgood_server.node.log.commands import (
     DeleteSpaceOp,
     Key,
     OpenSessionOp,
-    RaiseLevel,
     RollbackOp,
     Seat,
     StagePart,
@@ -21,7 +20,6 @@ from lastgood_server.node.log.commands import (
     drop_stage,
     encode_command,
 )
-from lastgood_server.node.log.levels import Build
 from lastgood_server.node.log.limits import HOUR_MS, StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, RollbackDone, SessionDone, TxDone
 from lastgood_server.node.machine import SlicedEntry
@@ -180,9 +178,7 @@ def test_a_range_that_goes_on_in_the_next_part_is_still_one():
 
 @pytest.mark.parametrize(("level", "ranges_max"), [(1, 3), (2, 48)])
 def test_a_staged_transaction_may_have_more_ranges(level, ranges_max):
-    rig = Rig(limits=StateLimits(tx_ranges_max=3))
-    if level > 1:
-        rig.apply(RaiseLevel(Build(level, "0.2")))
+    rig = Rig(limits=StateLimits(tx_ranges_max=3), level=level)
     rig.apply(CreateSpaceOp("a"))
     for more, expected in ((2, "too_large"), (1, None)):  # one a part, as the last range may go on in the next one
         rig.one(StagePart("up", 0, [(at * 2, b"x") for at in range(ranges_max + more)]))

@@ -9,6 +9,7 @@ import pytest
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.writes.transact import touch_page
 from lastgood_server.node.writes.whole_pages import image_of, replace_pages
+from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
 PAGE = 4096
@@ -50,7 +51,7 @@ def test_replaced_together_or_touched_one_by_one(seed):
                 space.heap.view[slot * PAGE : (slot + 1) * PAGE] = block[page * PAGE : (page + 1) * PAGE]
         assert space.table.read(0, len(block)) == block
         assert [rig.bytes_of("a", snapshot=str(one)) for one in (1, 2)] == snapshots
-        rig.check_references()
+        check_references(rig.heaps)
         seen.append((b"".join(touched), space.context(), space.pages, bytes(leaf.version_of), bytes(leaf.mark_of)))
     assert seen[0] == seen[1]
 
