@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from msgspec.structs import asdict
 
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP, Author
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import encode_replacements
-from lastgood_server.node.log.levels import Build
+from lastgood_server.node.log.levels import LEVEL, THIS, Build
+from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.rollback.many_spaces import plan_of, restores_namesakes
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
+from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode
 
 T = TypeVar("T")
 NAMES: Final = ("a-1", "a-2", "a-3", "a-x1", "a-x2", "b-1", "b-2", "c", *(f"a-y{number}" for number in range(30)))
@@ -53,9 +55,13 @@ POLICIES: Final[dict[str, tuple[float, ...]]] = {
 
 
 class RandomLog:
-    """Writes a log. It applies each entry at once, so that later ones can name snapshots and updates that exist."""
+    """Writes a log. It applies each entry to `replay`, so that later ones can name snapshots and updates that exist.
 
-    def __init__(self, seed: int, level: int, replay: Replay | None = None) -> None:
+    `fill` writes a complete log that passes through all levels. Alternatively, `start` begins a log at the highest
+    level, and `step` applies one more entry of it to a node under test.
+    """
+
+    def __init__(self, seed: int, level: int = LEVEL, replay: Replay | None = None) -> None:
         self.rng = rng = Random(seed)
         self.level = level  # the highest that the log reaches
         self.replay = replay or Replay()
@@ -64,12 +70,13 @@ class RandomLog:
         self.prepared = ("", ops.PastMoment(0, 0, 0))  # of the last `BulkSnapshotOp`, with its prefix
         self.packed: set[tuple[int, int]] = set()  # index of such an operation, and uid of a space prepared for it
         self.undos = ["@v1"]
+        self.audit_chance = 0.4
         self.names = NAMES[: rng.choice((3, 8, 8, len(NAMES)))]
         self.kinds: list[Callable[[], ops.LogOperation]] = [
             *[self.write] * 6, self.create, self.create, self.policy, self.delete, self.restore, self.snapshots,
             self.snapshots, self.change_snapshot, self.rollback, self.adopt, self.prepare, self.recall,
             self.rollback_many, self.rollback_many, self.open_update, self.grow_update, self.end_update,
-            self.end_update, self.keys, self.rollback_keys, self.rare,
+            self.end_update, self.keys, self.rollback_keys, self.rare, self.write_identical, self.reuse_name,
         ]  # fmt: skip
         self.weights = [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds]
         self.kinds_added_by_level = {
@@ -95,11 +102,40 @@ class RandomLog:
         for level in range(4, self.level + 1):
             self.add(rng.choice((0, 0, 40)))  # history at the previous level
             replay.apply(ops.RaiseLevel(Build(level, f"0.{level}.0")))
-            self.kinds += self.kinds_added_by_level[level]
-            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_added_by_level[level]]
+            self.enable_kinds_of(level)
         self.add(entries)
         replay.apply(ops.Audit())
         return replay
+
+    def start(self, limits: StateLimits = LIMITS) -> Self:
+        """Begins like the log of a new `DurableNode`. Half of the operations will be writes, to fill the undo log."""
+        self.replay.apply_raw(
+            ops.encode_command([ops.RaiseLevel(THIS._replace(level=self.level))], stamp_ms=0, wall_ms=AHEAD_MS)
+        )
+        self.replay.ahead_ms = AHEAD_MS
+        self.replay.apply(ops.InitCluster("cluster", {"n1": "one"}, asdict(limits)))
+        self.names = self.names[:8]
+        self.replay.apply(ops.OpenSessionOp(), *map(ops.CreateSpaceOp, self.names))
+        self.entry([self.write_identical()])
+        for level in range(4, self.level + 1):
+            self.enable_kinds_of(level)
+        self.kinds.append(self.write)
+        self.weights.append(sum(self.weights) / 2)
+        self.audit_chance = 0.05
+        return self
+
+    def step(self, node: DurableNode) -> list[Any]:
+        """Applies the entry that follows the node's log, and returns its results."""
+        raws = self.replay.raws
+        assert node.log == raws[: len(node.log)], "the node has entries of its own; add them with `entry` instead"
+        if len(node.log) == len(raws):
+            self.add(1)
+        return node.apply_raw(raws[len(node.log)])
+
+    def enable_kinds_of(self, level: int) -> None:
+        for kind in self.kinds_added_by_level.get(level, ()):
+            self.kinds.append(kind)
+            self.weights.append(self.rng.choice((0.2, 1, 1, 3)))
 
     def add(self, entries: int) -> None:
         rng = self.rng
@@ -130,7 +166,7 @@ class RandomLog:
             if undo := getattr(outcome, "undo", None):
                 self.undos.append(f"@{undo}")
         self.moments.append((self.registry.counter, replay.now_ms))
-        if rng.random() < 0.4:
+        if rng.random() < self.audit_chance:
             replay.apply(ops.Audit())
 
     # ------------------------------------------------------------ arguments
@@ -236,6 +272,18 @@ class RandomLog:
             return ops.Tx(self.name(), self.writes(), self.ident(), stage="stage", stage_parts=1)
         return ops.Tx(self.name(), self.writes(), self.ident(), size=size, epoch=self.maybe(1, 0.03))
 
+    def write_identical(self) -> ops.LogOperation:
+        """Gives several spaces the same content, so that they share pages after a snapshot transfer."""
+        content = memoryview(b"new room" * self.rng.choice((1, 1, 2_500)))
+        *others, last = [ops.Tx(name, [(0, content)], size=len(content)) for name in self.rng.sample(self.names, 3)]
+        self.entry(others)
+        return last
+
+    def reuse_name(self) -> ops.LogOperation:
+        name = self.name()
+        self.entry([ops.DeleteSpaceOp(name), ops.CreateSpaceOp(name)])
+        return ops.Tx(name, self.writes())
+
     def create(self) -> ops.LogOperation:
         create = ops.CreateSpaceOp(self.name(), self.ident(), self.maybe(8_192, 0.1), policy=self.settings())
         create.label = self.maybe(self.rng.choice(LABELS))
@@ -333,7 +381,7 @@ class RandomLog:
     def rare(self) -> ops.LogOperation:
         others = (ops.Tick(), ops.OpenSessionOp(), ops.AbsenceOp("n1", 9_000), ops.PurgeOp())
         refound = ops.RefoundOp(f"cluster-{self.replay.index}", f"key-{self.replay.index}" * (self.registry.level >= 4))
-        return self.maybe(refound, 0.02) or self.rng.choice(others)
+        return self.maybe(refound, 0.05) or self.rng.choice(others)
 
     # ------------------------------------------------------------ operations of level 4
 
@@ -415,5 +463,6 @@ class RandomLog:
     # ------------------------------------------------------------ operations of level 7
 
     def write_jointly(self) -> ops.LogOperation:
-        parts = [ops.Tx(name, self.writes(), etag=self.etag(name)) for name in self.rng.sample(self.names, 2)]
+        names = self.rng.sample(self.names, self.rng.choice((2, 2, 3)))
+        parts = [ops.Tx(name, self.writes(), etag=self.maybe(self.etag(name))) for name in names]
         return ops.JointTx(parts, self.rng.randbytes(16).hex(), self.ident())

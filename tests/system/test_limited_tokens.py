@@ -213,6 +213,22 @@ async def test_an_update_that_covers_the_shop_too_is_out_of_reach(cluster, ops, 
             await game.rollback(**moment)
 
 
+@pytest.mark.promise(of="access")
+async def test_every_page_of_states_stays_within_the_prefix(cluster, ops):
+    own = [f"room-page-{number}" for number in range(3)]
+    for name in ("a-shop", *own):  # the shop now has spaces that sort before and after those of the game
+        await (await ops.space(name, create=True)).save({"gold": 1})
+    async with doors(cluster) as (http, _):
+        for start, limit in (({}, 1), ({}, 2), ({"after": "a"}, 100)):
+            query = {"prefix": "room-page-", "limit": limit, **start}
+            listed = []
+            while query.get("after", "") is not None:
+                page = msgspec.json.decode((await http("GET", f"/v1/states?{urlencode(query)}"))[1])
+                listed += [row["space"] for row in page["states"]]
+                query["after"] = page["next"]
+            assert listed == own
+
+
 async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, game):
     other = await ops.space("shop-other", create=True)
     await other.save({SECRET: 0})

@@ -5,35 +5,22 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Callable
-from random import Random
+
+import msgspec
 
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.recovery import open_storage
 from lastgood_server.node.log.commands import (
-    AbortUpdateOp,
-    AdoptOp,
-    ConfirmUpdateOp,
-    CreateSpaceOp,
-    DeleteSnapshotOp,
-    DeleteSpaceOp,
-    Key,
-    OpenSessionOp,
-    OpenUpdateOp,
-    PinSnapshotOp,
     RaiseLevel,
-    RollbackOp,
-    Seat,
-    StagePart,
-    TakeSnapshotsOp,
-    Tick,
-    Tx,
     encode_command,
 )
 from lastgood_server.node.log.levels import FIRST, LEVEL, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.machine import SlicedEntry, StateMachine
 from lastgood_server.node.pages.heap import HeapSet
-from lastgood_server.node.pages.page_table import read_leaves
+from lastgood_server.node.pages.page_table import LEAF_PAGES, read_leaves
+from lastgood_server.node.state.image import BLOB
+from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig
 from tests.unit.node.rig import HEAP_OPTIONS, reject_lower_level
@@ -43,7 +30,7 @@ LIMITS = StateLimits(
     stage_ttl_ms=5_000, chain_max=4, updates_kept_max=4,
 )  # fmt: skip
 UNDO = UndoConfig(segment_bytes=16_384, buffer_bytes=4_096)
-POLICY = {"dirty_ratio": 0.5, "dirty_pages_min": 4, "lvc_delta": 15, "ring": 4, "undo_bytes": 30_000}
+AHEAD_MS = 1_000_000  # by which the wall clock is ahead of replicated time
 
 
 def no_fault(step: str) -> None:
@@ -104,7 +91,9 @@ class DurableNode:
 
     def apply(self, *operations, now_ms: int):
         reject_lower_level(operations, self.initial_level)
-        raw = encode_command(operations, stamp_ms=now_ms, wall_ms=now_ms + 1_000_000)
+        return self.apply_raw(encode_command(operations, stamp_ms=now_ms, wall_ms=now_ms + AHEAD_MS))
+
+    def apply_raw(self, raw: bytes):
         self.log.append(raw)
         return self._apply(len(self.log), raw)
 
@@ -135,110 +124,31 @@ class DurableNode:
         gc.collect()
 
 
-class Story:
-    """A seeded row of operations of all kinds."""
-
-    def __init__(self, seed: int) -> None:
-        self.rng = Random(seed)
-        self.now_ms = 1_000
-        self.keys = 0
-        self.seqs: dict[int, int] = {}
-
-    def step(self, node: DurableNode) -> None:
-        rng = self.rng
-        self.now_ms += rng.choice([0, 1, 50, 700])
-        operations = [self.operation(node) for _ in range(rng.choice([1, 1, 1, 3]))]
-        node.apply(*operations, now_ms=self.now_ms)
-
-    def operation(self, node: DurableNode):
-        rng = self.rng
-        name = rng.choice("abcd")
-        chance = rng.random()
-        if node.machine.registry.by_name.get(name) is None or chance < 0.03:
-            return CreateSpaceOp(name, page_size=rng.choice([4096, 8192]), policy=dict(POLICY), ident=self.ident(node))
-        if chance < 0.55:
-            return Tx(name, self.writes(), ident=self.ident(node), size=rng.choice([None] * 9 + [5_000, 200_000]))
-        if chance < 0.63:
-            return self.update(node, name)
-        if chance < 0.72:
-            label = rng.choice([None, "x", "y"])
-            return TakeSnapshotsOp(
-                [name], label=label, ttl_ms=rng.choice([None, 3_000]), kind=rng.choice(["auto", "full"])
-            )
-        if chance < 0.76:
-            return PinSnapshotOp(name, str(rng.randint(1, 9)), pin=rng.random() < 0.6)
-        if chance < 0.80:
-            return DeleteSnapshotOp(name, str(rng.randint(1, 12)))
-        if chance < 0.83:
-            return AdoptOp(name, rng.choice("abcd"), str(rng.randint(1, 9)))
-        if chance < 0.87:
-            return RollbackOp(name, snapshot=str(rng.randint(1, 12)))
-        if chance < 0.91:
-            return RollbackOp(name, to_lvc=max(0, node.machine.registry.by_name[name].lvc - rng.randint(0, 6)))
-        if chance < 0.93:
-            return DeleteSpaceOp(name)
-        if chance < 0.95:
-            return OpenSessionOp()
-        if chance < 0.98:
-            return StagePart(rng.choice("st"), rng.randint(0, 2), self.writes())
-        return Tick()
-
-    def update(self, node: DurableNode, name: str):
-        """Opens, confirms or aborts one; the deadlines of some pass."""
-        rng = self.rng
-        known = node.machine.registry.updates.open or [1]
-        chance = rng.random()
-        if chance < 0.5:
-            names = sorted({name, rng.choice("abcd")})
-            return OpenUpdateOp("v", rng.choice([100, 5_000, 30_000]), names, ident=self.ident(node))
-        if chance < 0.75:
-            return ConfirmUpdateOp(rng.choice([*known]), ident=self.ident(node))
-        return AbortUpdateOp(rng.choice([*known]), reason=rng.choice([None, "red"]))
-
-    def writes(self) -> list[tuple[int, memoryview]]:
-        rng = self.rng
-        return [
-            (rng.choice([0, 100, 5_000, 70_000, 255 * 4096, 300 * 4096]) + rng.randint(0, 50),
-             memoryview(rng.randbytes(rng.choice([1, 40, 900, 9_000]))))
-            for _ in range(rng.choice([1, 1, 2]))
-        ]  # fmt: skip
-
-    def ident(self, node: DurableNode):
-        rng = self.rng
-        sessions = sorted(node.machine.registry.idempotency.sessions)
-        if rng.random() < 0.2:
-            self.keys += rng.choice([0, 1])
-            return Key(f"k{self.keys}", b"f" * 16)
-        if sessions and rng.random() < 0.3:
-            number = rng.choice(sessions)
-            seq = self.seqs[number] = self.seqs.get(number, 0) + rng.choice([0, 1])
-            return Seat(number, max(1, seq), max(1, seq - rng.randint(0, 3)))
-        return None
-
-
 def everything(node: DurableNode) -> dict[str, object]:
     """All replicated state as plain values, without what is local (slots, blobs, positions, roots)."""
     machine = node.machine
     registry = machine.registry
     spaces = {}
-    for name, space in sorted(registry.by_name.items()):
+    for uid, space in registry.by_uid.items():
         snapshots = {}
+        name = space.name if registry.spaces.uids.get(space.name) == uid else Deleted(space.name, uid)
         for identity, snapshot in space.snapshots.items():
-            size = snapshot.facts.size
-            body = read_leaves(space.heap, snapshot.leaves, 0, size) if size else b""
+            body = pages(space.heap, snapshot.leaves)
             snapshots[identity] = (snapshot.info(), snapshot.after, snapshot.due_ms, body, rows(snapshot.leaves))
         spaces[name] = (
             space.info(), space.context(), space.interval_due_ms, space.snapshot_seq, space.snapshot_lvc, space.log_seq,
             machine.read(name, 0, None).data, rows(space.table.leaves), snapshots, space.labels,
             {name: ids[:] for name, ids in space.filed.items() if ids}, space.removed, space.last_change(),
             [(entry.key, entry.counted) for entry in map(space.window.entry, range(len(space.window)))],
-            {lvc: rows(leaves) for lvc, leaves in space.window.retained.items()}, machine.wal(name, limit=1000),
+            {lvc: (rows(leaves), pages(space.heap, leaves)) for lvc, leaves in space.window.retained.items()},
+            machine.wal(name, limit=1000),
         )  # fmt: skip
     book = registry.idempotency
     return {
         "meta": (registry.applied_index, registry.now_ms, registry.counter, registry.cluster_id, registry.limits),
         "spaces": spaces,
-        "keys": [(key, row.fingerprint, row.result, row.due_ms) for key, row in book.keys.items()],
+        "keys": {key: (row.fingerprint, row.result, row.due_ms) for key, row in book.keys.items()},
+        "expiry of keys": (book.rows, [row.due_ms for row in book.keys.values()]),
         "sessions": {number: (s.ack, s.used_ms, s.results) for number, s in sorted(book.sessions.items())},
         "stages": {name: (stage.due_ms, stage.parts) for name, stage in sorted(registry.stages.stages.items())},
         "updates": (
@@ -249,10 +159,26 @@ def everything(node: DurableNode) -> dict[str, object]:
         ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
         "undo": (registry.book.bytes, registry.book.retained_bytes, registry.book.meta),
-        "bulk": {name: bytes(registry.bulk.table.find(name)) for name in registry.bulk.table.names()},
+        "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
+        "deleted": (registry.gone[:], registry.gone_bytes, dict(registry.covered), registry.covered_bytes),
+        **{
+            f"table {name}": {
+                key: msgspec.msgpack.decode(msgspec.msgpack.encode(table.find(key))) for key in table.names()
+            }
+            for name, table in registry.tables.items()
+            if name != BLOB.name
+        },
         "followed": {
             uid: (s.seen, s.taken, s.gone, s.before, s.window.first_lvc) for uid, s in registry.by_uid.items()
         },
+    }
+
+
+def pages(heap, leaves) -> dict[int, bytes]:
+    """Returns the content of each page that is present."""
+    numbers = [LEAF_PAGES * number + int(entry) for number, leaf in leaves.items() for entry in leaf.slots.nonzero()[0]]
+    return {
+        page: bytes(read_leaves(heap, leaves, page * heap.page_size, (page + 1) * heap.page_size)) for page in numbers
     }
 
 
@@ -269,7 +195,17 @@ def rows(leaves) -> dict[int, tuple[object, ...]]:
 def same(found: DurableNode, expected: DurableNode) -> None:
     left, right = everything(found), everything(expected)
     for part in left:
-        assert left[part] == right[part], part
+        assert left[part] == right[part], first_difference(left[part], right[part], part)
+
+
+def first_difference(left, right, path: str) -> str:
+    if isinstance(left, list | tuple) and isinstance(right, list | tuple):
+        return first_difference(dict(enumerate(left)), dict(enumerate(right)), path)
+    if isinstance(left, dict) and isinstance(right, dict):
+        for key in left | right:
+            if left.get(key) != right.get(key):
+                return first_difference(left.get(key), right.get(key), f"{path}/{key}")
+    return f"{path}: {left!r:.1000} != {right!r:.1000}"
 
 
 class Looks(dict):

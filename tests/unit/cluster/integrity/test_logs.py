@@ -16,7 +16,9 @@ from lastgood_server.cluster.transfer.wire import PeerAddress
 from lastgood_server.node.checkpoint.scrub import ScrubReport, journal_steps
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
+from tests.compat.random_log import RandomLog
 from tests.unit.cluster.integrity.bench import PAGE, AtOnce, rotten
+from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, run, slot_of
 
@@ -301,11 +303,10 @@ def test_pages_that_the_disk_cannot_read_are_rotten_pages():
 
 def test_undo_records_that_the_disk_cannot_read_are_damaged_records(tmp_path):
     from lastgood_server.node.checkpoint.scrub import undo_steps
-    from tests.unit.node.durable import DurableNode, Story
 
-    node, story = DurableNode(str(tmp_path / "n"), []), Story(2)
+    node, random_log = DurableNode(str(tmp_path / "n"), []), RandomLog(2).start()
     for _ in range(60):
-        story.step(node)
+        random_log.step(node)
     assert node.checkpoint()
     book, undo = node.machine.registry.book, node.storage.undo
     number = sorted(book.blobs)[1]

@@ -79,8 +79,8 @@ async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
     rig.one(RollbackOp(ROOMS[-1], to_lvc=0, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
     rig.one(RollbackOp("room-0", to_lvc=1, ident=WithCaller("bob"), reason="they were right"))
     assert [(row.what, row.by, row.undone) for row in await told(rig)] == [
-        ("room-0 was rolled back", "bob", 1),
-        ("8 spaces were rolled back", "ann", 10),
+        ("room-0 was rolled back", "bob", 0),  # undoes only a rollback, which does not count
+        ("8 spaces were rolled back", "ann", 8),
     ]
     assert len(await told(rig, limit=1)) == 1
     left = [snapshot.id for snapshot in rig.machine.snapshots(ROOMS[-1]) if snapshot.reason == "rollback"]

@@ -27,6 +27,8 @@ from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
 
+pytestmark = pytest.mark.usefixtures("small_samples")
+
 
 def some_change(world: World, rng: random.Random, name: str) -> None:
     kind = rng.random()

@@ -18,6 +18,8 @@ from lastgood_server.node.log.commands import Tx
 from lastgood_server.node.tables.log_clock import shown
 from tests.unit.cluster.storage.archiving import HOUR_MS, World
 
+pytestmark = pytest.mark.usefixtures("small_samples")
+
 
 async def pause_after_a_busy_minute(world: World) -> tuple[int, bytes]:
     """Returns a time in the pause and the state of then. The archive has it as a whole state, the undo log does not."""

@@ -15,14 +15,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.frame import HEAD_BYTES
 from tests.unit.cluster.transfer.conftest import PATIENT
-from tests.unit.node.durable import LIMITS, DurableNode, everything, no_fault
-
-
-def same(found, expected):
-    left, right = everything(found), everything(expected)
-    for part in left:
-        assert left[part] == right[part], part
-
+from tests.unit.node.durable import LIMITS, DurableNode, no_fault
 
 WIDE = StateLimits(undo_bytes_total=1 << 30, undo_records_max=10_000)  # windows as large as their policies say
 

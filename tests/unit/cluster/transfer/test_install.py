@@ -17,27 +17,28 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Purg
 from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.wal.checks import Corrupt
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after, slow_except
-from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
-from tests.unit.node.durable import DurableNode, Story
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
+from tests.unit.node.durable import DurableNode, same
 
 
-def play(story, node, steps):
+def play(random_log, node, steps):
     for _ in range(steps):
-        story.step(node)
+        random_log.step(node)
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(4)))
 async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_path, calls, seed):
-    story = Story(seed)
+    random_log = RandomLog(seed).start()
     first = DurableNode(str(tmp_path / "first"), [])
-    play(story, first, 80)
+    play(random_log, first, 80)
     sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     base = await receiver.install(sender, 10)
-    assert base.index == 80 and base.digest
+    assert base.index == len(first.log) and base.digest
     same(receiver.node, first)
-    await goes_on_alike(tmp_path, story, first, receiver.node)
+    await goes_on_alike(tmp_path, random_log, first, receiver.node)
 
 
 async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, calls):
@@ -70,11 +71,11 @@ async def test_the_state_of_a_newer_cluster_is_not_taken_in(world, tmp_path, cal
     assert list(receiver.node.machine.registry.by_name) == ["own"] and receiver.node.storage.base is None
 
 
-async def goes_on_alike(tmp_path, story, first, second):
+async def goes_on_alike(tmp_path, random_log, first, second):
     """The same entries give the same, also after a restart from the checkpoint that the install made."""
     second.log[:] = list(first.log)
     for _ in range(30):
-        story.step(first)
+        random_log.step(first)
         second.log.append(first.log[-1])
         second._apply(len(second.log), second.log[-1])
     same(second, first)
@@ -87,17 +88,17 @@ async def goes_on_alike(tmp_path, story, first, second):
 
 @pytest.mark.parametrize("seed", slow_after(1, range(4, 8)))
 async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed):
-    story = Story(seed)
+    random_log = RandomLog(seed).start()
     first = DurableNode(str(tmp_path / "first"), [])
-    play(story, first, 60)
+    play(random_log, first, 60)
     receiver = Receiver(tmp_path / "second", calls, list(first.log))
     same(receiver.node, first)
     receiver.node.checkpoint()
-    play(story, first, 30)
+    play(random_log, first, 30)
     sender = Sender(first, calls, world)
     await receiver.install(sender, 90)
     same(receiver.node, first)
-    await goes_on_alike(tmp_path, story, first, receiver.node)
+    await goes_on_alike(tmp_path, random_log, first, receiver.node)
 
 
 @pytest.mark.parametrize("undo_bytes", [4096, 64 << 20])
@@ -220,9 +221,9 @@ async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty
 
 
 async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path, calls):
-    story = Story(11)
+    random_log = RandomLog(11).start()
     first = DurableNode(str(tmp_path / "first"), [])
-    play(story, first, 40)
+    play(random_log, first, 40)
     sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     task = asyncio.create_task(receiver.install(sender, 10))
@@ -238,7 +239,7 @@ async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path,
 
 async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(world, tmp_path, calls, monkeypatch):
     first = DurableNode(str(tmp_path / "first"), [])
-    play(Story(13), first, 40)
+    play(RandomLog(13).start(), first, 40)
     sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     install, looked = receiver.fetcher._install, []
@@ -293,7 +294,7 @@ def a_cut_column(wire):
 async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
     """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
     first = DurableNode(str(tmp_path / "first"), [])
-    play(Story(13), first, 40)
+    play(RandomLog(13).start(), first, 40)
     sender, receiver, wrong = Sender(first, calls, world), Receiver(tmp_path / "second", calls), []
 
     def encode(frozen, *rest):
@@ -388,11 +389,11 @@ async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_pat
 
 async def test_a_copy_that_cannot_go_on_is_given_up_when_the_log_has_overtaken_it(world, tmp_path, calls):
     first, receiver = DurableNode(str(tmp_path / "first"), []), Receiver(tmp_path / "second", calls)
-    play(Story(11), first, 10)
+    play(RandomLog(11).start(), first, 9)
     task = asyncio.create_task(receiver.install(Sender(DurableNode(str(tmp_path / "empty"), []), calls, world), 10))
     await until(lambda: [row.state for row in receiver.registry.rows()] == ["retrying"])
     await until(
-        lambda: "it has applied the log up to 0, and 10 is needed" in (receiver.registry.rows()[0].reason or "")
+        lambda: "it has applied the log up to 1, and 10 is needed" in (receiver.registry.rows()[0].reason or "")
     )
     for index, raw in enumerate(first.log, 1):
         receiver.node._apply(index, raw)
@@ -403,7 +404,7 @@ async def test_a_copy_that_cannot_go_on_is_given_up_when_the_log_has_overtaken_i
 
 async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough(tmp_path, calls):
     first = DurableNode(str(tmp_path / "first"), [])
-    play(Story(12), first, 40)
+    play(RandomLog(12).start(), first, 40)
     receiver = Receiver(tmp_path / "second", calls)
     receiver.fetcher._store.open()
     receiver.fetcher._store.name("t")
@@ -425,9 +426,9 @@ class Cut(BaseException):
 
 @pytest.mark.parametrize("step", slow_except(STEPS[::4], STEPS))
 async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(world, tmp_path, calls, step):
-    story = Story(21)
+    random_log = RandomLog(21).start()
     first = DurableNode(str(tmp_path / "first"), [])
-    play(story, first, 60)
+    play(random_log, first, 60)
     old_log = list(first.log)
     armed = []
 
@@ -437,7 +438,7 @@ async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(
 
     receiver = Receiver(tmp_path / "second", calls, list(old_log), fault)
     assert receiver.node.checkpoint()
-    play(story, first, 30)
+    play(random_log, first, 30)
     sender = Sender(first, calls, world)
     armed.append(True)
     with pytest.raises(Cut):
@@ -451,4 +452,4 @@ async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(
         await again.install(sender, 90)
         same(again.node, first)
         assert sender.registry.rows()[0].done_bytes == 0, "a verified page was asked for twice"
-    await goes_on_alike(tmp_path, story, first, again.node)
+    await goes_on_alike(tmp_path, random_log, first, again.node)

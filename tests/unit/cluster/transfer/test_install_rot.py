@@ -8,8 +8,8 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from lastgood_server.node.pages.heap import RottenSlot
-from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
-from tests.unit.node.durable import DurableNode
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
+from tests.unit.node.durable import DurableNode, same
 
 
 async def lagging_by_a_page(tmp_path, calls):

@@ -14,8 +14,8 @@ from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx
 from lastgood_server.node.pages.page_table import Small, few_entries
 from lastgood_server.node.state.packed import Rows, retain
-from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
-from tests.unit.node.durable import DurableNode
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
+from tests.unit.node.durable import DurableNode, same
 
 SPACES = 60
 PART = 4
@@ -27,11 +27,9 @@ class Turns:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.imaged: list[int] = []
         self.node: DurableNode | None = None
-        image = lastgood_server.node.state.freeze._window_image  # of which each space's image has one
+        image = lastgood_server.node.state.freeze.pack
         monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", PART)
-        monkeypatch.setattr(
-            lastgood_server.node.state.freeze, "_window_image", lambda *rest: self._count() or image(*rest)
-        )
+        monkeypatch.setattr(lastgood_server.node.state.freeze, "pack", lambda *rest: self._count() or image(*rest))
 
     def _count(self) -> None:
         if self.imaged:

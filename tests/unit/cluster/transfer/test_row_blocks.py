@@ -19,9 +19,10 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tx,
 )
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
-from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
-from tests.unit.node.durable import DurableNode, Story
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
+from tests.unit.node.durable import DurableNode, same
 
 
 def new_node(folder, **options) -> DurableNode:
@@ -86,12 +87,13 @@ async def test_every_kind_of_row_arrives_and_survives_a_restart(world, tmp_path,
 
 @pytest.mark.parametrize("seed", slow_after(1, range(12)))
 async def test_lagging_node_equals_the_sender_after_random_operations(world, tmp_path, calls, seed):
-    story, first = Story(seed), new_node(tmp_path / "first")
+    random_log = RandomLog(seed).start()
+    first = new_node(tmp_path / "first")
     for _ in range(60):
-        story.step(first)
+        random_log.step(first)
     receiver = Receiver(tmp_path / "second", calls, list(first.log))
     for _ in range(40):
-        story.step(first)
+        random_log.step(first)
     await receiver.install(Sender(first, calls, world), 101)
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)

@@ -14,8 +14,8 @@ from lastgood_server.cluster.transfer.manifest import UNDO, encode_manifest
 from lastgood_server.cluster.transfer.source import StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import LoopCalls
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
-from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, same
-from tests.unit.node.durable import DurableNode
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender
+from tests.unit.node.durable import DurableNode, same
 
 
 @pytest.fixture

@@ -5,13 +5,16 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from lastgood_server.node.log.commands import CreateSpaceOp, JointTx, RollbackOp, StagePart, TakeSnapshotsOp, Tx
 from lastgood_server.node.machine import SlicedEntry
 from lastgood_server.node.pages.damage import LocalCorruption, RottenPage
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, StillRotten
 from lastgood_server.wal.checks import InvariantViolation
-from tests.unit.node.durable import DurableNode, Story, everything
+from tests.compat.random_log import RandomLog
+from tests.tiers import slow_after
+from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, slot_of
@@ -112,10 +115,19 @@ def test_without_anybody_who_repairs_the_node_halts():
         rig.apply(Tx("a", [(PAGE, b"y")]))
 
 
-@pytest.mark.parametrize("seed", range(3))
+class WithoutShrinkingReplacements(RandomLog):
+    """If a bulk replacement truncates a corrupt page, the node replaces its whole state and awaits no repair."""
+
+    def replacement(self, space):
+        replacement = super().replacement(space)
+        return replace(replacement, size=max(replacement.size, space.size))
+
+
+@pytest.mark.parametrize("seed", slow_after(1, range(3)))
 def test_rot_at_any_time_changes_nothing(tmp_path, seed):
     """A node whose pages rot before entries and one whose pages do not: all replicated state is equal at the end."""
-    story, twin_story, rng = Story(seed), Story(seed), Random(seed)
+    random_log = WithoutShrinkingReplacements(seed).start()
+    rng = Random(seed)
     node, twin = DurableNode(str(tmp_path / "a"), []), DurableNode(str(tmp_path / "b"), [])
     node.machine.repairs = True
     rotter, waited = Rotter(node.heaps), 0
@@ -137,8 +149,8 @@ def test_rot_at_any_time_changes_nothing(tmp_path, seed):
         known = rotter.slots()
         for heap, slot in rng.sample(known, min(len(known), rng.choice([0, 2, 30]))):
             rotter.rot(heap, slot, unread=rng.random() < 0.5)
-        story.step(node)
-        twin_story.step(twin)
+        random_log.step(node)
+        random_log.step(twin)
         if step % 20 == 19:
             rotter.repair()
             node.checkpoint()

@@ -26,8 +26,9 @@ from lastgood_server.node.state import freeze as node_freeze
 from lastgood_server.node.undo import window
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after, slow_except
-from tests.unit.node.durable import DurableNode, Story, everything, same
+from tests.unit.node.durable import DurableNode, everything, same
 
 UNPACKED_OFFSET = 100 * 4096  # a space with a page this far into a leaf is not packed into one row
 
@@ -39,13 +40,14 @@ def write(name: str, offset: int, text: bytes) -> Tx:
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
 def test_recovers_what_a_fresh_replay_gives(tmp_path, seed):
     """Checkpoints at random moments, crashes at random moments; each life goes on where the last one stopped."""
-    story, log = Story(seed), []
+    random_log = RandomLog(seed).start()
+    log = []
     node = DurableNode(str(tmp_path / "n"), log)
     for _ in range(120):
-        story.step(node)
-        if story.rng.random() < 0.1:
+        random_log.step(node)
+        if random_log.rng.random() < 0.1:
             assert node.checkpoint()
-        if story.rng.random() < 0.05:
+        if random_log.rng.random() < 0.05:
             node.close()
             node = DurableNode(str(tmp_path / "n"), log)
             assert node.replayed == len(log) - (node.storage.base.index if node.storage.base else 0)
@@ -65,7 +67,9 @@ class Cut(BaseException):
 @pytest.mark.parametrize("step", slow_except(STEPS[::4], STEPS))
 def test_the_power_goes_at_every_step(tmp_path, step):
     """Heaps and undo log lose what was not synced, LMDB has what it has committed; writes go on meanwhile."""
-    story, log, disk = Story(7), [], SimDisk(7)
+    random_log = RandomLog(7).start()
+    log = []
+    disk = SimDisk(7)
     armed = False
 
     def fault(found: str) -> None:
@@ -76,14 +80,14 @@ def test_the_power_goes_at_every_step(tmp_path, step):
     for life in range(5):
         armed = False
         for _ in range(12):
-            story.step(node)
+            random_log.step(node)
         assert node.checkpoint()
         base = len(log)
         for _ in range(12):
-            story.step(node)
+            random_log.step(node)
         assert node.checkpointer.start()
         for _ in range(3):
-            story.step(node)  # while the checkpoint is on its way
+            random_log.step(node)  # while the checkpoint is on its way
         armed = True
         with pytest.raises(Cut):
             node.work()
@@ -102,12 +106,14 @@ def test_a_checkpoint_that_syncs_nothing_is_found_out(tmp_path):
     """The canary: without the sync of heaps and undo log the same cut loses pages, and recovery or reading says so."""
     found = 0
     for seed in range(4):
-        story, log, disk = Story(seed), [], SimDisk(seed)
+        random_log = RandomLog(seed).start()
+        log = []
+        disk = SimDisk(seed)
         node = DurableNode("/n", log, disk=disk, checkpoint_folder=str(tmp_path / f"lmdb{seed}"))
         node.heaps.sync = lambda: None
         node.storage.undo.sync = lambda mark: None
         for _ in range(30):
-            story.step(node)
+            random_log.step(node)
         node.checkpoint()
         disk.power_cut()
         disk.restart(keep=0, torn=0)
@@ -157,7 +163,8 @@ def test_only_differences_are_written(tmp_path):
         node.apply(CreateSpaceOp(f"s{number:02}"), write(f"s{number:02}", 0, b"x"), now_ms=1)
     node.apply(write("s00", 0, b"y" * (1000 * 4096)), now_ms=1)
     node.checkpoint()
-    assert dict(puts)["leaf"] == 4 and dict(puts)["space"] == 50, "a packed space has no separate leaf"
+    assert dict(puts)["leaf"] == 4, "a packed space has no separate leaf"
+    assert sum(count for table, count in puts if table == "space") == 50
     puts.clear()
     node.apply(write("s00", 300 * 4096, b"z"), now_ms=1)
     node.checkpoint()
@@ -166,6 +173,7 @@ def test_only_differences_are_written(tmp_path):
         ("space", 1),
         ("window", 1),
         ("blob", 1),
+        ("clock", 1),
         ("state", 1),
     ]  # fmt: skip  (one leaf written, the one before it deleted)
 
@@ -193,7 +201,7 @@ def test_a_file_that_is_no_checkpoint_is_named(tmp_path):
 
 def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
     """The disk is full until the ballast goes."""
-    story = Story(4)
+    random_log = RandomLog(4).start()
     node = DurableNode(str(tmp_path / "n"), [])
     ballast = node.storage.ballast = Ballast(RealDisk(), str(tmp_path / "ballast"), 100_000)
     assert ballast.hold() and ballast.hold() and ballast.held_bytes == 100_000
@@ -208,7 +216,7 @@ def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
 
     node.storage.store.write = write_when_there_is_room
     for _ in range(20):
-        story.step(node)
+        random_log.step(node)
     node.checkpoint()
     assert tries == [100_000, 0]
     assert node.checkpointer.failures == 0 and node.storage.base.index == len(node.log)
@@ -216,7 +224,8 @@ def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
 
 
 def test_no_room_leaves_the_checkpoint_before_and_the_next_one_is_whole(tmp_path):
-    story, log = Story(3), []
+    random_log = RandomLog(3).start()
+    log = []
     full = False
 
     def fault(step: str) -> None:
@@ -225,21 +234,21 @@ def test_no_room_leaves_the_checkpoint_before_and_the_next_one_is_whole(tmp_path
 
     node = DurableNode(str(tmp_path / "n"), log, fault=fault)
     for _ in range(30):
-        story.step(node)
+        random_log.step(node)
     node.checkpoint()
     first = node.storage.base
     full = True
     for _ in range(30):
-        story.step(node)
+        random_log.step(node)
     assert node.checkpointer.start()
     node.work()
     assert node.storage.base == first and node.checkpointer.failures == 1 and not node.checkpointer.running
     full = False
     for _ in range(10):
-        story.step(node)
+        random_log.step(node)
     node.checkpoint()
     for _ in range(10):
-        story.step(node)
+        random_log.step(node)
     node.checkpoint()
     node.close()
     again = DurableNode(str(tmp_path / "n"), log)
@@ -283,13 +292,14 @@ def test_nothing_new_no_checkpoint(tmp_path):
 
 def test_two_nodes_name_equal_states_equally(tmp_path):
     """Whatever was checkpointed when, and whether a node was restarted: the digest is that of the content."""
-    story, log = Story(5), []
+    random_log = RandomLog(5).start()
+    log = []
     one = DurableNode(str(tmp_path / "one"), log)
     for _ in range(60):
-        story.step(one)
-        if story.rng.random() < 0.2:
+        random_log.step(one)
+        if random_log.rng.random() < 0.2:
             one.checkpoint()
-    one.apply(Tick(), now_ms=story.now_ms)
+    one.apply(Tick(), now_ms=random_log.replay.now_ms)
     one.checkpoint()
     two = DurableNode(str(tmp_path / "two"), list(log[:40]))
     two.checkpoint()
@@ -297,17 +307,18 @@ def test_two_nodes_name_equal_states_equally(tmp_path):
     two = DurableNode(str(tmp_path / "two"), list(log))
     two.checkpoint()
     assert one.checkpointer.base == two.checkpointer.base
-    one.apply(write("zz", 0, b"refused"), now_ms=story.now_ms)
+    one.apply(write("zz", 0, b"refused"), now_ms=random_log.replay.now_ms)
     one.checkpoint()
     assert one.checkpointer.base.digest != two.checkpointer.base.digest
 
 
 def test_an_install_replaces_everything(tmp_path):
     """The state of `sender` is put into `receiver`'s own heaps and undo log, and made its newest checkpoint."""
-    story, log = Story(11), []
+    random_log = RandomLog(11).start()
+    log = []
     sender = DurableNode(str(tmp_path / "sender"), log)
     for _ in range(80):
-        story.step(sender)
+        random_log.step(sender)
     sender.checkpoint()
     receiver = DurableNode(str(tmp_path / "receiver"), log[:20])
     receiver.checkpoint()
@@ -324,7 +335,7 @@ def test_an_install_replaces_everything(tmp_path):
     assert checkpointer.base == base
     same(copy, sender)
     for _ in range(20):
-        story.step(copy)
+        random_log.step(copy)
     copy.checkpoint()
     copy.close()
     same(DurableNode(str(tmp_path / "copy"), copy.log), DurableNode(str(tmp_path / "fresh"), copy.log))
@@ -386,11 +397,11 @@ def facts(ledger: Ledger) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_the_ledger_in_memory_is_what_is_stored(tmp_path, seed):
-    story = Story(seed + 50)
+    random_log = RandomLog(seed + 50).start()
     node = DurableNode(str(tmp_path / "n"), [])
     for _ in range(15):
         for _ in range(8):
-            story.step(node)
+            random_log.step(node)
         node.checkpoint()
         loaded = load_checkpoint(node.storage.store, node.heaps)
         assert facts(loaded.ledger) == facts(node.storage.ledger)

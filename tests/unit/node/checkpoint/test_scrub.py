@@ -14,7 +14,8 @@ from lastgood_server.node.pages.heap import HASHED
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
-from tests.unit.node.durable import DurableNode, Story, everything
+from tests.compat.random_log import RandomLog
+from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, flip, run, slot_of
@@ -26,9 +27,9 @@ PAGE = 4096
 def node(tmp_path):
     """A node with a checkpoint of everything, whose folder is known."""
     made = DurableNode(str(tmp_path / "n"), [])
-    story = Story(2)
+    random_log = RandomLog(2).start()
     for _ in range(60):
-        story.step(made)
+        random_log.step(made)
     made.apply(
         CreateSpaceOp("kept"), Tx("kept", [(0, memoryview(b"k" * 70_000))]), TakeSnapshotsOp(["kept"]), now_ms=90_000
     )

@@ -15,7 +15,8 @@ from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
-from tests.unit.node.durable import DurableNode, Story
+from tests.compat.random_log import RandomLog
+from tests.unit.node.durable import DurableNode
 from tests.unit.node.rot import flip
 
 
@@ -23,10 +24,11 @@ from tests.unit.node.rot import flip
 def stopped(tmp_path_factory):
     """A node's folder with a journal, a checkpoint, snapshots, undo records and two page sizes."""
     folder = tmp_path_factory.mktemp("verify") / "n"
-    story, log = Story(2), []
+    random_log = RandomLog(2).start()
+    log = []
     node = DurableNode(str(folder), log)
     for _ in range(60):
-        story.step(node)
+        random_log.step(node)
     node.apply(
         CreateSpaceOp("kept"), Tx("kept", [(0, memoryview(b"k" * 70_000))]), TakeSnapshotsOp(["kept"]), now_ms=90_000
     )

@@ -10,12 +10,13 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.node.log.commands import Audit, CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
 from lastgood_server.node.log.levels import FAIR_EVICTION
 from lastgood_server.node.pages.heap import COLLECTED_LEAVES
 from lastgood_server.node.state import idempotency
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
-from tests.unit.node.durable import DurableNode, Looks, Story, everything, same
+from tests.unit.node.durable import DurableNode, Looks, everything, same
 
 
 @pytest.fixture(autouse=True)
@@ -29,18 +30,18 @@ def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
 def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
     """Parts of the freeze at random moments, entries between them, checkpoints, audits and restarts."""
-    story, log, rng = Story(seed), [], Random(seed)
+    random_log = RandomLog(seed).start()
+    log = []
+    rng = Random(seed)
     here = DurableNode(str(tmp_path / "n"), log)
     for _ in range(150):
-        story.step(here)
+        random_log.step(here)
         while rng.random() < 0.6 and here.machine.prepare_freeze():
             pass
         if rng.random() < 0.12:
             here.checkpoint()
         if rng.random() < 0.05:
             here.machine.freeze(whole=True)
-        if rng.random() < 0.05:
-            here.apply(Audit(), now_ms=story.now_ms)
         if rng.random() < 0.05:
             here.close()
             here = DurableNode(str(tmp_path / "n"), log)
@@ -54,18 +55,17 @@ def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
 @pytest.mark.parametrize("seed", slow_after(1, range(4)))
 def test_a_whole_state_that_was_prepared_is_the_present_one(tmp_path, seed):
     """Whatever was written, made ahead for checkpoints, frozen and audited since its images were made."""
-    story, rng = Story(seed), Random(seed)
+    random_log = RandomLog(seed).start()
+    rng = Random(seed)
     here = DurableNode(str(tmp_path / "n"), [])
     for _ in range(120):
-        story.step(here)
+        random_log.step(here)
         if rng.random() < 0.5:
             here.machine.prepare_freeze(whole=True)
         if rng.random() < 0.3:
             here.machine.prepare_freeze()
         if rng.random() < 0.05:
             here.checkpoint()
-        if rng.random() < 0.05:
-            here.apply(Audit(), now_ms=story.now_ms)
     expected = everything(here)
     here.machine.restore(here.machine.freeze(whole=True))
     assert everything(here) == expected

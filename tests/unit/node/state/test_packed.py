@@ -12,7 +12,6 @@ from lastgood_server.node.checkpoint.checkpointer import ContentDigest
 from lastgood_server.node.checkpoint.rows import LEAF, SPACE, WINDOW
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
-    Audit,
     ConfirmUpdateOp,
     CreateSpaceOp,
     OpenUpdateOp,
@@ -28,8 +27,9 @@ from lastgood_server.node.reads.pinned import pin_live
 from lastgood_server.node.state.audit import Auditor
 from lastgood_server.node.state.packed import small_digest
 from lastgood_server.node.state.space_cache import UNPACKED_MAX
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
-from tests.unit.node.durable import DurableNode, Story, everything
+from tests.unit.node.durable import DurableNode, everything
 
 THIRD = Build(PACKED_SPACES, "0.3.0")
 
@@ -66,16 +66,14 @@ def installs(node: DurableNode) -> None:
 @pytest.mark.parametrize("seed", slow_after(1, range(12)))
 def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed):
     """Checkpoints, prepared and whole freezes, audits and restarts come in between on the one that packs."""
-    story, rng, log = Story(seed), Random(seed), []
+    random_log = RandomLog(seed).start()
+    rng = Random(seed)
+    log = []
     audits, plain_audits = Audited(), Audited()
     plain = plain_audits.listen(DurableNode(str(tmp_path / "plain"), []))
     node = audits.listen(packs(DurableNode(str(tmp_path / "n"), log)))
     for _ in range(250):
-        operations = [story.operation(plain) for _ in range(rng.choice([1, 1, 3]))]
-        story.now_ms += rng.choice([0, 1, 50, 700])
-        if rng.random() < 0.1:
-            operations.append(Audit())
-        assert node.apply(*operations, now_ms=story.now_ms) == plain.apply(*operations, now_ms=story.now_ms)
+        assert random_log.step(node) == random_log.step(plain)
         chance = rng.random()
         if chance < 0.1:
             node.checkpoint()

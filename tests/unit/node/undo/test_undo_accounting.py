@@ -17,16 +17,16 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
 from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
-from lastgood_server.node.log.commands import RollbackOp
-from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL, SPARSE_UNDO_BLOBS
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.frame import HEAD_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
+from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
-from tests.unit.node.durable import DurableNode, Story, everything
+from tests.unit.node.durable import DurableNode, everything
 
 SPARE = "/node/undo/spare"
 STEPS = ("frozen", "undo synced", "written leaf", "written blob", "before commit")
@@ -79,28 +79,22 @@ def copy_leaf(leaf: Leaf, node: DurableNode) -> Leaf:
     return made
 
 
-class Turns(Story):
-    """More of what is applied in slices."""
-
-    def operation(self, node: DurableNode):
-        space = node.machine.registry.by_name.get("a")
-        if space is not None and self.rng.random() < 0.1:
-            return RollbackOp("a", to_lvc=max(0, space.lvc - self.rng.randint(0, 6)))
-        return super().operation(node)
-
-
 class Follower:
     """One node that everything happens to, and the leader whose log it follows."""
 
     def __init__(self, seed: int, tmp_path) -> None:
-        self.story = Turns(seed)
-        self.rng = self.story.rng
+        level = LEVEL if seed % 2 else SPARSE_UNDO_BLOBS - 1
+        self.random_log = RandomLog(seed, level).start()
+        self.random_log.weights[self.random_log.kinds.index(self.random_log.rollback)] += (
+            10  # rollbacks are applied in slices
+        )
+        self.rng = self.random_log.rng
         self.leader = DurableNode(
             "/leader",
             [],
             disk=SimDisk(seed),
             checkpoint_folder=str(tmp_path / "leader"),
-            level=LEVEL if seed % 2 else 1,
+            level=level,
         )
         self.disk, self.folder = SimDisk(seed + 1), str(tmp_path / "node")
         self.full_at: str | None = None  # the checkpoint finds no room at this step
@@ -124,7 +118,7 @@ class Follower:
     def step(self) -> None:
         rng = self.rng
         for _ in range(rng.choice([1, 2, 6])):
-            self.story.step(self.leader)
+            self.random_log.step(self.leader)
         what = rng.choice([
             self.follow, self.follow, self.follow, self.start, self.start, self.work, self.work, self.fill, self.empty,
             self.receive, self.install, self.overtake, self.crash if rng.random() < 0.4 else self.start,
@@ -268,7 +262,7 @@ class Follower:
         self.let_go()
         self.follow(len(self.leader.log))
         for _ in range(12):
-            self.story.step(self.leader)
+            self.random_log.step(self.leader)
             self.follow(len(self.leader.log))
             self.node.checkpoint()
             self.check()
@@ -279,9 +273,7 @@ class Follower:
 
 @pytest.mark.parametrize("seed", slow_after(1, [10, 12, 13, 15]))
 def test_living_bytes_are_those_of_the_windows(tmp_path, seed):
-    """Found here: a copy forward that met a full disk after it had let the originals go (10, 15), and half of an
-    entry that was stepped on beside the state that had been installed meanwhile (12, 13).
-    """
+    """Covers a compaction that meets a full disk, and an install that interrupts a partly applied entry."""
     follower = Follower(seed, tmp_path)
     for _ in range(120):
         follower.step()

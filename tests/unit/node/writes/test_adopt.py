@@ -10,12 +10,14 @@ from lastgood_server.node.log.commands import (
     AdoptOp,
     CreateSpaceOp,
     DeleteSpaceOp,
+    RaiseLevel,
     RecallOp,
     RollbackOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
+from lastgood_server.node.log.levels import BULK_OPERATIONS, THIS
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.digest import leaf_digest, root_digest
 from lastgood_server.node.reads.pinned import DIGEST_ROW, pin_snapshot
@@ -35,9 +37,9 @@ def fill(rig: Rig, name: str, seed: int, writes: int, pages: int = 600) -> None:
 
 
 @pytest.fixture
-def rig() -> Rig:
+def rig(level: int) -> Rig:
     """`a` with a past, and `b` with other bytes at its snapshot 1 and others again after it."""
-    made = Rig()
+    made = Rig(level=level)
     made.one(CreateSpaceOp("a"))
     made.one(CreateSpaceOp("b"))
     fill(made, "a", 1, 40)
@@ -71,9 +73,11 @@ def test_a_space_becomes_what_the_snapshot_is_and_goes_back(rig: Rig) -> None:
     check_references(rig.heaps)
 
 
+@pytest.mark.parametrize("level", [BULK_OPERATIONS - 1])
 def test_an_older_version_that_came_by_another_space_is_told_by_its_own_number(rig: Rig) -> None:
     at = rig.machine.space("a").lvc
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == 30
+    rig.one(RaiseLevel(THIS))
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == at + 1, "an import undoes no changes"
     assert rig.one(RecallOp("a", "b", "1", lvc=7)).to_lvc == 7
     told = [event.body["to_lvc"] for event in rig.machine.registry.events.other_ring if "to_lvc" in event.body]

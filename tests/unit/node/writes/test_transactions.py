@@ -11,6 +11,7 @@ from lastgood_server.node.log.commands import (
     DeleteSpaceOp,
     Key,
     OpenSessionOp,
+    PurgeOp,
     RollbackOp,
     Seat,
     StagePart,
@@ -20,6 +21,7 @@ from lastgood_server.node.log.commands import (
     drop_stage,
     encode_command,
 )
+from lastgood_server.node.log.levels import EVICT_AT_ENTRY_END, FAIR_EVICTION, LEVEL
 from lastgood_server.node.log.limits import HOUR_MS, StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, RollbackDone, SessionDone, TxDone
 from lastgood_server.node.machine import SlicedEntry
@@ -43,7 +45,7 @@ def code(outcome) -> str:
 
 def test_a_write_reads_back_and_zeros_are_between(rig):
     done = rig.one(Tx("a", [(10_000, b"xyz")]))
-    assert done == TxDone(1, 1, 1, "2-0")
+    assert done == TxDone(1, 1, 1, f"{rig.index}-0")
     assert rig.bytes_of("a") == bytes(10_000) + b"xyz"
     assert rig.machine.space("a").pages == 1
 
@@ -301,8 +303,9 @@ def test_the_window_is_bounded_in_records():
     assert [row.lvc for row in rig.machine.wal("a")] == [3, 4, 5]
 
 
-def test_all_windows_together_are_bounded_and_the_oldest_goes_first():
-    rig = Rig(limits=StateLimits(undo_bytes_total=3000))
+@pytest.mark.parametrize(("level", "oldest_lvcs"), [(FAIR_EVICTION - 1, [4, 4, 0]), (LEVEL, [3, 3, 3])])
+def test_all_windows_together_are_bounded(level, oldest_lvcs):
+    rig = Rig(limits=StateLimits(undo_bytes_total=3000), level=level)
     for name in "abc":
         rig.apply(CreateSpaceOp(name))
     for name in "aabbcc":
@@ -310,7 +313,7 @@ def test_all_windows_together_are_bounded_and_the_oldest_goes_first():
     book = rig.machine.registry.book
     assert book.bytes <= 3000
     assert book.bytes == sum(window.bytes for window in book.windows.values())
-    assert [rig.machine.space(name).undo_from_lvc for name in "abc"] == [4, 4, 0]
+    assert [rig.machine.space(name).undo_from_lvc for name in "abc"] == oldest_lvcs
     rig.apply(Tx("a", [(0, b"x" * 6000)]), Tx("a", [(0, b"x" * 6000)]))
     assert [rig.machine.space(name).undo_from_lvc for name in "abc"] == [5, 4, 4]
     assert isinstance(rig.one(RollbackOp("a", to_lvc=5)), RollbackDone)
@@ -331,7 +334,7 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
     book = rig.machine.registry.book
     assert book.retained_bytes <= 400_000
     assert [rig.machine.space(name).undo_from_lvc for name in ("room", "large", "larger")] == [0, 3, 0]
-    rig.apply(DeleteSpaceOp("larger"))
+    rig.apply(DeleteSpaceOp("larger"), PurgeOp())
     assert (book.retained_bytes, book.bytes) == (0, book.windows[1].bytes)
     assert isinstance(rig.one(RollbackOp("room", to_lvc=1)), RollbackDone)
 
@@ -340,7 +343,9 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
 def test_many_small_records_make_way_for_a_large_one_a_part_at_a_time(monkeypatch, staged):
     monkeypatch.setattr(window, "EVICTED_MAX", 10)
     monkeypatch.setattr(window, "SLICE_RECORDS", 10)
-    rig = Rig(limits=StateLimits(undo_bytes_total=20_000))
+    # Later levels finish the eviction within the entry, as staged transactions always did.
+    level = LEVEL if staged else EVICT_AT_ENTRY_END - 1
+    rig = Rig(limits=StateLimits(undo_bytes_total=20_000), level=level)
     rig.apply(*(CreateSpaceOp(name) for name in "ab"))
     for _ in range(80):
         rig.apply(Tx("a", [(0, b"x")]))
@@ -354,7 +359,7 @@ def test_many_small_records_make_way_for_a_large_one_a_part_at_a_time(monkeypatc
         assert rig.machine.registry.book.bytes <= 20_000
     else:
         rig.apply(Tx("b", [(0, b"y" * 19_000)]))
-        assert len(rig.machine.registry.by_name["a"].window) == records - 10
+        assert len(rig.machine.registry.by_name["a"].window) == records - 9, "the tenth was a record of b"
         for _ in range(10):
             rig.apply(Tx("b", [(0, b"z")]))
         assert rig.machine.registry.book.bytes <= 20_000
@@ -364,7 +369,7 @@ def test_spaces_that_come_and_go_leave_nothing_in_the_order_of_the_oldest():
     rig = Rig()
     rig.apply(CreateSpaceOp("stays"), Tx("stays", [(0, b"x")]))
     for _ in range(50):
-        rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), DeleteSpaceOp("a"))
+        rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), DeleteSpaceOp("a"), PurgeOp())
     assert len(rig.machine.registry.book._queue.outdated) == 1
 
 
@@ -374,7 +379,7 @@ def test_dead_records_are_released_from_the_undo_log():
     for _ in range(20):
         rig.apply(Tx("a", [(0, b"x" * 100)]), Tx("a", [(0, b"y" * 100)]))
     assert rig.undo.live_bytes < 1000
-    rig.apply(DeleteSpaceOp("a"))
+    rig.apply(DeleteSpaceOp("a"), PurgeOp())
     assert rig.undo.live_bytes == 0
 
 
