@@ -2,7 +2,7 @@
 `… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
 very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
-of an archive to a new member, `… batches` batch saves and listings."""
+of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ SUITES = (
     *("idle", "join", "keys", "security", "overload", "parts", "etcd"),
 )
 ASKED_FOR = (
+    "live_rollback",
     "rooms",
     "batches",
     "past",

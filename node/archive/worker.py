@@ -487,7 +487,10 @@ def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
         yield Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
 
 
-def some_steps(steps: Iterator[Back], steps_max: int, bytes_max: int) -> list[Back]:
+Step = TypeVar("Step", bound=Back)
+
+
+def some_steps(steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:
     """Takes steps until a bound is reached."""
     found = []
     for step in islice(steps, steps_max):

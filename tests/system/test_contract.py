@@ -43,6 +43,7 @@ ROWS = [
     ("getCluster", "GET", "/v1/cluster", None, 200),
     ("getLeader", "GET", "/v1/cluster/leader", None, 200),
     ("getLeader", "GET", "/v1/cluster/leader?after_term=9000000000000000&wait=1ms", None, 200),
+    ("getRollbackProgress", "GET", "/v1/rollbacks/progress?request=unknown", None, 404),
     ("getTime", "GET", "/v1/time?ago_ms=60000", None, 200),
     ("putSpace", "PUT", "/v1/spaces/{room}-b", {"page_size": 8192, "max_pages": 100}, 201),
     ("putSpace", "PUT", "/v1/spaces/{room}", {"policy": {"dirty_ratio": 1}}, 200),

@@ -37,3 +37,9 @@ async def steady_clock() -> None:
 def level() -> int:
     """The feature level at which a `rig` fixture starts. A test of old behaviour parametrizes it."""
     return LEVEL
+
+
+@pytest.fixture(autouse=True)
+def reports_have_no_deadline(monkeypatch):
+    """The report of a rollback must not depend on the load of the machine."""
+    monkeypatch.setattr("lastgood_server.cluster.service.rollback.deadline.REPORT_S_MAX", 3_600)

@@ -15,9 +15,11 @@ import msgspec
 import lastgood
 from lastgood.answers import StateDiff
 from lastgood.names import is_space_name, time_of
-from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
+from lastgood.rollbacks.record import UNDO_PREFIX
+from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
 from lastgood_server.tools.cli.output import Output, moment, named, notice, shell_word, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
+from lastgood_server.tools.cli.rollback_progress import ProgressLines
 from lastgood_server.tools.cli.state import change_text, difference, tell, tell_other_authors
 
 SHOWN: Final = 20  # spaces
@@ -63,6 +65,13 @@ _choice = partial(click.option, multiple=True, callback=_once)
     "--by", metavar="PROGRAM|TOKEN", help="Only spaces that this program or token changed after the target moment."
 )
 @_choice("--names", type=click.File("rb"), help="Only the spaces listed in this file, one per line.")
+@click.option(
+    "--group-size",
+    type=click.IntRange(1),
+    default=None,
+    metavar="N",
+    help="Roll back N spaces at a time, in at most 32 groups. Repeat the command to resume it.",
+)
 @click.option("--reason", default=None, help="Reason to record in the event.")
 @client_options
 def rollback(
@@ -80,6 +89,7 @@ def rollback(
     only: str | None,
     by: str | None,
     names: IO[bytes] | None,
+    group_size: int | None,
     reason: str | None,
 ) -> None:
     """Roll one or more spaces back to a snapshot, a time, a version, or the state before an update.
@@ -101,13 +111,15 @@ def rollback(
         "only": only,
         "by": by,
         "names": None if names is None else names_in(names),
+        "group_size": group_size,
     }
-    if any(one is not None for one in chosen.values()):
+    if any(one is not None for one in chosen.values()) or (space or "").startswith(UNDO_PREFIX):
         if prefix is None and names is None and space is not None and is_space_name(space):
             space, target, chosen["names"] = target, None, [space]
         if lvc is not None or if_lvc is not None or keep_new or target is not None:
             raise click.UsageError(
-                "--where, --only, --by and --names accept one moment and cannot be combined with --lvc or --keep-new"
+                "--where, --only, --by, --names and --group-size accept one moment and cannot be combined with --lvc "
+                "or --keep-new"
             )
         if (space is None) == (update is None) and (space is not None or where is None):
             raise click.UsageError("specify a moment to roll back to, or a condition with --where")
@@ -220,22 +232,38 @@ async def _tell_of_others(store: lastgood.Store, label: str) -> None:
 
 
 def _run(
-    client: Client, work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]], doing: str, *, dry_run: bool
+    client: Client,
+    work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]],
+    doing: str,
+    *,
+    dry_run: bool,
+    has_groups: bool = False,
 ) -> lastgood.SpacesRolledBack:
     """Runs a rollback of many spaces. Ctrl-C ends only the wait for it, so the outcome is unknown then."""
+
+    async def work_with_notes(store: lastgood.Store) -> lastgood.SpacesRolledBack:
+        try:
+            return await work(store)
+        except lastgood.LastgoodError as error:
+            raise failure_with_notes(error, local=client.local) from None
+
     try:
-        return client.run(work, doing=doing)
+        return client.run(work_with_notes, doing=doing)
     except KeyboardInterrupt:
         if dry_run:
             raise
         told = (
             "if the cluster received the rollback, it will continue; `lastgood history` shows it once it has finished"
         )
+        if has_groups:
+            told = "the current group may still complete; repeat the command within an hour to continue"
         raise failure(lastgood.UnknownOutcome(told)) from None
 
 
 def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
     """Rolls back many spaces. `how`: arguments of `Store.rollback`."""
+    if (how["to"] or "").startswith(UNDO):  # the undo of a part is a selective rollback
+        how["progress"] = ProgressLines()
 
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         if prefix is None:
@@ -287,18 +315,21 @@ def _why_nothing(done: lastgood.SpacesRolledBack, where: str | None, by: str | N
 
 def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
     """Rolls back only what is bad. `how`: arguments of `Store.rollback`."""
+    has_groups = how.get("group_size") is not None or (how["to"] or "").startswith(UNDO_PREFIX)
+    how["progress"] = ProgressLines()
 
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         if prefix is None and how["names"] is None:
             await _check_label(store, how["to"])
             if how["update"] is not None:
                 await _tell_of_others(store, how["update"])
-        how["to"], _ = await fixed(store, how["to"])
+        if not has_groups:  # groups resolve the moment themselves, and recognize a repeated command by its text
+            how["to"], _ = await fixed(store, how["to"])
         if dry_run:
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    done = _run(client, work, "searching for matching spaces", dry_run=dry_run)
+    done = _run(client, work, "searching for matching spaces", dry_run=dry_run, has_groups=has_groups)
     client.out.document(done, lambda: _tell_chosen(client.out, done, how))
     if done.incomplete:
         click.echo(f"spaces skipped because their history has a gap: {done.incomplete:,}", err=True)
@@ -337,6 +368,9 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         out.say(f"not rolled back: {name}{'' if ':' in name else ': it has no good state'}")
     if len(without) > SHOWN:
         out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
+    if done.paused_ms:
+        pause = f"{done.paused_ms / 1000:.2f} s"
+        out.say(f"writes were paused for {f'at most {pause} in each group' if done.groups else pause}")
     if done.undo is not None:  # with --only it is right at every feature level
         out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
 
@@ -357,6 +391,8 @@ def _tell_authors(
         out.say(f"  {one.count:,} by {who}")
     if len(authors) > SHOWN:
         out.say(f"  … ({SHOWN} of {len(authors):,} authors; --json has all)")
+    if getattr(done, "authors_complete", None) is False:
+        out.say("  not all authors were looked up; `lastgood changed` lists them")
     others = getattr(done, "other_authors", None) or []
     if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
         is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)

@@ -34,7 +34,7 @@ class Ask(NamedTuple):
     @property
     def chooses(self) -> bool:
         """True if it is about chosen spaces or parts, and not about everything below a prefix."""
-        return (self.names, self.where, self.only, self.by) != (None,) * 4
+        return (self.names, self.where, self.only, self.by) != (None,) * 4 or self.args.group is not UNSET
 
     @property
     def to(self) -> str:
@@ -52,6 +52,9 @@ class Ask(NamedTuple):
     def is_undo(self) -> bool:
         return is_undo(self.to)
 
+    def is_in_group(self, space: str) -> bool:
+        return self.args.group is UNSET or self.args.group.contains(space)
+
     def switch(self, then: ops.PastMoment | None = None) -> ops.RollbackSpacesOp:
         """Makes the operation that rolls back everything below the prefix."""
         steps = conditions.steps(self.args.steps)
@@ -65,7 +68,7 @@ async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.Po
     named = [text for text in (args.to, _given(args.at), update) if text is not None]
     if ask.chooses and (args.steps or args.fence is not None or args.keep_new):
         raise ProblemError(
-            "bad_request", "where, only, changed_by and names cannot be combined with steps, fence or keep_new"
+            "bad_request", "where, only, changed_by, names and group cannot be combined with steps, fence or keep_new"
         )
     if len(named) != 1 and not ask.chooses:
         raise ProblemError("bad_request", "exactly one of to, update and at is needed")
@@ -75,6 +78,11 @@ async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.Po
         raise ProblemError("bad_request", "specify a moment to roll back to, or a condition with where")
     if named:
         ask = ask._replace(moment=_settled(rollbacks, timeline, ask, await timeline.with_time(named[0])))
+    if args.group is not UNSET and args.group.started_ms is not None and ask.at_ms is None:
+        assigned_ms = rollbacks.time_of(ask.to, args.prefix)
+        if assigned_ms > args.group.started_ms:
+            detail = f"{ask.to} was reassigned at {rfc3339(assigned_ms)}, after this rollback had started"
+            raise ProblemError("conflict", f"{detail}; undo the completed groups and specify a time instead")
     if ask.only is None and (only := rollbacks.part_undone(ask.to)) is not None:
         if args.fence is not None:
             raise ProblemError("bad_request", f"{ask.to} undoes a rollback of {only!r}, which takes no fence")

@@ -130,12 +130,12 @@ class Batcher:
         self._refused_at_ms = self._tick_ms
         return True
 
-    def add(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
+    def add(self, operation: LogOperation, data_bytes: int, reply: Reply, was_deferred: bool = False) -> None:
         """Queues an operation. Raises Overloaded if the queue is full. `data_bytes`: size of its writes; headers are
-        estimated."""
+        estimated. An operation that `was_deferred` has already been accepted, so the age limit does not apply."""
         size = data_bytes + OPERATION_BYTES
         limits = self.limits
-        if (self._late or self._batches_room < inf) and takes_room(operation) and self.refuses():
+        if (self._late or self._batches_room < inf) and not was_deferred and takes_room(operation) and self.refuses():
             # Rollbacks, deletes and unpins are accepted, because an overloaded service may need them.
             raise Overloaded(len(self._queue), self.queued_bytes, f"{limits.queue_age_ms_max} ms in the queue")
         if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size > limits.queue_bytes_max:

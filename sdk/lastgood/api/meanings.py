@@ -45,6 +45,7 @@ ANY: Final = {
     "notice": "Which labelled snapshots were removed to make room for this one, and how to keep them. Absent if none.",
     "offset": "Position of the first byte.",
     "one_sided": "Atomic saves that this rollback undoes in only some of their spaces. Absent if none were found.",
+    "authors_complete": "False if the report ended before all `authors` were looked up. Absent otherwise.",
     "one_sided_complete": "False if not all undone changes could be examined for `one_sided`. Absent otherwise.",
     "page_size": "Page size in bytes.",
     "peer": "The remote node, or the source or destination of a client's stream.",

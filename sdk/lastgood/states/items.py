@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, count, repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -41,6 +41,10 @@ class Matched(NamedTuple):
     field: str
     unclear: frozenset[int]
 
+    def keeps_positions(self, old: Sequence[Any]) -> bool:
+        """Returns whether both lists have the same items in the same order."""
+        return self.places == [*range(len(old))]
+
     @property
     def is_by_id(self) -> bool:
         return _is_id(self.field)
@@ -52,6 +56,8 @@ def match(new: Sequence[Any], old: Sequence[Any], but: str = "") -> Matched | No
     A hole, or an item whose id is missing or repeated, does not affect the others. It is found by another field, or if
     it has not changed, but never by its position. Ignores the field `but`, which is the one in question.
     """
+    if but.lower() != "id" and (new_ids := _distinct_ids(new)) and (old_ids := _distinct_ids(old)):
+        return Matched([*map(old_ids.get, new_ids)], "id", frozenset())  # the usual case, in a fraction of the time
     if not any(isinstance(item, dict) for item in new):
         return None
     present = {*chain.from_iterable(item for item in (*new, *old) if isinstance(item, dict))}
@@ -61,6 +67,34 @@ def match(new: Sequence[Any], old: Sequence[Any], but: str = "") -> Matched | No
     if found is None:
         return None
     return _with_unchanged(new, old, *found)
+
+
+def _distinct_ids(items: Sequence[Any]) -> dict[str | int, int]:
+    """Returns the index of each `id`, or nothing unless every item has a string or an integer of its own there."""
+    try:
+        ids: list[Any] = [*map(dict.get, items, repeat("id"))]
+    except TypeError:
+        return {}
+    indexes = dict(zip(ids, count())) if {str, int}.issuperset(map(type, ids)) else {}
+    return indexes if len(indexes) == len(ids) else {}
+
+
+def identifying_fields(new: Sequence[Any], but: str = "") -> tuple[str, ...]:
+    """Returns the fields that alone decide `match`, or none if the result may depend on others.
+
+    This holds for any older list in which each item has a unique value in each of these fields, and for those items on
+    which all of the fields agree.
+    """
+    if but.lower() != "id" and _distinct_ids(new):
+        return ("id",)
+    if not all(isinstance(item, dict) for item in new):
+        return ()
+    present = {*chain.from_iterable(new)}
+    fields = [name for name in IDS if name in present and name != but.lower()][:1]
+    if not fields:
+        names = sorted(name for name in present if isinstance(name, str) and name.lower() != but.lower())
+        fields = [name for name in names if name == "name" or _is_id(name)]
+    return tuple(name for name in fields if len(_places(values_of(new, name))) == len(new))
 
 
 def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> Matched:
@@ -110,7 +144,7 @@ def _places(values: Sequence[Any]) -> dict[Any, int | None]:
     """Maps each value to its index, or to None if it is repeated."""
     places: dict[Any, int | None] = dict(zip(values, range(len(values)), strict=True))
     if len(places) < len(values):
-        places |= {value: None for value, count in Counter(values).items() if count > 1}
+        places |= {value: None for value, times in Counter(values).items() if times > 1}
     places.pop(None, None)
     return places
 
@@ -195,10 +229,23 @@ def _unchanged(new: Sequence[Any], old: Sequence[Any], way: _Way) -> _Way:
 
 def item_names(items: Sequence[Any], field: str) -> list[str | None]:
     """Returns for each item the name by which a path finds it at any index, `id=sword-9`; None if it has none."""
-    texts = [None if value is None else str(value) for value in values_of(items, field)]
-    places = _places(texts) if "=" not in field else {}
-    alone = {text for text, at in places.items() if at is not None and len(str(text)) <= NAME_CHARS_MAX}
-    return [f"{field}={text}" if text in alone else None for text in texts]
+    return [*map(item_namer(items, field), items)]
+
+
+def item_namer(items: Sequence[Any], field: str) -> Callable[[Any], str | None]:
+    """Returns a function that names one of these items as `item_names` does."""
+    values = (field == "id" and _distinct_ids(items)) or [
+        value for value in values_of(items, field) if value is not None
+    ]
+    occurrences = Counter(map(str, values))
+
+    def name_of(item: Any) -> str | None:
+        (value,) = values_of([item], field)
+        text = str(value)
+        is_usable = value is not None and "=" not in field and len(text) <= NAME_CHARS_MAX
+        return f"{field}={text}" if is_usable and occurrences[text] == 1 else None
+
+    return name_of
 
 
 def items_named(items: Sequence[Any], name: str) -> list[int]:

@@ -11,6 +11,7 @@ import pytest
 
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
 from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
 from lastgood_server.cluster.service.writing.gate import Gate
 from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX
 from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
@@ -18,6 +19,7 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
     LogOperation,
+    OpenUpdateOp,
     RollbackOp,
     Seat,
     TakeSnapshotsOp,
@@ -319,16 +321,33 @@ async def test_changes_of_held_spaces_wait_and_no_others_do() -> None:
         ticks.run()
         return [[one.space for one in decode_command(raw).operations] for raw, _ in consensus.proposed]  # type: ignore[union-attr]
 
-    with pipeline.deferring({"deferred"}, 60):
+    with pipeline.deferring(Deferral({"deferred"}, lambda space: False), 60):
         for space in ("deferred", "other", "deferred"):
             pipeline.submit(Tx(space, [(0, memoryview(b"x"))]), 1, replies.append)
         assert spaces() == [["other"]]
     assert spaces() == [["other"], ["deferred", "deferred"]]
-    with pipeline.deferring({"deferred"}, 0):
+    with pipeline.deferring(Deferral({"deferred"}, lambda space: False), 0):
         pipeline.submit(Tx("deferred", [(0, memoryview(b"x"))]), 1, replies.append)
         await asyncio.sleep(0.01)
         assert spaces()[2:] == [["deferred"]], "nobody waits for longer than that"
-    with pipeline.deferring({"deferred"}, 60):
+    with pipeline.deferring(Deferral({"deferred"}, lambda space: False), 60):
         pipeline.submit(Tx("deferred", [(0, memoryview(b"x"))]), 1, replies.append)
         pipeline.lost_leadership()
         assert [reply.code for reply in replies] == ["no_leader"]
+
+
+def test_a_deferral_lets_open_guards_finish_and_holds_new_ones() -> None:
+    guarded = {"a"}
+    pause = Deferral({"a", "b"}, guarded.__contains__)
+    assert pause.take(Tx("a", []), 0, print) == []
+    assert pause.take(OpenUpdateOp("v2", 1_000, ["b", "c"]), 0, print) == ["b"]
+    guarded.add("b")
+    assert pause.take(Tx("b", []), 0, print) == ["b"], "a write must not overtake an operation that waits"
+
+
+def test_a_deferral_refuses_writes_beyond_its_limit() -> None:
+    pause = Deferral({"a"}, lambda space: False)
+    replies: list[Any] = []
+    for data_bytes in (BYTES_MAX, 1):
+        pause.take(Tx("a", []), data_bytes, replies.append)
+    assert (len(pause.waiting), [reply.code for reply in replies]) == (1, ["rate_limited"])

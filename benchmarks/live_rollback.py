@@ -1,0 +1,200 @@
+"""Fixes the gold of nine players in each of 1,000 busy rooms of 20 KB, five minutes after it was corrupted.
+
+The game keeps running during a rollback without a moment, its undo, and a rollback with a moment. After each of them,
+every value of every room is compared with a model. Other rooms open and close throughout, and the undo log and the
+archive are full from the start.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import random
+import time
+from itertools import count
+from typing import Any
+
+import msgspec
+import uvloop
+
+import lastgood
+from benchmarks.harness import Report, local_cluster, machine, options
+from lastgood.files import in_parallel
+from lastgood_server.chaos.game_day.game import Game
+
+SELECTION = {"where": "players/*/gold < 0", "only": "players/*/gold"}
+LOSS = 1_000_000
+BAD_PLAYERS = 9
+FILLER_BYTES = 200_000
+CONNECTIONS = 4
+
+
+class Room:
+    """One game, with a model of what the cluster must contain."""
+
+    def __init__(self, space: lastgood.Space, seed: int, state_bytes: int) -> None:
+        self.space = space
+        self.game = Game(seed, state_bytes)
+        players = self.game.state["players"]
+        self.victims = random.Random(seed).sample(range(len(players)), BAD_PLAYERS)
+        self.gold_at_moment = {index: players[index]["gold"] for index in self.victims}
+        self.last_good_gold: dict[int, int] = {}
+        self.gold_before_rollback: dict[int, int] = {}
+        self.expected_gold: dict[int, int] | None = None  # set until the room has verified the current rollback
+        self._acknowledged = b""
+
+    async def save(self) -> None:
+        await self.space.save(self.game.state)
+        self._acknowledged = msgspec.msgpack.encode(self.game.state)
+
+    def step(self) -> None:
+        """Plays one turn. Each of the first turns corrupts one more player, who stays in debt."""
+        players = self.game.state["players"]
+        debtors = [players[index] for index in self.victims if players[index]["gold"] < 0]
+        for player in debtors:
+            player["gold"] += LOSS
+        if len(self.last_good_gold) < BAD_PLAYERS:
+            index = self.victims[len(self.last_good_gold)]
+            self.last_good_gold[index] = players[index]["gold"]
+            debtors.append(players[index])
+        self.game.step()
+        for player in debtors:
+            player["gold"] -= LOSS
+
+    async def reload_and_verify(self) -> None:
+        expected = msgspec.msgpack.decode(self._acknowledged)
+        self.gold_before_rollback = {index: expected["players"][index]["gold"] for index in self.victims}
+        for index, gold in (self.expected_gold or {}).items():
+            expected["players"][index]["gold"] = gold
+        self.game.state = await self.space.load()
+        if self.expected_gold is None or self.game.state != expected:
+            raise AssertionError(f"{self.space.name} differs from the model")
+        self._acknowledged = msgspec.msgpack.encode(expected)
+        self.expected_gold = None
+
+
+class Service:
+    """Plays the rooms, and records the latency of their saves."""
+
+    def __init__(self, interval_s: float) -> None:
+        self.rooms: list[Room] = []
+        self.latencies_s: list[float] = []
+        self.other_latencies_s: list[float] = []
+        self._interval_s = interval_s
+
+    async def play(self, room: Room) -> None:
+        phase_s = random.random() * self._interval_s
+        while True:
+            await asyncio.sleep(self._interval_s - (time.monotonic() + phase_s + 0.01) % self._interval_s + 0.01)
+            room.step()
+            started_s = time.monotonic()
+            try:
+                await room.save()
+            except lastgood.StaleEpoch:
+                self.latencies_s.append(time.monotonic() - started_s)
+                await room.reload_and_verify()
+            else:
+                self.latencies_s.append(time.monotonic() - started_s)
+
+    async def open_and_close_rooms(self, store: lastgood.Store, state_bytes: int) -> None:
+        for number in count():
+            space = await store.space(f"room-short-{number % 7}", create=True)
+            game = Game(number, state_bytes)
+            for _ in range(10):
+                started_s = time.monotonic()
+                await space.save(game.step())
+                self.other_latencies_s.append(time.monotonic() - started_s)
+                await asyncio.sleep(0.1)
+            await space.delete()
+
+
+async def _fill_history(store: lastgood.Store, total_bytes: int) -> None:
+    async def fill(number: int) -> None:
+        space = await store.space(f"old-{number}", create=True)
+        for _ in range(20):
+            await space.write(0, os.urandom(FILLER_BYTES))
+            await asyncio.sleep(0.1)  # at a pace that the archive can follow
+
+    await in_parallel(range(total_bytes // FILLER_BYTES // 20), 4, fill)
+
+
+async def _roll_back(
+    report: Report, name: str, store: lastgood.Store, service: Service, expected_gold: str, **request: Any
+) -> str | None:
+    """Measures one rollback until its response, and waits until all rooms have verified it. Returns its undo label."""
+    for room in service.rooms:
+        room.expected_gold = getattr(room, expected_gold)
+    service.latencies_s.clear()
+    service.other_latencies_s.clear()
+    started_s = time.monotonic()
+    result = await store.rollback(**request)
+    duration_s = time.monotonic() - started_s
+    saves = len(service.latencies_s)
+    if result.changed != len(service.rooms):
+        raise AssertionError(f"{result.changed} rooms were rolled back: {result.without}")
+    async with asyncio.timeout(300):
+        while any(room.expected_gold is not None for room in service.rooms):
+            await asyncio.sleep(0.1)
+    report.add(f"{name}_duration", [duration_s], "s")
+    report.add(f"{name}_pause", [result.paused_ms / 1000], "s")
+    report.add(f"{name}_saves_per_s", [saves / duration_s], "1/s")
+    report.add(f"{name}_longest_save", [max(service.latencies_s)], "s")
+    report.add(f"{name}_longest_save_of_another_room", [max(service.other_latencies_s, default=0)], "s")
+    return result.undo
+
+
+async def _run(report: Report, endpoints: list[str], given: argparse.Namespace) -> None:
+    stores = [lastgood.connect(endpoints, timeout_s=60) for _ in range(CONNECTIONS + 1)]
+    operator = stores[-1]
+    service = Service(given.interval)
+
+    async def create(number: int) -> None:
+        space = await stores[number % CONNECTIONS].space(f"room-{number}", create=True)
+        room = Room(space, number, given.state_bytes)
+        await room.save()
+        service.rooms.append(room)
+
+    await _fill_history(operator, given.archive_mib << 20)
+    gc.disable()  # collecting the games would be a large part of the client's CPU time
+    await in_parallel(range(given.rooms), 64, create)
+    await asyncio.sleep(1)
+    moment = await operator.when("0s ago")
+    await asyncio.sleep(1)
+    async with asyncio.TaskGroup() as tasks:
+        traffic = [tasks.create_task(service.play(room)) for room in service.rooms]
+        traffic.append(tasks.create_task(service.open_and_close_rooms(operator, given.state_bytes)))
+        await asyncio.sleep(given.age)
+        while any(len(room.last_good_gold) < BAD_PLAYERS for room in service.rooms):
+            await asyncio.sleep(1)
+        report.add("saves_per_room_since_the_damage", [len(service.latencies_s) / given.rooms], "")
+        request = {"prefix": "room-", "group_size": given.group_size, **SELECTION}
+        undo = await _roll_back(report, "search", operator, service, "last_good_gold", **request)
+        await _roll_back(report, "undo", operator, service, "gold_before_rollback", to=undo)
+        await _roll_back(report, "moment", operator, service, "gold_at_moment", to=moment, **request)
+        for task in traffic:
+            task.cancel()
+    report.note(f"all values of {given.rooms} rooms were verified after each rollback")
+    for store in stores:
+        await store.close()
+
+
+def main(arguments: list[str]) -> int:
+    parser = options("live_rollback", __doc__, "live_rollback.json")
+    parser.add_argument("--rooms", type=int, default=1_000, help="(default %(default)s)")
+    parser.add_argument("--state-bytes", type=int, default=20_000, help="as JSON (default %(default)s)")
+    parser.add_argument("--interval", type=float, default=1, help="seconds between the saves of a room (default 1)")
+    parser.add_argument("--age", type=float, default=300, help="of the damage, in seconds (default %(default)s)")
+    parser.add_argument("--archive-mib", type=int, default=512, help="0 starts with an empty archive (default 512)")
+    parser.add_argument("--group-size", type=int, help="roll back in groups")
+    parser.set_defaults(runs=1)
+    given = parser.parse_args(arguments)
+    report = Report(seconds=given.age, runs=given.runs)
+    machine(report)
+    settings = {"archive_bytes": given.archive_mib << 20} if given.archive_mib else {}
+    for _ in range(given.runs):
+        with local_cluster(given.folder, settings=settings) as cluster:
+            uvloop.run(_run(report, cluster.endpoints, given))
+    report.save(given.results, rooms=given.rooms, state_bytes=given.state_bytes, interval_s=given.interval)
+    return 0

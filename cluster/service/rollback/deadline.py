@@ -1,0 +1,41 @@
+"""Limits the time that the report of a rollback may delay its response."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from lastgood_server.cluster.answer import ProblemError
+
+REPORT_S_MAX: Final = 1.0
+
+T = TypeVar("T")
+
+
+class ReportDeadline:
+    """The deadline that all parts of one report share. A dry run has none."""
+
+    def __init__(self, *, is_dry_run: bool) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.until_s = None if is_dry_run else self._loop.time() + REPORT_S_MAX
+
+    async def read(self, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Returns the result of a read, or raises ProblemError at the deadline.
+
+        A late read is abandoned but not cancelled, because it may be writing a period of the archive.
+        """
+        if self.until_s is None:
+            return await start()
+        if (left_s := self.until_s - self._loop.time()) > 0:
+            task = self._loop.create_task(start())
+            task.add_done_callback(_ignore_error)
+            await asyncio.wait([task], timeout=left_s)
+            if task.done():
+                return task.result()
+        raise ProblemError("too_large", f"the report took more than {REPORT_S_MAX:g} s")
+
+
+def _ignore_error(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        task.exception()

@@ -1,0 +1,53 @@
+"""Defers the writes to the spaces of a selective rollback, so that they do not change while it is committed.
+
+Only the leader knows about a deferral, and correctness does not depend on it: apply refuses the rollback if one of its
+spaces has changed. A space that is in an open update stays writable, so that its guard can finish, but no new update
+of it is opened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from lastgood_server.cluster.service.writing.batcher import Reply
+from lastgood_server.node.log.commands import LogOperation, OpenUpdateOp, spaces_of
+from lastgood_server.node.log.results import Refusal
+
+OPERATIONS_MAX: Final = 16_384
+BYTES_MAX: Final = 48 << 20  # when they are released, they must fit into the write queue
+FULL: Final = Refusal(
+    "rate_limited",
+    f"a rollback has paused writes to this space, and the waiting writes have reached the limit of {OPERATIONS_MAX} "
+    f"operations or {BYTES_MAX} bytes",
+)
+
+
+class Deferral:
+    """One pause of writes. More `spaces` may be added while it lasts."""
+
+    def __init__(self, spaces: Iterable[str], is_in_update: Callable[[str], bool]) -> None:
+        self.spaces = set(spaces)
+        self.waiting: list[tuple[LogOperation, int, Reply]] = []
+        self.duration_ms: float | None = None  # set when it ends
+        self._is_in_update = is_in_update
+        self._waiting_bytes = 0
+        self._waiting_spaces: set[str] = set()  # later writes must not overtake those that wait
+
+    def covers(self, space: str) -> bool:
+        return space in self._waiting_spaces or (space in self.spaces and not self._is_in_update(space))
+
+    def take(self, operation: LogOperation, data_bytes: int, reply: Reply) -> list[str]:
+        """Holds an operation on paused spaces, or refuses it at the limit. Returns those spaces. If there are none, the
+        caller proceeds with the operation."""
+        spaces = (operation.spaces or []) if isinstance(operation, OpenUpdateOp) else spaces_of(operation)
+        paused = list(filter(self.covers, spaces))
+        if not paused:
+            return []
+        if len(self.waiting) >= OPERATIONS_MAX or self._waiting_bytes + data_bytes > BYTES_MAX:
+            reply(FULL)
+            return paused
+        self.waiting.append((operation, data_bytes, reply))
+        self._waiting_bytes += data_bytes
+        self._waiting_spaces.update(paused)
+        return paused

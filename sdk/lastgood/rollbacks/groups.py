@@ -1,0 +1,273 @@
+"""Rolls back many spaces as a sequence of ordinary rollbacks, and undoes such a sequence.
+
+A group is a range of names, so it remains valid while spaces are created and deleted. Each group is recorded before it
+is sent, and its idempotency key is derived from the record. A client that resumes the rollback therefore learns the
+outcome of an interrupted group without executing it again. An undo is another rollback in groups, with its own record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from datetime import datetime
+from hashlib import sha256
+from itertools import pairwise
+from math import ceil
+from typing import Final, Protocol
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood.answers import Happening, RollbackProgress, SpacesRolledBack
+from lastgood.errors import BadRequest, Conflict, Forbidden, LastgoodError, NotFound, Refused
+from lastgood.keys import Keys
+from lastgood.protocols import Client
+from lastgood.requests import GetTime, PostRollbacks, RollbackGroup
+from lastgood.rollbacks.progress import POLL_S, OnProgress, progress_of, send_rollback
+from lastgood.rollbacks.record import RECORDS_MAX, UNDO_PREFIX, Group, Record, Records
+from lastgood.rollbacks.totals import sum_results
+
+GROUPS_MAX: Final = 32  # each group, and its undo, uses two of the 256 bulk operations that the cluster remembers
+# The cluster keeps idempotency keys this long. After that, the same command probably refers to a new incident.
+RESUME_MS_MAX: Final = 3_600_000
+HISTORY_ROWS: Final = 1_000
+REASON_CHARS_MAX: Final = 960  # leaves space for the group's tag
+
+
+class GroupClient(Client, Protocol):
+    def idempotency_key(self) -> str: ...
+    def history(self, *, limit: int) -> Awaitable[list[Happening]]: ...
+
+
+def undoes_groups(request: PostRollbacks) -> bool:
+    return (request.to or "").startswith(UNDO_PREFIX)
+
+
+class GroupedRollback:
+    """One call. `typed_moment` is the moment as the caller gave it, which stays the same when a command is rerun."""
+
+    def __init__(
+        self,
+        store: GroupClient,
+        request: PostRollbacks,
+        typed_moment: str,
+        group_size: int | None,
+        on_progress: OnProgress | None,
+    ) -> None:
+        if group_size is not None and (type(group_size) is not int or group_size < 1):
+            raise ValueError(f"group_size is {group_size!r}, but must be an integer of at least 1")
+        self._store = store
+        self._request = request
+        self._group_size = group_size
+        self._on_progress = on_progress
+        self._records = Records(Keys(store))
+        command = (replace(request, at=UNSET, idempotency_key=None), typed_moment)
+        self._digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
+        self._inapplicable: list[NotFound] = []  # from groups in which no space has the requested path
+
+    async def run(self) -> SpacesRolledBack:
+        record = await self._resume_or_start()
+        resumed_groups = record.groups[: record.completed]
+        is_interrupted = record.is_in_flight or record.refusals > 0
+        results = []
+        while record.completed < len(record.groups):
+            try:
+                results.append(await self._run_next_group(record, is_interrupted=is_interrupted))
+            except LastgoodError as error:
+                await self._note_failure(record, error)
+                raise
+            is_interrupted = False
+        await (self._save(record) if record.has_changes else self._discard(record))
+        if len(self._inapplicable) == len(record.groups):
+            raise self._inapplicable[0]
+        total = sum_results([*results, *map(self._recorded_result, resumed_groups)])
+        return replace(
+            total,
+            undo=record.undo_label if record.has_changes else None,
+            epoch=None,
+            to=self._request.to or next((result.to for result in results if result.to), None),
+            took_ms=sum(result.took_ms or 0 for result in results) or None,
+            groups=len(record.groups),
+            notice=" ".join(filter(None, [_resume_notice(resumed_groups), total.notice or ""])) or UNSET,
+        )
+
+    async def _resume_or_start(self) -> Record:
+        request = self._request
+        now_ms = await self._now_ms()
+        records = await self._records.load() if undoes_groups(request) or not request.dry_run else []
+        for record in reversed(records):
+            is_unfinished = record.completed < len(record.groups) and not record.is_undone
+            if record.request_digest == self._digest and is_unfinished and now_ms - record.updated_ms < RESUME_MS_MAX:
+                await self._divide(record)
+                return record
+        groups = await self._groups_of_undo(records) if undoes_groups(request) else [Group()]
+        record_id = sha256(self._store.idempotency_key().encode()).hexdigest()[:8]
+        record = Record(1, record_id, self._digest, request.at or None, now_ms, now_ms, groups)
+        await self._divide(record)
+        for expired in records[: 1 - RECORDS_MAX]:
+            await self._discard(expired)
+        return record
+
+    async def _divide(self, record: Record) -> None:
+        """Divides the groups that have not been sent yet according to the group size."""
+        size = self._group_size
+        if size is None or size == record.group_size:
+            return
+        names = self._request.names or [space.name async for space in self._store.spaces(self._request.prefix)]
+        names = sorted({name for name in names if name.startswith(self._request.prefix or "")})
+        sent_count = record.completed + record.is_in_flight
+        unsent = record.groups[sent_count:]
+        if unsent and not undoes_groups(self._request):
+            unsent = [Group(after=unsent[0].after)]
+        members = [list(filter(RollbackGroup(group.after, group.until).contains, names)) for group in unsent]
+
+        def count_groups(size: int) -> int:
+            return sent_count + sum(max(1, ceil(len(group_names) / size)) for group_names in members)
+
+        if count_groups(size) > GROUPS_MAX:
+            sufficient = next(larger for larger in range(size, len(names) + 1) if count_groups(larger) <= GROUPS_MAX)
+            raise BadRequest(
+                f"a group size of {size} divides {len(names)} spaces into {count_groups(size)} groups, but the limit "
+                f"is {GROUPS_MAX}; use a group size of at least {sufficient}"
+            )
+        record.group_size = size
+        record.groups[sent_count:] = [
+            Group(after, until, group.to)
+            for group, group_names in zip(unsent, members, strict=True)
+            for after, until in pairwise([group.after, *group_names[size - 1 : -1 : size], group.until])
+        ]
+
+    async def _groups_of_undo(self, records: list[Record]) -> list[Group]:
+        label = self._request.to
+        original = next((record for record in records if record.undo_label == label), None)
+        if original is None:
+            raise NotFound(f"there is no rollback {label}; only the newest {RECORDS_MAX} are recorded")
+        if original.is_in_flight:
+            while await progress_of(self._store, original.next_key) is not None:
+                await asyncio.sleep(POLL_S)
+            try:
+                original.groups[original.completed].undo = await self._labels_in_history(original)
+            except Forbidden:
+                raise Conflict(f"{label} was interrupted; complete it first, or use an unrestricted token") from None
+        original.is_in_flight = False
+        original.is_undone = True
+        await self._save(original)  # if a client is still running it, either that client or this one gets a conflict
+        groups = [
+            Group(group.after, group.until, undo, is_whole_label=True)
+            for group in reversed(original.groups)
+            for undo in reversed(group.undo)
+        ]
+        if not groups:
+            raise NotFound(f"the rollback {label} changed nothing, so there is nothing to undo")
+        return groups
+
+    async def _labels_in_history(self, record: Record) -> list[str]:
+        """Returns the undo labels of the group that was in flight, oldest first."""
+        rows = await self._store.history(limit=HISTORY_ROWS)
+        return [row.undo for row in reversed(rows) if row.undo and record.next_tag in (row.reason or "")]
+
+    async def _note_fleet_attempts(self, record: Record) -> None:
+        """In a fleet, an attempt that failed or was interrupted may have rolled back some clusters."""
+        with suppress(Forbidden):  # a limited token can neither read the history nor roll back a fleet
+            record.groups[record.completed].undo = await self._labels_in_history(record)
+
+    async def _run_next_group(self, record: Record, *, is_interrupted: bool) -> SpacesRolledBack:
+        group = record.groups[record.completed]
+
+        def report(progress: RollbackProgress) -> None:
+            if self._on_progress is not None:
+                self._on_progress(replace(progress, group=record.completed + 1, groups=len(record.groups)))
+
+        record.is_in_flight = True
+        await self._save(record)
+        report(RollbackProgress("waiting"))
+        try:
+            result = await send_rollback(self._store, self._request_for(record), report if self._on_progress else None)
+        except NotFound as error:
+            if group.to is not None or not error.extra.get("known"):
+                raise
+            self._inapplicable.append(error)
+            result = replace(self._recorded_result(group), without=[f"group {record.completed + 1}: {error.detail}"])
+        if is_interrupted:
+            await self._note_fleet_attempts(record)
+        if result.undo is not None and result.undo not in group.undo:
+            group.undo.append(result.undo)
+        group.counts = _counts(result)
+        record.completed += 1
+        record.is_in_flight = False
+        return result
+
+    def _request_for(self, record: Record) -> PostRollbacks:
+        group = record.groups[record.completed]
+        return replace(
+            self._request,
+            to=group.to or self._request.to,
+            at=record.at or UNSET,
+            group=UNSET if group.is_whole_label else RollbackGroup(group.after, group.until, record.started_ms),
+            reason=f"{(self._request.reason or '')[:REASON_CHARS_MAX]} {record.next_tag}".lstrip(),
+            idempotency_key=record.next_key,
+        )
+
+    async def _note_failure(self, record: Record, error: LastgoodError) -> None:
+        """Records a refusal, and adds to the error what has already been done."""
+        is_final = isinstance(error, Refused) and not error.retryable
+        if is_final:
+            record.is_in_flight = False
+            record.refusals += 1
+            with suppress(LastgoodError):  # the original error is more useful
+                await self._note_fleet_attempts(record)
+                await (self._save(record) if record.has_changes else self._discard(record))
+        if not self._request.dry_run and (record.has_changes or not is_final):
+            error.add_note(
+                f"This error concerns group {record.completed + 1} of {len(record.groups)}. Earlier groups remain "
+                f"rolled back.\nRepeat the command to continue, or undo it with:\n"
+                f"  lastgood rollback {record.undo_label}"
+            )
+
+    def _recorded_result(self, group: Group) -> SpacesRolledBack:
+        counts = group.counts
+        return SpacesRolledBack(
+            self._request.prefix,
+            changed=counts.get("changed", 0),
+            writes=counts.get("writes", 0),
+            made=0,
+            restored=0,
+            dry_run=self._request.dry_run,
+            seen=counts.get("seen", 0),
+            earlier=counts.get("earlier", UNSET),
+            incomplete=counts.get("incomplete", UNSET),
+            at_most=True if "at_most" in counts else UNSET,
+            authors_complete=False if "writes" in counts else UNSET,
+            one_sided_complete=False if "one_sided" in counts else UNSET,
+        )
+
+    async def _save(self, record: Record) -> None:
+        if not self._request.dry_run:
+            record.updated_ms = await self._now_ms()
+            await self._records.save(record)
+
+    async def _discard(self, record: Record) -> None:
+        if not self._request.dry_run:
+            await self._records.delete(record)
+
+    async def _now_ms(self) -> int:
+        cluster_time = await self._store.ask(GetTime())
+        return round(datetime.fromisoformat(cluster_time.at).timestamp() * 1000)
+
+
+def _counts(result: SpacesRolledBack) -> dict[str, int]:
+    counts = {name: getattr(result, name) for name in ("changed", "writes", "seen", "earlier", "incomplete", "at_most")}
+    counts["skipped"] = len(result.without or ())
+    counts["one_sided"] = bool(result.one_sided) or result.one_sided_complete is False
+    return {name: int(count) for name, count in counts.items() if count}
+
+
+def _resume_notice(resumed_groups: list[Group]) -> str:
+    if not resumed_groups:
+        return ""
+    notice = f"Resumed an interrupted rollback after group {len(resumed_groups)}."
+    if skipped := sum(group.counts.get("skipped", 0) for group in resumed_groups):
+        notice += f" Spaces that the earlier groups skipped, which are not listed here: {skipped}."
+    return notice

@@ -1,0 +1,49 @@
+"""Adds up the results of rollbacks of different spaces: those of groups, or of the clusters of a fleet."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood.answers import Overwritten, SpacesRolledBack
+
+OTHER_AUTHORS_MAX: Final = 1_000
+
+
+def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
+    """Fields that cannot be added up, such as `undo`, are those of the first result."""
+
+    def values(field: str) -> list[Any]:
+        return [value for result in results if (value := getattr(result, field)) is not UNSET]
+
+    totals: dict[str, Any] = {}
+    for field in ("changed", "writes", "made", "restored", "earlier", "seen", "incomplete"):
+        totals[field] = sum(values(field)) if values(field) else UNSET
+    for field in ("deleted", "spaces", "without", "writers", "one_sided"):
+        totals[field] = list(chain(*values(field))) if values(field) else UNSET
+    for field in ("at_most", "only", "one_sided_complete", "authors_complete"):
+        totals[field] = next(iter(values(field)), UNSET)
+    if totals["spaces"]:
+        totals["spaces"].sort(key=lambda row: row.space)
+    if totals["without"]:
+        totals["without"].sort(key=lambda line: line.partition(":")[0])
+    if totals["writers"]:
+        totals["writers"] = list({(writer.client, writer.address): writer for writer in totals["writers"]}.values())
+
+    changes_by_author = Counter[tuple[str | None, str | None]]()
+    for author in chain(*values("authors")):
+        changes_by_author[author.by, author.program] += author.count
+    totals["authors"] = [Overwritten(*author, count) for author, count in changes_by_author.most_common()] or UNSET
+    totals["other_authors"] = sorted(set(chain(*values("other_authors"))))[:OTHER_AUTHORS_MAX] or UNSET
+
+    unknown = [result.unknown_paths or [] for result in results if result.seen] or [[]]
+    totals["unknown_paths"] = [path for path in unknown[0] if all(path in paths for paths in unknown)] or UNSET
+    totals["missing"] = {cluster: why for missing in values("missing") for cluster, why in missing.items()} or UNSET
+    totals["notice"] = max(values("notice"), default=UNSET)  # the one with the latest time
+    totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
+    return replace(results[0], **totals)

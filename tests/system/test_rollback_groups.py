@@ -1,0 +1,166 @@
+"""Rollbacks in groups: their limits, resuming after an interruption, and the undo of all groups."""
+
+import asyncio
+import itertools
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+import lastgood
+from lastgood.rollbacks import groups
+from lastgood.rollbacks.record import Record
+from lastgood_server.tools.cli.main import cli
+
+pytestmark = pytest.mark.cluster
+PREFIXES = (f"game{number}-" for number in itertools.count())
+
+
+class Killed(BaseException):
+    pass
+
+
+class Game:
+    """Seven rooms, whose gold was 5 at `@good` and is now negative."""
+
+    def __init__(self, store):
+        self.store = store
+        self.prefix = next(PREFIXES)
+
+    async def save(self, numbers, **state):
+        for number in numbers:
+            room = await self.store.space(f"{self.prefix}{number}", create=True)
+            await room.load(default=None)
+            await room.save(state)
+
+    async def gold(self):
+        rooms = [await self.store.space(space.name) async for space in self.store.spaces(self.prefix)]
+        return [(await room.load()).get("gold") for room in rooms]
+
+    def roll_back(self, **options):
+        return self.store.rollback(self.prefix, **{"to": "@good", "only": "gold", "group_size": 2} | options)
+
+
+@pytest.fixture
+async def game(running):
+    async with lastgood.connect(running.endpoints, timeout_s=60) as store:
+        game = Game(store)
+        await game.save(range(7), gold=5)
+        await store.snapshot_many(prefix=game.prefix, label="good")
+        await game.save(range(7), gold=-1)
+        yield game
+
+
+async def interrupt(monkeypatch, rollback, *, is_sent):
+    """Ends a rollback at its second group, as a killed client would. Returns its undo label."""
+    send = groups.send_rollback
+    reasons = []
+
+    async def send_or_die(store, request, on_progress):
+        reasons.append(request.reason)
+        if len(reasons) == 1:
+            return await send(store, request, on_progress)
+        if is_sent:
+            await send(store, request, on_progress)
+        raise Killed
+
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(groups, "send_rollback", send_or_die)
+        await rollback
+    return reasons[0].split()[-1].rstrip("]")
+
+
+@pytest.mark.parametrize("options", [{}, {"to": None, "where": "gold < 0"}, {"only": None}])
+async def test_one_label_undoes_all_groups(game, options):
+    result = await game.roll_back(**options)
+    assert (result.groups, result.changed, result.seen, await game.gold()) == (4, 7, 7, [5] * 7)
+    undone = await game.store.rollback(to=result.undo)
+    assert (undone.changed, await game.gold()) == (7, [-1] * 7)
+    redone = await game.store.rollback(game.prefix, to=undone.undo, group_size=1)
+    assert (redone.groups, redone.changed, await game.gold()) == (7, 7, [5] * 7)
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+async def test_a_rerun_keeps_the_moment_and_the_changes_since_the_completed_groups(game, monkeypatch, is_sent):
+    await game.save(range(7), gold=6)
+    await asyncio.sleep(0.01)
+    moment = await game.store.moment_text("0s ago")
+    await asyncio.sleep(0.01)
+    await game.save(range(7), gold=-1)
+    with monkeypatch.context() as patch:
+        patch.setattr(lastgood.Store, "moment_text", lambda *args: asyncio.sleep(0, moment))
+        await interrupt(monkeypatch, game.roll_back(to="0s ago"), is_sent=is_sent)
+    await game.save([0, 2], gold=99)
+    await (await game.store.space(f"{game.prefix}6")).delete()
+
+    result = await game.roll_back(to="0s ago", group_size=1)
+    assert await game.gold() == [99, 6, 99 if is_sent else 6, 6, 6, 6]
+    assert (result.changed, result.without) == (6, [f"{game.prefix}6: it is deleted"])
+    assert "Resumed" in result.notice
+    await game.store.rollback(to=result.undo)
+    assert await game.gold() == [-1, -1, -1 if is_sent else 99, -1, -1, -1]
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+async def test_an_interrupted_rollback_can_be_undone_and_then_starts_again(game, monkeypatch, is_sent):
+    undo = await interrupt(monkeypatch, game.roll_back(), is_sent=is_sent)
+    assert (await game.store.rollback(to=undo)).changed == (4 if is_sent else 2)
+    assert await game.gold() == [-1] * 7
+    await game.roll_back()
+    assert await game.gold() == [5] * 7
+
+
+async def test_a_refused_group_is_reported_and_can_be_resumed(game):
+    update = await game.store.updates.open([f"{game.prefix}4"], label="v2", deadline_s=600)
+    with pytest.raises(lastgood.UpdateInProgress) as refused:
+        await game.roll_back()
+    assert "group 3 of 4" in refused.value.__notes__[0]
+    assert await game.gold() == [5] * 4 + [-1] * 3
+    await game.store.updates.confirm(update.id)
+    assert (await game.roll_back()).changed == 7
+
+
+async def test_a_label_that_is_reassigned_between_groups_is_refused(game, monkeypatch):
+    await interrupt(monkeypatch, game.roll_back(), is_sent=False)
+    await game.store.snapshot_many(prefix=game.prefix, label="good")
+    with pytest.raises(lastgood.Conflict, match="@good was reassigned"):
+        await game.roll_back()
+
+
+async def test_too_many_groups_are_rejected_in_advance(game):
+    await game.save(range(7, 65), gold=-1)
+    with pytest.raises(lastgood.BadRequest, match=r"65 spaces into 33 groups, but the limit is 32.*at least 3"):
+        await game.roll_back()
+    assert set(await game.gold()) == {-1}
+
+
+async def test_a_path_must_exist_in_some_group_but_not_in_each(game):
+    await game.save([0, 1], kind="lobby")
+    with pytest.raises(lastgood.NotFound, match="glod"):
+        await game.roll_back(to=None, where="glod < 0")
+    assert (await game.roll_back(to=None, where="gold < 0")).changed == 5
+
+
+async def test_the_command_shows_the_groups_and_prints_a_working_undo(game, running):
+    async def run(*words):
+        result = await asyncio.to_thread(CliRunner().invoke, cli, [*words, "--endpoints", running.endpoints[0]])
+        assert result.exit_code == 0, result.output
+        return result
+
+    command = ["rollback", "--prefix", game.prefix, "@good", "--only", "gold", "--group-size", "4"]
+    assert "7 of 7 spaces match" in (await run(*command, "--dry-run")).stdout
+    assert await game.gold() == [-1] * 7
+    result = await run(*command)
+    assert "group 2 of 2" in result.stderr
+    assert "gold rolled back in 7 spaces" in result.stdout
+    await run(*result.stdout.split("undo it: lastgood")[1].split())
+    assert await game.gold() == [-1] * 7
+
+
+def test_the_format_of_the_record_is_stable():
+    golden = (Path(__file__).parents[1] / "golden" / "sdk" / "rollback-groups.bin").read_bytes()
+    record = msgspec.json.decode(golden, type=Record)
+    assert msgspec.json.encode(record) == golden
+    assert record.next_key == "groups-5f1c09ab-2-0"
+    assert record.next_tag == "[group 2 of @before-rollback-groups-5f1c09ab]"

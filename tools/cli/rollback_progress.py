@@ -1,0 +1,42 @@
+"""Prints the progress of a long rollback on stderr."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+import click
+
+from lastgood import RollbackProgress
+
+FIRST_LINE_S: Final = 3.0
+INTERVAL_S: Final = 5.0
+PHASES: Final = {"searching": "searching", "catching_up": "catching up", "committing": "writes paused"}
+
+
+class ProgressLines:
+    """Prints a line when a group begins, and then at intervals."""
+
+    def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._clock_s = clock_s
+        self._due_s = clock_s() + FIRST_LINE_S
+        self._group = 0
+
+    def __call__(self, progress: RollbackProgress) -> None:
+        if progress.group and progress.group != self._group:
+            self._group = progress.group
+            line = f"group {progress.group} of {progress.groups}"
+        elif self._clock_s() >= self._due_s:
+            line = f"  {_describe(progress)}" if progress.group else _describe(progress)
+        else:
+            return
+        self._due_s = self._clock_s() + INTERVAL_S
+        click.echo(line, err=True)
+
+
+def _describe(progress: RollbackProgress) -> str:
+    if progress.phase == "waiting":
+        return "waiting for other rollbacks"
+    versions = f", {progress.versions:,} versions examined" if progress.versions else ""
+    return f"{PHASES[progress.phase]}: {progress.done:,} of {progress.total:,} spaces{versions}"
