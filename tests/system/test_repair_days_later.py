@@ -122,3 +122,31 @@ def test_thinned_steps_are_marked_or_skipped(started, python_with, tmp_path):
             output = user.run(*repair, "--steps", *options)
             assert "2 WITH MISSING STEPS" in output and "warning: STEPS ARE MISSING" in output
         assert all(store.space(name).load()["is_marked"] for name in sizes)
+
+
+def test_deleted_and_restored_rooms_are_repaired_from_thinned_history(started, python_with, tmp_path):
+    incident = Incident(started, python_with, tmp_path, {"archive_changes_ms": 1_000 * DAY_S})
+    sizes = {"room-recreated": 20_000, "room-restored": 20_000}
+    cases = {}
+
+    def is_thinned():
+        incident.skip(store, 60)
+        return store.space("room-restored").moment(f"lvc:{last_lvc}").tx_id is None
+
+    def collect(case):
+        return cases.setdefault(case["space"], case)["now"]
+
+    with incident.connect() as store:
+        incident.play(store, sizes)
+        last_lvc = store.space("room-restored").info().lvc
+        since = store.space("room-restored").moment("lvc:4").at
+        for name in sizes:
+            store.space(name).delete()
+        period = {"since": since, "until": incident.skip(store, 60)}
+        store.restore_space("room-restored")
+        store.space("room-recreated", create=True).save({"gold": 0})
+        incident.pass_weekend(store, sizes)
+        until(is_thinned, timeout_s=90)
+        result = store.repair("job", collect, prefix="room-", recreated_too=True, or_before=True, **period)
+    assert result.left == {}
+    assert cases["room-recreated"]["deleted"][0]["state"]["gold"] == cases["room-restored"]["after"]["gold"] == 832

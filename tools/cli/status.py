@@ -47,7 +47,7 @@ REASONS: Final = {
     "max_age": "older history is erased (archive_age_ms_max)",
     "upgrade": "an earlier release did not record it",
     "no_spare_space": "no space for more (archive_bytes)",
-    "clock": "it expired while the clocks were ahead",
+    "clock": "expired while the clocks were ahead",
     "thinned": "thinned earlier, or by another member",
     "unavailable": "the archive is unavailable",
 }

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
 from typing import Final, NamedTuple, Protocol, TypeAlias
@@ -109,8 +109,10 @@ class FixedMoment:
                 return await self.taken.version(space, info, or_before=or_before, was_shared=was_shared)
             raise
         except OutsideWindow as error:
-            if is_newer:  # version numbers would refer to the wrong space, so there is no nearest state to use
-                return Version(0, 1, predecessor_at=self.text)
+            if is_newer:  # version numbers would refer to the wrong space, so only another time can help
+                has_earlier = or_before and error.before_lvc is not None
+                earlier = await self._earlier_predecessor(space) if has_earlier else None
+                return earlier or Version(0, 1, predecessor_at=self.text)
             if error.before_lvc is None:
                 raise
             if not or_before:
@@ -119,6 +121,20 @@ class FixedMoment:
                 return await own_version(space, info, self.time, or_before=True)
             return (await Version.read(space, f"lvc:{error.before_lvc}"))._replace(is_approximate=True)
         return Version(found.lvc, found.size, snapshot=found.snapshot, made=found.at)
+
+    async def _earlier_predecessor(self, space: RepairHandle) -> Version | None:
+        """Thinning retains the state at the beginning of each minute, hour or day."""
+        if self.time is None:
+            return None
+        minute = self.time.astimezone(UTC).replace(second=0, microsecond=0)
+        for time in (minute, minute.replace(minute=0), minute.replace(hour=0, minute=0)):
+            try:
+                return (await Version.read(space, time.isoformat(), is_newer=True))._replace(is_approximate=True)
+            except NotFound:  # the nearest earlier state is the empty one with which it was created
+                return Version(0, 0, predecessor_at=self.text, is_approximate=True)
+            except OutsideWindow:
+                continue
+        return None
 
     async def lacks(self, space: RepairHandle, info: SpaceInfo) -> bool:
         """Returns whether a space is known not to have had its name at this time."""
