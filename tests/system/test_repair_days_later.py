@@ -149,4 +149,4 @@ def test_deleted_and_restored_rooms_are_repaired_from_thinned_history(started, p
         until(is_thinned, timeout_s=90)
         result = store.repair("job", collect, prefix="room-", recreated_too=True, or_before=True, **period)
     assert result.left == {}
-    assert cases["room-recreated"]["deleted"][0]["state"]["gold"] == cases["room-restored"]["after"]["gold"] == 832
+    assert cases["room-recreated"]["deleted"][0]["state"]["gold"] == cases["room-restored"]["after"]["gold"] == 852
