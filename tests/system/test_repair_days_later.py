@@ -71,7 +71,7 @@ class Incident:
             for name in names:
                 room = store.space(name)
                 room.change(lambda state: state.update(gold=state["gold"] + 1))
-                room.load(at="lvc:1")  # ends the archive's period
+                room.read(at_lvc=room.info().lvc - 1)  # archives this change before the clock moves again
         self.skip(store, 120)
 
 
