@@ -13,6 +13,7 @@ import gc
 import os
 import random
 import time
+from contextlib import AsyncExitStack
 from itertools import count
 from typing import Any
 
@@ -146,7 +147,12 @@ async def _roll_back(
 
 
 async def _run(report: Report, endpoints: list[str], given: argparse.Namespace) -> None:
-    stores = [lastgood.connect(endpoints, timeout_s=60) for _ in range(CONNECTIONS + 1)]
+    async with AsyncExitStack() as stack:
+        connections = (lastgood.connect(endpoints, timeout_s=60) for _ in range(CONNECTIONS + 1))
+        await _incident(report, [await stack.enter_async_context(store) for store in connections], given)
+
+
+async def _incident(report: Report, stores: list[lastgood.Store], given: argparse.Namespace) -> None:
     operator = stores[-1]
     service = Service(given.interval)
 
@@ -176,8 +182,6 @@ async def _run(report: Report, endpoints: list[str], given: argparse.Namespace) 
         for task in traffic:
             task.cancel()
     report.note(f"all values of {given.rooms} rooms were verified after each rollback")
-    for store in stores:
-        await store.close()
 
 
 def main(arguments: list[str]) -> int:
