@@ -36,6 +36,7 @@ class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):
     """The process that keeps an update open. The update is aborted after `lost_s` without a heartbeat.
 
     The process sends heartbeats with `POST …/hold`, or keeps a stream open with the header `Lastgood-Holder: <id>`.
+    After a node failure or a leader change, it gets another 15 s to reach a working node.
 
     id: Name of the process. Use a new random one at each start.
     lost_s: Seconds without a heartbeat after which the update is rolled back.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -23,7 +24,7 @@ class Line:
 @pytest.mark.parametrize("ends", ["before it is asked", "while it is asked", None])
 async def test_a_connection_that_ends_meanwhile_is_no_fault_of_the_node(ends):
     updates = [SimpleNamespace(id=at, holder=HolderRecord(name, 1000)) for at, name in enumerate("abb", 1)]
-    lines = HolderConnections("n1", lambda: updates)
+    lines = HolderConnections("n1", lambda: updates, time.monotonic)
     drop = lines.add("a", Line(True))
     lines.add("b", Line(False))
     lines.add("b", Line(True))
