@@ -14,7 +14,7 @@ import pytest
 import lastgood
 from lastgood.repair import races
 from lastgood.repair.window import Window
-from lastgood.requests import CreateSnapshots, PauseWrites
+from lastgood.requests import CreateSnapshots, GetData, PauseWrites
 from tests.system.repair_scene import COUNTING, Scene, less
 from tests.system.users import User
 
@@ -247,6 +247,23 @@ async def test_the_last_state_of_each_room_deleted_in_the_period_is_passed(store
         assert [deleted["state"]["gold"] for deleted in cases[name]["deleted"]] == [100, 7]
     await scene.repair(lambda case: case["deleted"][0]["state"], recreated_too=True)
     assert await scene.rooms[0].load() == {"gold": 100, "tags": {"old"}}
+
+
+async def test_a_save_in_the_millisecond_of_the_deletion_is_passed(store):
+    scene = await Scene(store).begin(8)
+    await scene.rooms[0].save({"gold": 100, "chat": 15 * LARGE})  # is read in several pieces
+
+    async def save_and_delete(room):
+        state = await room.load() | {"gold": 101}
+        saved, _ = await asyncio.gather(room.save(state), room.delete(), return_exceptions=True)
+        await (await store.space(room.name, create=True)).save({"gold": 0})
+        return 100 if isinstance(saved, lastgood.NotFound) else 101
+
+    golds = await asyncio.gather(*map(save_and_delete, scene.rooms))
+    cases = await cases_of(scene, recreated_too=True, until=None)
+    assert [cases[name]["deleted"][0]["state"]["gold"] for name in scene.names] == golds
+    with pytest.raises(lastgood.NotFound, match="no deleted space"):
+        await store.ask(GetData(space=scene.names[0], at=f"deleted:{scene.rooms[1].uid}"))
 
 
 @pytest.mark.slow
