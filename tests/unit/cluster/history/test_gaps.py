@@ -11,6 +11,7 @@ from lastgood_server.cluster.history import messages
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.levels import LEVEL
 from tests.unit.cluster.history.members import (
     COMPLETE,
     DAY_S,
@@ -55,7 +56,7 @@ async def test_gap_is_read_from_another_member_and_refused_without_one(cluster_o
 
 
 @pytest.mark.promise(of="history")
-@pytest.mark.parametrize("level", [6, 7])
+@pytest.mark.parametrize("level", [6, LEVEL])
 async def test_history_survives_the_replacement_of_all_members(cluster_of, level):
     members = cluster_of(ROOMS | WORLD, level=level)
     await members.play(6, seconds=25)

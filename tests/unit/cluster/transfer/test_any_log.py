@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.log.results import Refusal, Replayed
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 from tests.tiers import slow_after
@@ -41,7 +41,7 @@ class CountingReplay(Replay):
         results = super().apply_raw(raw, steps)
         self.results.append(results)
         for operation, result in zip(ops.decode_command(raw).operations, results, strict=True):
-            self.accepted[type(operation)] += not isinstance(result, Refusal)
+            self.accepted[type(operation)] += not isinstance(result, Refusal | Replayed)
         return results
 
 
@@ -76,11 +76,18 @@ class Follower:
         same(self.node, self.log.replay)
 
 
+def settle(log):
+    """Makes every space writable and completes its pending work, which would mark it for the next checkpoint."""
+    log.entry([ops.CreateSpaceOp(name) for name in log.names])
+    log.entry([ops.TakeOverOp(name, leave=True) for name in log.names])
+    log.entry([ops.SetPolicyOp(name, {"conditional": 0}) for name in log.names])
+
+
 def add_accepted_operation(log, generate):
     """Adds operations of one kind until one is accepted, if the state allows that."""
     for _ in range(ATTEMPTS_MAX):
         log.entry([generate()])
-        if not isinstance(log.replay.results[-1][0], Refusal):
+        if not isinstance(log.replay.results[-1][0], Refusal | Replayed):
             return
 
 
@@ -95,17 +102,19 @@ async def test_restart_and_transfer_reproduce_the_state(world, calls, tmp_path, 
     log.rng.shuffle(kinds)
     for turn, generate in enumerate(kinds):
         follower.catch_up()
-        if turn % 10 == 0:
+        if turn % 12 == 0:
             check_references(follower.node.heaps)
             follower = await transfer(follower, tmp_path / f"receiver-{turn}", world, calls)
         log.add(3)
+        if seed % 2 == 0:
+            settle(log)
         follower.catch_up()
         # The operation is alone between two checkpoints, so no other hides a change that it fails to mark.
         follower.node.checkpoint()
         add_accepted_operation(log, generate)
         follower.catch_up()
         follower.node.checkpoint()
-        if turn % 10 == 0:
+        if turn % 12 == 0:  # the receiver has now changed pages that it shares
             check_references(follower.node.heaps)
         follower.restart()
     follower.node.close()

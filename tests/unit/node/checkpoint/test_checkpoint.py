@@ -13,6 +13,7 @@ from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLE
 from lastgood_server.node.checkpoint.store import Ballast, CheckpointStore, NoRoom
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
+    JointTx,
     OpenSessionOp,
     PinSnapshotOp,
     RollbackOp,
@@ -504,3 +505,16 @@ def test_an_install_is_made_in_its_thread_and_only_swapped_on_the_loop(tmp_path,
     checkpointer.finish_install(run)
     assert len(made) == 30 and node.storage.base.index == len(log)
     same(node, source)
+
+
+@pytest.mark.parametrize("offset", [0, UNPACKED_OFFSET])
+def test_checkpoint_contains_every_part_of_an_atomic_save(tmp_path, offset):
+    names = ["seller", "buyer", "bank"]
+    node = DurableNode(str(tmp_path), [])
+    node.apply(*map(CreateSpaceOp, names), *[write(name, offset, b"old") for name in names], now_ms=1)
+    node.checkpoint()
+    node.apply(JointTx([write(name, offset, b"new") for name in names], "7" * 32), now_ms=2)
+    node.checkpoint()
+    node.close()
+    restarted = DurableNode(str(tmp_path), node.log)
+    assert [restarted.machine.read(name, offset, None).data for name in names] == [b"new"] * 3

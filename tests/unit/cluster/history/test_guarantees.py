@@ -1,0 +1,56 @@
+"""The archive retains each resolution for as long as docs/history.md says, and never stores a corrupt copy."""
+
+import pytest
+
+from lastgood_server.node.archive import run_copy
+from lastgood_server.node.archive.blocks import Encoded
+from lastgood_server.node.log.commands import Tx
+from tests.unit.cluster.history.members import DAY_S, ROOMS, WORLD, assert_has_everything
+
+pytestmark = pytest.mark.promise(of="history")
+
+
+@pytest.mark.parametrize(("resolution_s", "retention_days"), [(2, 1), (60, 7), (3_600, 30), (DAY_S, 365)])
+async def test_each_resolution_is_readable_until_the_end_of_its_retention(cluster_of, resolution_s, retention_days):
+    members = cluster_of(ROOMS | WORLD, count=1)
+    (member,) = members.all
+    started_ms = members.wall_ms
+
+    async def save_and_wait(seconds):
+        for name in members.sizes:
+            members.change(Tx(name, [(0, members.rng.randbytes(40))]))
+        await members.wait(1)
+        await members.wait(seconds)
+
+    last_moments_ms = []
+    for _ in range(5):
+        await save_and_wait(2 * resolution_s)
+        last_moments_ms.append(members.wall_ms - 500)
+    await save_and_wait(retention_days * DAY_S - (members.wall_ms - started_ms) // 1_000 - 600)
+    for _ in range(4):  # gives the archive time to thin its history
+        await save_and_wait(61)
+    for name in members.sizes:
+        for at_ms in last_moments_ms:
+            assert await member.has(name, at_ms), (name, at_ms - started_ms)
+
+
+@pytest.mark.parametrize("part", Encoded._fields)
+async def test_block_that_was_corrupted_before_it_was_sent_is_fetched_again(cluster_of, monkeypatch, part):
+    members = cluster_of({"room": 900}, count=2)
+    source, replaced = members.all
+    await members.play(3, seconds=61)
+    await replaced.replace()
+    parcel_for = run_copy.parcel_for
+
+    def corrupt_parcel_for(*arguments, **options):
+        parcel = parcel_for(*arguments, **options)
+        blocks = [(block._replace(**{part: getattr(block, part)[:-1]}), rows) for block, rows in parcel.blocks]
+        return parcel._replace(blocks=blocks)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(run_copy, "parcel_for", corrupt_parcel_for)
+        assert await members.fill() == ["complete", "waiting"]
+    await members.wait(600)
+    assert await members.fill() == ["complete", "complete"]
+    source.is_reachable = False
+    await assert_has_everything(members, replaced)
