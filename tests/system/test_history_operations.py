@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import lastgood
+from lastgood.repair.record import Repaired, line_of, unpack_states
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client
 from tests.system.users import User, metric
@@ -19,6 +20,7 @@ from tests.waiting import PATIENT, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 EMAIL = "ann.erased@example.org"
+ADD_GOLD = """while read -r line; do echo '{"space": "player-ann", "now": {"gold": 1}}'; done"""
 SETTINGS = PATIENT | {"journal_bytes_max": 256 << 10, "segment_bytes": 64 << 10, "checkpoint_bytes": 64 << 10}
 
 
@@ -89,6 +91,12 @@ def readable_versions(url: str, name: str) -> list[int]:
     return versions
 
 
+def has_email_in_record(record: bytes) -> bool:
+    """A repair record compresses its states, so a search of its bytes would not find the address."""
+    repairs = [line for line in map(line_of, record.splitlines()[1:]) if isinstance(line, Repaired)]
+    return any(EMAIL.encode() in state for line in repairs for state in unpack_states(line.states))
+
+
 def files_with_email(directory: Path | str) -> list[Path]:
     return [path for path in Path(directory).rglob("*") if path.is_file() and EMAIL.encode() in path.read_bytes()]
 
@@ -97,9 +105,12 @@ def test_erasure_procedure_makes_personal_data_unreadable(started, python_with, 
     short_week = python_with("import lastgood_server.node.state.registry as registry; registry.GONE_MS = 5_000")
     cluster = started(settings=SETTINGS | {"archive_age_ms_max": 10_000}, env=short_week)
     user, old = User(cluster, tmp_path), cluster.node("n1")
+    since = datetime.now(UTC).isoformat()
     scenery = {f"room-{size}": {"map": os.urandom(size // 2).hex()} for size in (1_000, 20_000, 400_000)}
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.space("player-ann", create=True).save({"email": EMAIL})
+        user.run("repair", "gold", "--prefix", "player-", "--since", since, "--run", ADD_GOLD)
+        assert has_email_in_record(store.space("repair.gold").read())
         for name, state in scenery.items():
             room = store.space(name, create=True)
             room.save(state | {"ann": EMAIL})
@@ -112,7 +123,11 @@ def test_erasure_procedure_makes_personal_data_unreadable(started, python_with, 
     set_aside.write_text(EMAIL)
 
     user.run("space", "delete", "player-ann")
-    user.run("backup", "delete", "backups", "player-ann")
+    for record in user.json("space", "list", "--prefix", "repair."):
+        assert '"space":"player-ann"' in user.run("read", record["name"])
+        user.run("space", "delete", record["name"])
+        user.run("backup", "delete", "backups", record["name"], "--recreated-too")
+    user.run("backup", "delete", "backups", "player-ann", "--recreated-too")
     with lastgood.sync.connect(cluster.endpoints) as store:
         for name, state in scenery.items():
             (room := store.space(name)).load()
@@ -135,7 +150,10 @@ def test_erasure_procedure_makes_personal_data_unreadable(started, python_with, 
 
     until(is_erased, lambda: str({name: readable_versions(old.http, name) for name in scenery}), timeout_s=120)
     until(lambda: not user.json("space", "list", "--deleted"))
-    user.run("space", "restore", "player-ann", code=1)
+    for name in ("player-ann", "repair.gold"):
+        user.run("space", "restore", name, code=1)
+        user.run("backup", "list", "backups", name, code=1)
+    assert user.names() == scenery.keys()
     for name, state in scenery.items():
         assert user.json("state", "show", name) == state | {"turn": 2}
 

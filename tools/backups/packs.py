@@ -3,6 +3,7 @@
     packs/<runs>/<id>-<number>.pack     backups of many small spaces; stored first and deleted last
     packs/<runs>/<id>-<number>.index    a copy of its beginning, so that either names what the other has lost
     packs/<runs>/<id>.json              which backups are deleted, but still in their packs
+    packs/<runs>-<day>/…                the same objects, for backups that were retired on that day (`retiring.py`)
 
 No object is changed, and there are no locks. A client deletes a pack only after it has itself copied what stays, under
 a name that sorts later. So whoever misses a pack lists again, and finds the copy.
@@ -77,6 +78,15 @@ class Index(NamedTuple):
 def is_thin(deleted_weight: int, whole_weight: int) -> bool:
     """Tells whether so much of a pack is deleted that the rest is worth copying."""
     return 2 * deleted_weight >= whole_weight
+
+
+def retired_folder(folder: str, at: datetime) -> str:
+    """Returns the folder for backups that are retired from `folder` at that time, which is in UTC."""
+    return f"{folder}-{at:%Y%m%d}"
+
+
+def is_retired(folder: str) -> bool:
+    return "-" in folder
 
 
 class Packs:
@@ -158,7 +168,8 @@ class Packs:
         return Index(pack, found[1], {place for place, bit in enumerate(f"{self._bits(pack):b}"[::-1]) if bit == "1"})
 
     def _cache(self, pack: str, raw: bytes) -> None:
-        if sum(map(len, self._cached.values())) < CACHED_BYTES_MAX:
+        # There is a retired folder for every day, so their caches would have no common limit.
+        if not is_retired(self.folder) and sum(map(len, self._cached.values())) < CACHED_BYTES_MAX:
             self._cached[pack] = raw
 
     async def _get(self, pack: str, suffix: str, decode: Callable[[bytes], T]) -> T | None:
@@ -294,7 +305,11 @@ class Packs:
         await writer.flush()
         await self.refresh()
         # The other client may have erased a space, which these copies would bring back.
-        for pack in sorted(sources) if sources <= self.names else writer.names:
+        await self.delete(sorted(sources) if sources <= self.names else writer.names)
+
+    async def delete(self, packs: Iterable[str]) -> None:
+        """Deletes packs whose remaining backups also exist elsewhere."""
+        for pack in packs:
             for file in (f"{pack}.index", f"{pack}.pack"):
                 await self.objects.delete(self.prefix + file)
                 self._files.pop(file, None)

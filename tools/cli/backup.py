@@ -24,8 +24,8 @@ from lastgood_server.tools.cli.backup_restore import Restoring
 from lastgood_server.tools.cli.backup_run import Chosen, Rules, Saving
 from lastgood_server.tools.cli.backup_verify import Verifying
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
-from lastgood_server.tools.cli.output import Output, announced, readable, size_text
-from lastgood_server.tools.cli.refs import EVERY, SPACE, TIME, Word
+from lastgood_server.tools.cli.output import Output, announced, readable, size_text, warn
+from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Word
 from lastgood_server.tools.cli.send import (
     CAUGHT,
     BucketOptions,
@@ -86,9 +86,16 @@ def backup() -> None:
 @click.option(
     "--keep-deleted",
     "keep_deleted_s",
-    type=EVERY,
+    type=AGE,
     default=None,
     help="Once a space has been deleted for this long, keep only its last backup.",
+)
+@click.option(
+    "--purge-deleted",
+    "purge_deleted_s",
+    type=AGE,
+    default=None,
+    help="Once a space has been deleted for this long, delete all its backups, including the last.",
 )
 @codec_option
 @bucket_options
@@ -102,6 +109,7 @@ def run(
     full_every: int,
     full: bool,
     keep_deleted_s: int | None,
+    purge_deleted_s: int | None,
     codec: str,
     bucket: BucketOptions,
     **keep: int,
@@ -115,7 +123,7 @@ def run(
         raise click.UsageError("specify space names or --prefix ('' for all spaces)")
     what = Chosen(spaces, prefix)
     kept = Keep(**{name.removeprefix("keep_"): many for name, many in keep.items()})
-    rules = Rules(kept, 1 if full else full_every, keep_deleted_s, full)
+    rules = Rules(kept, 1 if full else full_every, keep_deleted_s, purge_deleted_s, full)
     begun = False
     while True:
         started = time.monotonic()
@@ -226,16 +234,37 @@ def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("ref", metavar="SPACE[@BACKUP]", type=REF)
 @click.option("--recreated-too", is_flag=True, help="Delete the backups of every space that has had this name.")
+@click.option(
+    "--cluster", default=None, metavar="ID", help="Delete only the backups of the cluster with this name or key."
+)
 @bucket_options
 @json_option
-def delete(place: str, ref: tuple[str, str | None], recreated_too: bool, bucket: BucketOptions, as_json: bool) -> None:
+def delete(
+    place: str,
+    ref: tuple[str, str | None],
+    recreated_too: bool,
+    cluster: str | None,
+    bucket: BucketOptions,
+    as_json: bool,
+) -> None:
     """Delete one backup, or all backups of a space, including the last. Does not require a cluster.
 
     A backup that other backups depend on is not deleted. Other spaces in the same run are not affected.
     """
-    gone = _local(
-        place, bucket, lambda repository: deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too)
-    )
+    if cluster == "":
+        raise click.UsageError("--cluster is empty; specify the name or key of a cluster")
+
+    async def work(repository: Repository) -> list[str]:
+        space, identity = ref
+        deleted = await deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too, cluster=cluster)
+        if cluster is not None and identity is None:
+            for owner in dict.fromkeys(other.owner for other in (await repository.whole_shelf(space)).backups):
+                source = f"cluster {owner}" if owner else "a release before 0.5.0"
+                option = f"with --cluster {owner.folder}" if owner else "without --cluster"
+                warn(f"{space} still has backups from {source}; to delete them, repeat the command {option}")
+        return deleted
+
+    gone = _local(place, bucket, work)
     Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import aclosing, nullcontext
 from datetime import datetime
 
@@ -17,7 +17,7 @@ from lastgood.files import in_parallel
 from lastgood_server.tools.backups import keys, runs
 from lastgood_server.tools.backups.begin import has_state_of, living, owner_of
 from lastgood_server.tools.backups.cut import AT_ONCE
-from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Packed
+from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Owner, Packed
 from lastgood_server.tools.backups.keys import KeysBackup
 from lastgood_server.tools.backups.make import restore as bring_back
 from lastgood_server.tools.backups.pack_format import Item
@@ -27,7 +27,7 @@ from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.unpacking import SMALL_AT_ONCE, Unpacking, content_of
 from lastgood_server.tools.cli.backup_report import LARGE_AT_ONCE, LARGE_BYTES, Report
 from lastgood_server.tools.cli.client import Client, Failure
-from lastgood_server.tools.cli.output import paced, size_text
+from lastgood_server.tools.cli.output import paced, size_text, warn
 from lastgood_server.tools.cli.send import (
     made_of,
     way_back,
@@ -59,11 +59,18 @@ class Restoring:
         self._name, self._replace, self._drill = name, replace, drill
         self.report = Report(client.out)
         self._there: dict[Origin, int] = {}  # LVCs of the spaces that the cluster has
+        self._has_restored = False
 
     async def one(self, store: lastgood.Store, repository: Repository, ref: tuple[str, str | None]) -> None:
         """Restores one backup of a space, by default the newest."""
         last = await runs.last_runs(repository) if ref[1] is None else []
         found = await repository.backup(*ref, await living(store, ref[0]), owner=await owner_of(store), runs=last)
+        for run in last:
+            if found.owner and found.owner.is_namesake_of(run.owner) and (held := run.spaces.get(found.space)):
+                warn(
+                    f"using the backup of cluster {found.owner}; to restore that of cluster {run.owner} instead, "
+                    f"specify {found.space}@{held.backup}"
+                )
         if isinstance(found, Packed):
             async with aclosing(Unpacking(store, replace=self._replace, drill=self._drill)) as unpacking:
                 content = await content_of(repository, found)
@@ -75,7 +82,8 @@ class Restoring:
     async def all(self, store: lastgood.Store, repository: Repository, prefix: str | None) -> None:
         """Restores the spaces of one run; without a prefix its keys too."""
         owner = await owner_of(store)
-        chosen, run, elsewhere = await runs.consistent(repository, prefix or "", self._cluster, owner, self.at)
+        moment = await runs.consistent(repository, prefix or "", self._cluster, owner, self.at)
+        chosen, run, elsewhere, _ = moment
         found: dict[str, Backup] = {}
         saved: KeysBackup | None = None
 
@@ -116,6 +124,28 @@ class Restoring:
             await self._bring_keys(store, repository, saved, "")
         elif run and run.keys is UNSET and prefix is None and any(map(run.owner.has, await keys.owners(repository))):
             click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
+        if run is not None:
+            self._warn_of_other_clusters(run.owner, (other.owner for other in moment.foreign))
+        self._fail_if_reinstalled(moment, prefix or "")
+
+    def _warn_of_other_clusters(self, chosen: Owner, owners: Iterable[Owner]) -> None:
+        others = sorted({owner for owner in owners if not chosen.has(owner)})
+        if others and self._cluster is None:
+            warn(
+                f"selected the backups of cluster {chosen}, but {self._place} also has backups of "
+                f"{', '.join(map(str, others))}; use --cluster to select another cluster"
+            )
+
+    def _fail_if_reinstalled(self, moment: runs.OneMoment, prefix: str) -> None:
+        """Fails a restore that had no effect because a new cluster was backed up before the lost one was restored."""
+        if self._cluster is not None or self._has_restored:
+            return
+        if (lost := runs.unrestored_predecessor(moment, prefix, self._there)) is not None:
+            raise NoBackup(
+                "no space was restored from this cluster's own backups. An earlier cluster that was also named "
+                f"{lost.cluster} has backups of spaces that are missing here; to restore them, add "
+                f"--cluster {lost.owner.folder}"
+            )
 
     async def _read(self, packs: Packs, ids: dict[str, str]) -> AsyncIterator[list[Item]]:
         """Yields these backups. Reports those that can't be read, and removes them from `ids`."""
@@ -168,6 +198,7 @@ class Restoring:
     async def keys(self, store: lastgood.Store, repository: Repository, below: str) -> None:
         """Restores the newest keys of one cluster below a prefix."""
         owner = await runs.whose_keys(repository, self._cluster, await owner_of(store))
+        self._warn_of_other_clusters(owner, await keys.owners(repository))
         saved = await keys.newest(repository, owner, self.at)
         if saved is None:
             when = " from before that time" if self.at else ""
@@ -176,6 +207,7 @@ class Restoring:
 
     async def _bring_keys(self, store: lastgood.Store, repository: Repository, saved: KeysBackup, below: str) -> None:
         done = await keys.restore(store, repository, saved, below, replace=self._replace, drill=self._drill)
+        self._has_restored |= done.written > 0
         text = f"{'drill: would restore' if self._drill else 'restored'} {done.written} keys (backup {saved.id})"
         told = {"backup": saved.id, "keys": done.written, "differ": done.differ, "drill": self._drill}
         self._out.line(told, text)
@@ -195,6 +227,7 @@ class Restoring:
     async def _tell(self, one: Backup, restoring: Awaitable[tuple[lastgood.Snapshot, Received | None]]) -> None:
         started = time.monotonic()
         whole, received = await restoring
+        self._has_restored = True
         done = {
             "backup": one.id,
             **made_of(received),

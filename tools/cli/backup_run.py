@@ -15,7 +15,7 @@ import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups import deleting, keys, runs
+from lastgood_server.tools.backups import deleting, keys, retiring, runs
 from lastgood_server.tools.backups.begin import Begun, Made, begin, now_utc, owner_of
 from lastgood_server.tools.backups.cut import AT_ONCE, Cutter
 from lastgood_server.tools.backups.documents import Backup, Owner, Packed, Run
@@ -56,6 +56,7 @@ class Rules(NamedTuple):
     keep: Keep
     full_every: int
     keep_deleted_s: int | None
+    purge_deleted_s: int | None
     anew: bool
 
 
@@ -104,12 +105,17 @@ class Saving:
         packs = await repository.packs(scope.folder)
         pruning = Pruning(repository, packs, scope.cluster, rules.keep, backups)
         await pruning.point(due)
+        retire_before = ""
         if not self.report.failed:
             await self._note(repository, scope, last, backups, infos, saved)
+            retire_before = "" if last is None else last.id
+            await self._expire(repository, scope, backups)
         del done, infos, last  # the rules need their memory
         if rules.keep.everything and not rules_changed:  # only leftovers are removed, and histories are long
             due = {name for name in due if backups[name].base is None}
-        await self._prune(pruning, due)
+        await self._prune(pruning, due, retire_before)
+        if rules.anew:
+            await retiring.repair_indexes(repository, scope.folder)
         for damage in packs.damaged.values():
             click.echo(readable(f"warning: {damage}; this run does not need it"), err=True)
         await self._prune_keys(repository, saved, pruning.named, rules_changed=rules_changed)
@@ -237,16 +243,21 @@ class Saving:
         if last is not None:
             await deleting.note_deleted_spaces(repository, scope, last, backups, now_utc())
         await runs.note_run(repository, scope, last, backups, infos, self._rules.keep, now_utc(), saved)
-        if (keep_s := self._rules.keep_deleted_s) is not None:
-            async for name, ids in deleting.expire(repository, scope, backups, keep_s, now_utc()):
-                text = f"{name} no longer exists: deleted {len(ids)}, kept the last"
+
+    async def _expire(self, repository: Repository, scope: Scope, backups: dict[str, Backup]) -> None:
+        """Applies --purge-deleted and --keep-deleted."""
+        for period_s, purge in ((self._rules.purge_deleted_s, True), (self._rules.keep_deleted_s, False)):
+            if period_s is None:
+                continue
+            async for name, ids in deleting.Expiry(repository, scope, backups, period_s, now_utc(), purge=purge).run():
+                text = f"{name} no longer exists: deleted {len(ids)}{'' if purge else ', kept the last'}"
                 self.report.line({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
 
-    async def _prune(self, pruning: Pruning, due: set[str]) -> None:
+    async def _prune(self, pruning: Pruning, due: set[str], retire_before: str) -> None:
         """Deletes old backups that no run names, by the rules. An error here does not affect the new backups."""
         packed: dict[str, list[str]] = {}
         with self.report.telling("packs"):
-            packed = await pruning.of_packs(due, now_utc())
+            packed = await pruning.of_packs(due, now_utc(), retire_before=retire_before)
 
         async def prune(name: str) -> None:
             gone = packed.get(name, [])

@@ -39,7 +39,7 @@ class Verifying:
         if not isinstance(named, Packed):
             for name in [space] if space else await repository.spaces():
                 await self._check_space(repository, name, named)
-        for packs in await repository.all_packs():
+        async for packs in repository.walk_packs():
             await self._check_packs(packs, space, identity)
         if ref is None:
             damaged_keys = set()

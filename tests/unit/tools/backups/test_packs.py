@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 from msgspec.structs import asdict, replace
 
+from lastgood_server.tools.backups.deleting import delete
 from lastgood_server.tools.backups.documents import Packed
 from lastgood_server.tools.backups.pack_format import Content, decode_pack, encode_pack, seal_section
 from lastgood_server.tools.backups.packs import Packs
+from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.retiring import retire
+from lastgood_server.tools.backups.unpacking import content_of
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+from tests.tiers import slow_after
 from tests.unit.tools.streams.stored import NOW, Killed, Memory, backup, identity
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams" / "pack.bin"
@@ -85,3 +91,57 @@ async def race(seed):
 async def test_clients_that_join_erase_read_and_die_at_once_lose_nothing():
     for seed in range(300):
         await race(seed)
+
+
+async def retire_concurrently(seed):
+    rng = random.Random(seed)
+    objects = {}
+    may_be_killed = seed % 2
+    for number in (1, 2):
+        items = [item(space, number) for space in ("open", "closed", "erased")]
+        await Packs(Memory(objects, rng), "runs").put(f"{identity(number)}-000000", items)
+
+    async def client(requests=10_000):
+        for _ in range(rng.randrange(150)):
+            await asyncio.sleep(0)
+        return Repository(Memory(objects, rng, requests))
+
+    async def run(now):
+        repository = await client(rng.randrange(30) if may_be_killed else 10_000)
+        with suppress(Killed):
+            packs = await repository.packs("runs")
+            sources = packs.names
+            await retire(repository, packs, sources, lambda backup: backup.space != "open", now)
+            await packs.repack(sources, lambda backup: False, now)
+
+    async def read(space):
+        repository = await client()
+        backups = (await repository.whole_shelf(space)).backups
+        contents = [await content_of(repository, backup) for backup in backups]
+        assert contents == [item(space, number)[1] for number in (1, 2)], f"seed {seed}"
+
+    async def erase():
+        await delete(await client(), "erased", None, NOW + timedelta(minutes=2))
+
+    await asyncio.gather(run(NOW), run(NOW + timedelta(minutes=1)), read("closed"), read("open"), erase())
+    await asyncio.gather(read("closed"), read("open"))
+    stored = {backup.space for name, raw in objects.items() if name.endswith(".pack") for backup, _ in decode_pack(raw)}
+    assert may_be_killed or "erased" not in stored, f"seed {seed}"
+
+
+@pytest.mark.parametrize("seed_count", slow_after(1, [40, 1_000]))
+async def test_retiring_neither_hides_a_backup_nor_brings_back_an_erased_one(seed_count):
+    for seed in range(seed_count):
+        await retire_concurrently(seed)
+
+
+async def test_pack_that_cannot_be_read_is_neither_replaced_nor_retired():
+    objects = {}
+    repository = Repository(Memory(objects, random.Random(0)))
+    packs = await repository.packs("runs")
+    await packs.put(f"{identity(1)}-000000", [item("a", 1), item("b", 1)])
+    objects[f"packs/runs/{identity(1)}-000000.pack"] += b"corrupt"
+    before = dict(objects)
+    await retire(repository, packs, packs.names, lambda backup: True, NOW)
+    await packs.repack(packs.names, lambda backup: False, NOW)
+    assert objects == before

@@ -11,6 +11,7 @@ from lastgood_server.tools.backups import runs
 from lastgood_server.tools.backups.documents import (
     VERSION,
     NoBackup,
+    Origin,
     Owner,
     Run,
     SeveralSpaces,
@@ -86,3 +87,26 @@ async def test_clusters_of_one_name_are_told_apart_by_their_keys() -> None:
     for asked in (None, "one"):
         with pytest.raises(SeveralSpaces, match=r"one \(k1\), one \(k3\)"):
             await consistent(repository, "", asked, NEW)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "existing", "created_hour", "is_reported"),
+    [
+        ("one", "x", 3, True),
+        ("one", "", 3, True),
+        ("two", "x", 3, False),
+        ("one", "x", 1, False),
+        ("one", "ab", 3, False),
+    ],
+    ids=["reinstalled", "still empty", "other name", "both were running", "already restored"],
+)
+async def test_only_an_unrestored_earlier_cluster_of_the_same_name_counts_as_lost(
+    cluster, existing, created_hour, is_reported
+) -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    await note(repository, cluster, "", 2, dict.fromkeys("abc", "old"), key="k9")
+    await note(repository, "one", "", 4, dict.fromkeys(existing, "new"), key="k1")
+    moment = await runs.consistent(repository, "", None, ONE)
+    spaces = [Origin(name, 1, at(created_hour).isoformat()) for name in existing]
+    assert [run.cluster_key for run in moment.foreign] == ["k9"]
+    assert (runs.unrestored_predecessor(moment, "", spaces) is not None) == is_reported

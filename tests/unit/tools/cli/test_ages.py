@@ -7,6 +7,8 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.refs import AGE, Duration
 
 COMMANDS = [
+    "backup run repo --keep-deleted",
+    "backup run repo --purge-deleted",
     "snapshot create room --ttl",
     "space create room --ttl",
     "space set room --ttl-s",
