@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -128,6 +129,23 @@ async def test_a_label_that_is_reassigned_between_groups_is_refused(game, monkey
         await game.roll_back()
 
 
+async def test_a_label_of_named_spaces_must_not_be_reassigned_either(game, monkeypatch):
+    names = [f"{game.prefix}{number}" for number in range(7)]
+    await game.store.snapshot_many(names, label="own")
+    await game.save(range(7), gold=-2)
+    await interrupt(monkeypatch, game.roll_back(to="@own"), is_sent=False)
+    await game.store.snapshot_many(names, label="own")
+    with pytest.raises(lastgood.Conflict, match="@own was reassigned"):
+        await game.roll_back(to="@own")
+
+
+async def test_a_named_room_that_was_closed_blocks_no_group(game):
+    names = [f"{game.prefix}{number}" for number in range(7)]
+    await (await game.store.space(names[1])).delete()
+    result = await game.roll_back(to=None, where="gold < 0", names=names)
+    assert (result.changed, result.without) == (6, [f"{names[1]}: there is no such space"])
+
+
 async def test_too_many_groups_are_rejected_in_advance(game):
     await game.save(range(7, 65), gold=-1)
     with pytest.raises(lastgood.BadRequest, match=r"65 spaces into 33 groups, but the limit is 32.*at least 3"):
@@ -156,6 +174,28 @@ async def test_the_command_shows_the_groups_and_prints_a_working_undo(game, runn
     assert "gold rolled back in 7 spaces" in result.stdout
     await run(*result.stdout.split("undo it: lastgood")[1].split())
     assert await game.gold() == [-1] * 7
+
+
+@pytest.mark.slow
+async def test_a_fleet_is_rolled_back_one_cluster_at_a_time(started, monkeypatch):
+    urls = [started().endpoints[0] for _ in "ab"]
+    await asyncio.to_thread(CliRunner().invoke, cli, ["fleet", "create", f"a={urls[0]}", f"b={urls[1]}"])
+    async with lastgood.connect(urls[0], timeout_s=60) as store:
+        game = Game(store)
+        await game.save(range(30), gold=5)
+        await store.snapshot_many(prefix=game.prefix, label="good")
+        await game.save(range(30), gold=-1)
+        with pytest.raises(lastgood.BadRequest, match="one of a, b with --cluster"):
+            await game.roll_back()
+        undos = {}
+        for cluster in (await store.fleet()).members.values():
+            roll_back = partial(cluster.rollback, game.prefix, to="@good", only="gold", group_size=4)
+            await cluster.rollback(to=await interrupt(monkeypatch, roll_back(), is_sent=True))
+            undos[cluster] = (await roll_back()).undo
+        assert await game.gold() == [5] * 30
+        for cluster, undo in undos.items():
+            await cluster.rollback(to=undo)
+        assert await game.gold() == [-1] * 30
 
 
 def test_the_format_of_the_record_is_stable():

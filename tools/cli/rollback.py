@@ -330,13 +330,13 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
     done = _run(client, work, "searching for matching spaces", dry_run=dry_run, has_groups=has_groups)
-    client.out.document(done, lambda: _tell_chosen(client.out, done, how))
+    client.out.document(done, lambda: _tell_chosen(client.out, done, how, client.cluster))
     if done.incomplete:
         click.echo(f"spaces skipped because their history has a gap: {done.incomplete:,}", err=True)
         raise click.exceptions.Exit(1)
 
 
-def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, Any]) -> None:
+def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, Any], cluster: str | None = None) -> None:
     """Prints the answer to a rollback of chosen spaces or parts."""
     spaces, without, only = done.spaces or [], done.without or [], done.only or how.get("only")
     count = f"{done.changed:,} space{'' if done.changed == 1 else 's'}"
@@ -372,7 +372,9 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         pause = f"{done.paused_ms / 1000:.2f} s"
         out.say(f"writes were paused for {f'at most {pause} in each group' if done.groups else pause}")
     if done.undo is not None:  # with --only it is right at every feature level
-        out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
+        options = f" --only {shell_word(only)}" if only else ""
+        options += f" --cluster {cluster}" if cluster and done.groups else ""
+        out.say(f"undo it: lastgood rollback {done.undo}{options}")
 
 
 def _tell_undone(out: Output, words: str, done: lastgood.RolledBack | lastgood.DryRun) -> None:

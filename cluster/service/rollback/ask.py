@@ -55,6 +55,13 @@ class Ask(NamedTuple):
     def is_in_group(self, space: str) -> bool:
         return self.args.group is UNSET or self.args.group.contains(space)
 
+    def check_label_time(self, assigned_ms: int) -> None:
+        """Raises ProblemError if the label may have referred to another moment in the earlier groups."""
+        group = self.args.group
+        if group is not UNSET and group.started_ms is not None and assigned_ms > group.started_ms and not self.is_undo:
+            detail = f"{self.to} was reassigned at {rfc3339(assigned_ms)}, after this rollback had started"
+            raise ProblemError("conflict", f"{detail}; undo the completed groups and specify a time instead")
+
     def switch(self, then: ops.PastMoment | None = None) -> ops.RollbackSpacesOp:
         """Makes the operation that rolls back everything below the prefix."""
         steps = conditions.steps(self.args.steps)
@@ -78,11 +85,8 @@ async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.Po
         raise ProblemError("bad_request", "specify a moment to roll back to, or a condition with where")
     if named:
         ask = ask._replace(moment=_settled(rollbacks, timeline, ask, await timeline.with_time(named[0])))
-    if args.group is not UNSET and args.group.started_ms is not None and ask.at_ms is None:
-        assigned_ms = rollbacks.time_of(ask.to, args.prefix)
-        if assigned_ms > args.group.started_ms:
-            detail = f"{ask.to} was reassigned at {rfc3339(assigned_ms)}, after this rollback had started"
-            raise ProblemError("conflict", f"{detail}; undo the completed groups and specify a time instead")
+    if args.group is not UNSET and ask.at_ms is None:
+        ask.check_label_time(rollbacks.time_of(ask.to, args.prefix))
     if ask.only is None and (only := rollbacks.part_undone(ask.to)) is not None:
         if args.fence is not None:
             raise ProblemError("bad_request", f"{ask.to} undoes a rollback of {only!r}, which takes no fence")

@@ -70,15 +70,13 @@ class GroupedRollback:
     async def run(self) -> SpacesRolledBack:
         record = await self._resume_or_start()
         resumed_groups = record.groups[: record.completed]
-        is_interrupted = record.is_in_flight or record.refusals > 0
         results = []
         while record.completed < len(record.groups):
             try:
-                results.append(await self._run_next_group(record, is_interrupted=is_interrupted))
+                results.append(await self._run_next_group(record))
             except LastgoodError as error:
                 await self._note_failure(record, error)
                 raise
-            is_interrupted = False
         await (self._save(record) if record.has_changes else self._discard(record))
         if len(self._inapplicable) == len(record.groups):
             raise self._inapplicable[0]
@@ -148,32 +146,27 @@ class GroupedRollback:
             while await progress_of(self._store, original.next_key) is not None:
                 await asyncio.sleep(POLL_S)
             try:
-                original.groups[original.completed].undo = await self._labels_in_history(original)
+                original.groups[original.completed].undo = await self._label_in_history(original)
             except Forbidden:
                 raise Conflict(f"{label} was interrupted; complete it first, or use an unrestricted token") from None
         original.is_in_flight = False
         original.is_undone = True
         await self._save(original)  # if a client is still running it, either that client or this one gets a conflict
         groups = [
-            Group(group.after, group.until, undo, is_whole_label=True)
+            Group(group.after, group.until, group.undo, is_whole_label=True)
             for group in reversed(original.groups)
-            for undo in reversed(group.undo)
+            if group.undo is not None
         ]
         if not groups:
             raise NotFound(f"the rollback {label} changed nothing, so there is nothing to undo")
         return groups
 
-    async def _labels_in_history(self, record: Record) -> list[str]:
-        """Returns the undo labels of the group that was in flight, oldest first."""
+    async def _label_in_history(self, record: Record) -> str | None:
+        """Returns the undo label of the group that was in flight, if it changed anything."""
         rows = await self._store.history(limit=HISTORY_ROWS)
-        return [row.undo for row in reversed(rows) if row.undo and record.next_tag in (row.reason or "")]
+        return next((row.undo for row in rows if record.next_tag in (row.reason or "")), None)
 
-    async def _note_fleet_attempts(self, record: Record) -> None:
-        """In a fleet, an attempt that failed or was interrupted may have rolled back some clusters."""
-        with suppress(Forbidden):  # a limited token can neither read the history nor roll back a fleet
-            record.groups[record.completed].undo = await self._labels_in_history(record)
-
-    async def _run_next_group(self, record: Record, *, is_interrupted: bool) -> SpacesRolledBack:
+    async def _run_next_group(self, record: Record) -> SpacesRolledBack:
         group = record.groups[record.completed]
 
         def report(progress: RollbackProgress) -> None:
@@ -190,10 +183,7 @@ class GroupedRollback:
                 raise
             self._inapplicable.append(error)
             result = replace(self._recorded_result(group), without=[f"group {record.completed + 1}: {error.detail}"])
-        if is_interrupted:
-            await self._note_fleet_attempts(record)
-        if result.undo is not None and result.undo not in group.undo:
-            group.undo.append(result.undo)
+        group.undo = result.undo
         group.counts = _counts(result)
         record.completed += 1
         record.is_in_flight = False
@@ -217,7 +207,6 @@ class GroupedRollback:
             record.is_in_flight = False
             record.refusals += 1
             with suppress(LastgoodError):  # the original error is more useful
-                await self._note_fleet_attempts(record)
                 await (self._save(record) if record.has_changes else self._discard(record))
         if not self._request.dry_run and (record.has_changes or not is_final):
             error.add_note(

@@ -28,7 +28,7 @@ class Group(Struct, omit_defaults=True):
     until: str | None = None
     to: str | None = None  # in an undo, the label that this group returns to
     is_whole_label: bool = False  # the label alone selects the spaces, so the request needs no range
-    undo: list[str] = []  # oldest first; a fleet rolls an interrupted group back a second time
+    undo: str | None = None
     counts: dict[str, int] = {}  # from the response
 
 
