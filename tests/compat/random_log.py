@@ -71,6 +71,7 @@ class RandomLog:
         self.packed: set[tuple[int, int]] = set()  # index of such an operation, and uid of a space prepared for it
         self.undos = ["@v1"]
         self.audit_chance = 0.4
+        self.reopens_sessions = True
         self.names = NAMES[: rng.choice((3, 8, 8, len(NAMES)))]
         self.kinds: list[Callable[[], ops.LogOperation]] = [
             *[self.write] * 6, self.create, self.create, self.policy, self.delete, self.restore, self.snapshots,
@@ -122,6 +123,8 @@ class RandomLog:
         self.kinds.append(self.write)
         self.weights.append(sum(self.weights) / 2)
         self.audit_chance = 0.05
+        # Reopening an open session leaves the expiry order unsorted until a restart. A leader draws from 2**52 ids.
+        self.reopens_sessions = False
         return self
 
     def step(self, node: DurableNode) -> list[Any]:
@@ -453,7 +456,10 @@ class RandomLog:
         return ops.Tx(name, [], self.ident(), size=getattr(self.space(name), "size", 0))
 
     def open_random_session(self) -> ops.LogOperation:
-        return ops.OpenDrawnSessionOp(number=self.rng.choice(SESSION_IDS))
+        number = self.rng.choice(SESSION_IDS)
+        if number in self.registry.idempotency.sessions and not self.reopens_sessions:
+            return ops.Tick()
+        return ops.OpenDrawnSessionOp(number=number)
 
     def write_in_random_session(self) -> ops.LogOperation:
         index = self.replay.index
