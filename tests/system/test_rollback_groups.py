@@ -95,10 +95,13 @@ async def test_a_rerun_keeps_the_moment_and_the_changes_since_the_completed_grou
     await game.save([0, 2], gold=99)
     await (await game.store.space(f"{game.prefix}6")).delete()
 
+    preview = await game.store.rollback_dry_run(game.prefix, to="0s ago", only="gold", group_size=1)
+    assert (preview.spaces[-1].changes[0].after, preview.undo) == (6, None)
+    assert preview.spaces[0].space == f"{game.prefix}2"
     result = await game.roll_back(to="0s ago", group_size=1)
     assert await game.gold() == [99, 6, 99 if is_sent else 6, 6, 6, 6]
     assert (result.changed, result.without) == (6, [f"{game.prefix}6: it is deleted"])
-    assert "Resumed" in result.notice
+    assert "resumes" in result.notice
     await game.store.rollback(to=result.undo)
     assert await game.gold() == [-1, -1, -1 if is_sent else 99, -1, -1, -1]
 

@@ -63,13 +63,14 @@ class GroupedRollback:
         self._group_size = group_size
         self._on_progress = on_progress
         self._records = Records(Keys(store))
-        command = (replace(request, at=UNSET, idempotency_key=None), typed_moment)
+        command = (replace(request, at=UNSET, idempotency_key=None, dry_run=False), typed_moment)
         self._digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
         self._inapplicable: list[NotFound] = []  # from groups in which no space has the requested path
 
     async def run(self) -> SpacesRolledBack:
         record = await self._resume_or_start()
         resumed_groups = record.groups[: record.completed]
+        notice = _resume_notice(record)
         results = []
         while record.completed < len(record.groups):
             try:
@@ -80,21 +81,23 @@ class GroupedRollback:
         await (self._save(record) if record.has_changes else self._discard(record))
         if len(self._inapplicable) == len(record.groups):
             raise self._inapplicable[0]
-        total = sum_results([*results, *map(self._recorded_result, resumed_groups)])
+        if not self._request.dry_run:
+            results += map(self._recorded_result, resumed_groups)
+        total = sum_results(results)
         return replace(
             total,
-            undo=record.undo_label if record.has_changes else None,
+            undo=record.undo_label if record.has_changes and not self._request.dry_run else None,
             epoch=None,
             to=self._request.to or next((result.to for result in results if result.to), None),
             took_ms=sum(result.took_ms or 0 for result in results) or None,
             groups=len(record.groups),
-            notice=" ".join(filter(None, [_resume_notice(resumed_groups), total.notice or ""])) or UNSET,
+            notice=" ".join(filter(None, [notice, total.notice or ""])) or UNSET,
         )
 
     async def _resume_or_start(self) -> Record:
         request = self._request
         now_ms = await self._now_ms()
-        records = await self._records.load() if undoes_groups(request) or not request.dry_run else []
+        records = await self._records.load()
         for record in reversed(records):
             is_unfinished = record.completed < len(record.groups) and not record.is_undone
             if record.request_digest == self._digest and is_unfinished and now_ms - record.updated_ms < RESUME_MS_MAX:
@@ -197,7 +200,7 @@ class GroupedRollback:
             at=record.at or UNSET,
             group=UNSET if group.is_whole_label else RollbackGroup(group.after, group.until, record.started_ms),
             reason=f"{(self._request.reason or '')[:REASON_CHARS_MAX]} {record.next_tag}".lstrip(),
-            idempotency_key=record.next_key,
+            idempotency_key=self._store.idempotency_key() if self._request.dry_run else record.next_key,
         )
 
     async def _note_failure(self, record: Record, error: LastgoodError) -> None:
@@ -253,10 +256,11 @@ def _counts(result: SpacesRolledBack) -> dict[str, int]:
     return {name: int(count) for name, count in counts.items() if count}
 
 
-def _resume_notice(resumed_groups: list[Group]) -> str:
-    if not resumed_groups:
+def _resume_notice(record: Record) -> str:
+    if not record.completed and not record.is_in_flight:
         return ""
-    notice = f"Resumed an interrupted rollback after group {len(resumed_groups)}."
-    if skipped := sum(group.counts.get("skipped", 0) for group in resumed_groups):
+    target = f" to {record.at.rpartition('=')[2]}" if record.at else ""
+    notice = f"This resumes an interrupted rollback{target} at group {record.completed + 1}."
+    if skipped := sum(group.counts.get("skipped", 0) for group in record.groups):
         notice += f" Spaces that the earlier groups skipped, which are not listed here: {skipped}."
     return notice

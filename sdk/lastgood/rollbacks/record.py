@@ -12,7 +12,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
-from lastgood.errors import Conflict
+from lastgood.errors import Conflict, Forbidden
 from lastgood.keys import Keys
 from lastgood.requests import KeyStep
 
@@ -76,8 +76,12 @@ class Records:
 
     async def load(self) -> list[Record]:
         """Returns all records, oldest first."""
+        try:
+            entries = (await self._keys.list(KEY_PREFIX)).entries
+        except Forbidden:
+            raise Forbidden(f"a rollback in groups needs a token with the key prefix {KEY_PREFIX}") from None
         records = []
-        for entry in (await self._keys.list(KEY_PREFIX)).entries:
+        for entry in entries:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # the application may have its own keys here
                 record = msgspec.json.decode(entry.value, type=Record)
                 self._indexes[record.id] = entry.modify_index
