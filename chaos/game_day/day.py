@@ -22,7 +22,7 @@ from lastgood_server.chaos.game_day.backups import RUNS_KEPT, Backups
 from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import Deploy, Record, Sighting
-from lastgood_server.chaos.game_day.traffic import BUSY, PREFIX, REQUEST_TIMEOUT_S, Traffic
+from lastgood_server.chaos.game_day.traffic import BUSY, PREFIX, REQUEST_TIMEOUT_S, TOURNAMENT, Traffic
 from lastgood_server.chaos.timeline import SERVICE
 from lastgood_server.chaos.verdict.judge import Finding, patiently
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
@@ -38,7 +38,7 @@ EVENTS_PER_ROUND: Final = {"partition": 1, "leader kill": 2, "kill of all": 1, "
 SAMPLES_MIN: Final = {
     replay.ONCE: (1_000, "acknowledged saves"),
     replay.TRADES: (50, "trades"),
-    replay.REMEDY["hp"]: (10, "rooms rolled back"),
+    replay.REMEDY["hp"]: (len(TOURNAMENT) + 10, "rooms rolled back"),
     replay.REMEDY["xp"]: (10, "rooms repaired"),
     replay.HISTORY: (3 * VERSIONS_PER_NODE, "versions with their authors"),
     replay.BACKUPS: (RUNS_KEPT + 1, "runs restored"),
@@ -54,7 +54,7 @@ async def game_day(arena: ArenaDrill) -> None:
             tokens.writelines(re.findall(r"^write .*\n", output, re.MULTILINE))
     await asyncio.sleep(2.0)  # the nodes reload their tokens within a second
     trust = replace(arena.cluster.trust(), token=(directory / "game.token").read_text(encoding="utf-8").strip())
-    async with JudgeClient(arena.door.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
+    async with JudgeClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
         record = Record()
         await GameDay(arena, operator, record, Traffic(arena, record, http, trust), http).run()
 
@@ -135,6 +135,8 @@ class GameDay:
             arena.say(f"deploying {deploy.program}, which corrupts {deploy.field}")
             self._record.deploys[deploy.program], self._traffic.faulty_program = deploy, deploy.program
             arena.timeline.begin("bad deploy", [SERVICE], deploy.program)
+            if deploy.field == "hp":
+                await self._traffic.corrupt_tournament(deploy.program)
             first_move = len(self._record.moves)
             await asyncio.sleep(DEPLOY_S)
             while len(self._record.moves) < first_move + 500:  # an outage may have stopped the game
@@ -154,7 +156,8 @@ class GameDay:
         arena.say(f"the {remedy} after {deploy.program} took {deploy.remedy_ended - deploy.remedy_began:.1f} s")
 
     async def _roll_back(self) -> None:
-        await self._as_operator("rollback", "--where", "players/*/hp < 0", "--only", "players/*/hp")
+        async with self._traffic.tournament():
+            await self._as_operator("rollback", "--where", "players/*/hp < 0", "--only", "players/*/hp")
 
     async def _repair(self, deploy: Deploy) -> None:
         changes = await self._as_operator("changed", "--since", "1h ago", "--by", deploy.program)
@@ -174,7 +177,8 @@ class GameDay:
         return self._completed.total() - self._completed["bad deploy"]
 
     def _update_endpoints(self) -> None:
-        self._arena.door.urls = self._http.urls = {node.id: node.http for node in self._arena.cluster.nodes}
+        self._http.urls = self._operator.urls
+        self._arena.door.urls = {node.id: node.http for node in self._arena.cluster.nodes}
 
     # ------------------------------------------------------------------ verdict
 

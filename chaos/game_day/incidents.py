@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Final, TypeVar, cast
 
 from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_loss
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.cluster.config import load_config
@@ -58,10 +59,13 @@ class Incidents:
     async def partition(self) -> None:
         """Isolates a follower until it needs a snapshot transfer, cuts that transfer, and makes the node the leader."""
         arena = self._arena
-        victim = (await arena.followers())[0]
+        async with self._processes:  # a kill would move the guard's client to another node, or cost the quorum
+            victim = (await arena.followers())[0]
+            await until(lambda: arena.ask(victim, "/readyz"), f"{victim} to be ready")
+            arena.say(f"isolating {victim} during a guard, until it needs a snapshot transfer")
+            finding = await deploy_during_loss(self._operator.urls, self._cluster.trust(), victim, arena.isolate)
+            arena.findings.append(finding)
         others = [node_id for node_id in arena.ids if node_id != victim]
-        arena.say(f"isolating {victim} until it needs a snapshot transfer")
-        await arena.isolate(victim)
         known = {row["id"] for row in await arena.transfers(victim)}
         last_index = max([await self._metric(node_id, "commit_index") for node_id in arena.ids])
 

@@ -9,9 +9,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
-from typing import Final
+from typing import Final, cast
 
 from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.tools.local import LocalCluster
 
 COMMAND_S_MAX: Final = 900.0  # only detects a hang; a rollback takes minutes on an overloaded machine
@@ -29,14 +30,19 @@ class Operator:
         self._arena = arena
         self.outage_ended = 0.0
 
+    @property
+    def urls(self) -> dict[str, str]:
+        """The addresses for clients, by node ID. They are not advertised, so the SDK cannot move to the leader."""
+        return cast("SharedFabric", self._arena.fabric).published_urls(self._arena.cluster.nodes)
+
     async def attempt(
         self, *arguments: str, token_file: Path | None = None, cluster: LocalCluster | None = None
     ) -> tuple[int, str]:
         """Returns the exit status and the output of a command. The default token has the `admin` role."""
-        cluster = cluster or self._arena.cluster
-        trust = cluster.trust()
+        endpoints = self.urls.values() if cluster is None else cluster.endpoints
+        trust = (cluster or self._arena.cluster).trust()
         settings = {
-            "LASTGOOD_ENDPOINTS": ",".join(cluster.endpoints),
+            "LASTGOOD_ENDPOINTS": ",".join(endpoints),
             "LASTGOOD_CACERT": trust.cafile or "",
             "LASTGOOD_TOKEN_FILE": str(token_file or trust.token_file or ""),
         }

@@ -4,7 +4,7 @@
         fabric.isolate("n1")
         fabric.heal()
 
-Clients stand outside: they talk to the nodes' own HTTP ports and are never cut off.
+Clients stand outside: they use the nodes' own HTTP ports or published ones, and are never cut off.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_po
 from lastgood_server.tools.localfiles import LocalNode
 
 __all__ = ["LISTENERS", "Fabric", "FabricError", "SharedFabric"]
+
+CLIENTS = "clients"  # the dialer of published ports, to which no rule applies
 
 
 def bound_socket() -> socket.socket:
@@ -183,6 +185,7 @@ class SharedFabric(Fabric):
     def __init__(self) -> None:
         super().__init__()
         self._addresses: dict[str, Peer] = {}
+        self._published_urls: dict[str, str] = {}
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
         return [
@@ -190,13 +193,19 @@ class SharedFabric(Fabric):
             for node in nodes
         ]
 
+    def published_urls(self, nodes: Sequence[LocalNode]) -> dict[str, str]:
+        """Returns URLs for clients by node ID. No node advertises them, as with the published ports of a container."""
+        return {node.id: self._published_urls[node.id] for node in nodes if node.id in self._published_urls}
+
     def address_of(self, node: LocalNode) -> Peer:
         """Returns the proxy addresses of a node, and creates its proxies if necessary."""
         if node.id not in self._addresses:
             self.nodes.append(node.id)
             raft, bulk, http = (self._link(ANY_NODE, node, listener) for listener in LISTENERS)
-            self._addresses[node.id] = Peer(node.id, raft, bulk, f"{node.http.partition(':')[0]}://{http}")
-            links = self._links[-len(LISTENERS) :]
+            scheme = node.http.partition(":")[0]
+            self._addresses[node.id] = Peer(node.id, raft, bulk, f"{scheme}://{http}")
+            self._published_urls[node.id] = f"{scheme}://{self._link(CLIENTS, node, 'http')}"
+            links = self._links[-len(self._sockets) :]
             for link, sock in zip(links, self._sockets, strict=True):
                 # A proxy process that is already running cannot inherit a socket, so it binds the port again.
                 link |= {"fd": None, "port": sock.getsockname()[1], "data": node.data}

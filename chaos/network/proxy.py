@@ -315,6 +315,7 @@ class Net:
         for row in request.get("links", ()):
             if row["dialer"] == ANY_NODE:
                 self.data_directories[row["target"]] = row["data"]
+            if row["fd"] is None:
                 row["fd"] = socket.create_server((HOST, row["port"])).detach()
             link = ProxyLink(self, row["dialer"], row["target"], row["listener"], row["fd"], tuple(row["address"]))
             self._links.append(link)

@@ -27,6 +27,7 @@ def test_game_day_passes(tmp_path):
     page = render(run)
     assert ">HOLDS<" in page
     assert "backups are consistent" in page
+    assert "the guard stays open" in page
 
 
 @pytest.mark.promise(of="detection")
