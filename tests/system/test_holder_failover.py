@@ -142,6 +142,23 @@ async def deploying(
             await process.communicate()
 
 
+async def check_death_is_detected_without_failover(cluster: LocalCluster) -> None:
+    """Makes several attempts, because a follower that a busy machine stalls counts as lost."""
+    for _ in range(5):
+        async with deploying(cluster) as deploy:
+            await deploy.is_rolled_back_after_a_kill()
+            (update,) = await deploy.room.store.updates.list(space=deploy.room.name)
+        if update.reason.endswith("was not heard of for 1 s"):
+            return
+    pytest.fail(update.reason)
+
+
+@pytest.mark.slow
+async def test_loss_of_another_follower_does_not_delay_the_rollback(cluster: LocalCluster, fabric: Fabric) -> None:
+    fabric.isolate("n3")
+    await check_death_is_detected_without_failover(cluster)
+
+
 async def test_guard_of_a_released_sdk_is_confirmed_after_a_partition(cluster: LocalCluster, fabric: Fabric) -> None:
     async with deploying(cluster, sdk="0.7.0") as deploy:
         fabric.isolate(FOLLOWER)
@@ -196,8 +213,7 @@ async def test_holders_on_a_follower_of_an_older_release(tmp_path) -> None:
     ):
         change(new, LEADER)
         lead(new, LEADER)
-        async with deploying(new) as deploy:
-            await deploy.is_rolled_back_after_a_kill()
+        await check_death_is_detected_without_failover(new)
         async with deploying(new) as deploy:
             fabric.isolate(FOLLOWER)
             await deploy.survives()

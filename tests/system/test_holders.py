@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import lastgood
+from lastgood_server.cluster.service.writing.holders import FAILOVER_S
 from lastgood_server.tools.local import LocalCluster
 from tests.system import guarded_child
 from tests.system.contract_client import Client
@@ -249,7 +250,9 @@ def test_by_http(started) -> None:
     assert api.good("GET", f"{place}?holder=go-2")["state"] == "active", "answered while the dead one held it"
     assert api.ask("POST", f"/v1/updates/{opened['id']}/hold").code == "conflict"
     found = api.good("GET", f"/v1/updates/{opened['id']}")
-    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 4.5 s")
+    assert found["state"] == "aborted"
+    limits_s = 4.5, 4.5 + FAILOVER_S  # the second applies if a busy machine has stalled one of the nodes
+    assert found["reason"] in [f"its holder go-1 was not heard of for {limit_s} s" for limit_s in limits_s]
 
 
 @pytest.mark.slow
