@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 import lastgood
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import BackupRun, Record, Sighting
 from lastgood_server.chaos.game_day.traffic import PREFIX
@@ -55,7 +55,9 @@ class Backups:
             status, output = await self._operator.attempt(*arguments, cluster=empty)
             if status != 0:
                 raise EventFailed(f"the restore of run {run_id} exited with {status}:\n{output[-2000:]}")
-            async with lastgood.connect(empty.endpoints) as store:
+            async with lastgood.connect(
+                empty.endpoints, timeout_s=RECOVERY_S_MAX, unreachable_s=RECOVERY_S_MAX
+            ) as store:
                 states = [Sighting.of(listed.state, 0.0) async for listed in store.states(PREFIX)]
             self._runs[run_id].restored = states
         finally:
