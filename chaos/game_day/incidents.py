@@ -65,6 +65,7 @@ class Incidents:
             arena.say(f"isolating {victim} during a guard, until it needs a snapshot transfer")
             finding = await deploy_during_loss(self._operator.urls, self._cluster.trust(), victim, arena.isolate)
             arena.findings.append(finding)
+            arena.say(f"the guard has ended: {finding.detail}")
         others = [node_id for node_id in arena.ids if node_id != victim]
         known = {row["id"] for row in await arena.transfers(victim)}
         last_index = max([await self._metric(node_id, "commit_index") for node_id in arena.ids])
