@@ -84,11 +84,14 @@ class Service:
         self.latencies_s: list[float] = []
         self.other_latencies_s: list[float] = []
         self._interval_s = interval_s
+        self._turn = asyncio.Semaphore(32)
 
     async def play(self, room: Room) -> None:
         phase_s = random.random() * self._interval_s
         while True:
             await asyncio.sleep(self._interval_s - (time.monotonic() + phase_s + 0.01) % self._interval_s + 0.01)
+            async with self._turn:  # an overloaded client must still read its responses
+                await asyncio.sleep(0)
             room.step()
             started_s = time.monotonic()
             try:

@@ -63,6 +63,8 @@ class Search:
                 del wanted[group]
             if not wanted:
                 break
+        if wanted and job.may_continue:
+            self.paused_at = last_number + 1
         self.waypoints[last_number] = last_content
         self.waypoints.pop(-1, None)  # the present content
 
