@@ -24,6 +24,7 @@ import lastgood
 from benchmarks.harness import Report, local_cluster, machine, options
 from lastgood.files import in_parallel
 from lastgood_server.chaos.game_day.game import Game
+from lastgood_server.tools.cli.rollback_progress import ProgressLines
 
 SELECTION = {"where": "players/*/gold < 0", "only": "players/*/gold"}
 LOSS = 1_000_000
@@ -133,7 +134,7 @@ async def _roll_back(
     service.latencies_s.clear()
     service.other_latencies_s.clear()
     started_s = time.monotonic()
-    result = await store.rollback(**request)
+    result = await store.rollback(**request, progress=ProgressLines())
     duration_s = time.monotonic() - started_s
     saves = len(service.latencies_s)
     if result.changed != len(service.rooms):
