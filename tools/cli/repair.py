@@ -14,7 +14,7 @@ from lastgood.linux import reuse_buffers
 from lastgood.repair import run
 from lastgood.repair.menders import of_script
 from lastgood.repair.record import check_name
-from lastgood_server.tools.cli.client import Client, Failure, client_options, failure, wrong_usage
+from lastgood_server.tools.cli.client import Client, client_options, failure_with_notes, wrong_usage
 from lastgood_server.tools.cli.output import LINE_S, Output, shell_word, warn
 from lastgood_server.tools.cli.refs import MOMENT, TIME
 from lastgood_server.tools.cli.rollback import names_in
@@ -142,9 +142,7 @@ def repair(
         try:
             return await work(store)
         except lastgood.LastgoodError as error:
-            failed = failure(error, local=client.local)
-            notes = "".join(f"\n{note}" for note in getattr(error, "__notes__", ()))
-            raise Failure(failed.message + notes, exit_code=failed.exit_code, lines=True, **failed.document) from None
+            raise failure_with_notes(error, local=client.local) from None
 
     client.run(lambda store: store.cluster())  # fails soon if no node answers; the repair itself waits for a new leader
     try:
