@@ -47,8 +47,9 @@ SAMPLES_MIN: Final = {
 
 async def game_day(arena: ArenaDrill) -> None:
     operator, directory = Operator(arena), arena.cluster.folder
-    for name, prefixes in (("game", PREFIX), ("operator", f"{PREFIX},repair.game-")):
-        options = "--role", "write", "--name", name, "--spaces", prefixes, "--out", str(directory / f"{name}.token")
+    limits = {"game": ["--spaces", PREFIX], "operator": ["--spaces", f"{PREFIX},repair.game-", "--keys", "rollbacks/"]}
+    for name, prefixes in limits.items():
+        options = "--role", "write", "--name", name, *prefixes, "--out", str(directory / f"{name}.token")
         output = await operator.run("token", "new", *options)
         with open(directory / TOKENS, "a", encoding="utf-8") as tokens:
             tokens.writelines(re.findall(r"^write .*\n", output, re.MULTILINE))
