@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed, log_ms
+from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.records import NO_UID, Gatherer, LogReader, Origins, Records
+from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, Gatherer, LogReader, Origins, Records
 from lastgood_server.node.archive.run import Newest
 from lastgood_server.node.archive.run_lookup import newest_in
 from lastgood_server.node.archive.runs import Copied, Recorded, Runs, in_blocks
@@ -216,15 +217,22 @@ class Recorder:
         wait while it is written, would take several times as long."""
         if self._runs is None or not any(map(self.lacks, uids)):
             return {}
+        heads = await self.unwritten_heads()
+        return await self._thread.do(partial(newest_in, heads))
+
+    async def unwritten_heads(self) -> I64:
+        """Returns the space, version, time and author of each change of the present period, in order."""
+        if self._runs is None:
+            return NO_RECORDS.heads
         async with self._looking:
             if self._follower is not None and self._undo.bytes_since(self._follower.position) > UNWRITTEN_BYTES_MAX:
                 await self.end_period(hurries=True)
             await self._thread.quiet()
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
-                return {}
+                return NO_RECORDS.heads
             own = self._undo.follow(self._follower.position)  # the period may end meanwhile
             await self._read(origins := Origins(), own.position, self._thread.do)
-            return await self._thread.do(lambda: newest_in(origins.heads()))
+            return await self._thread.do(origins.heads)
 
     @asynccontextmanager
     async def _hurrying(self) -> AsyncIterator[None]:

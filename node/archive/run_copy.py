@@ -12,7 +12,7 @@ from itertools import groupby, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
-from lastgood_server.node.archive import run_lookup
+from lastgood_server.node.archive import activity, run_lookup
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
 from lastgood_server.node.archive.deltas import BrokenDelta
 from lastgood_server.node.archive.drafts import Draft, encoded, part_of
@@ -164,7 +164,9 @@ def _store_block(runs: Runs, block: Block, sent: list[Run], tops: dict[int, int]
     if is_whole:
         runs.write_block(block.encoded, sent, [max(1, run.nbytes) for run in sent], spared=False)
     runs.write(drafts, spared=False)
-    for run in sent if is_whole else [draft.run for draft in drafts]:
+    stored = sent if is_whole else [draft.run for draft in drafts]
+    activity.count_runs(runs, stored)
+    for run in stored:
         _backdate(runs, run.uid, run.last, run.last_ms)
         if run.level > 0 and run.flags:
             for fineness in FINENESS[: run.level + 1]:

@@ -143,6 +143,7 @@ ROWS = [
     ("tellTransfer", "PUT", "/v1/transfers/{room}", TOLD, 200),
     ("listHistory", "GET", "/v1/history?limit=5", None, 200),
     ("getChanges", "GET", "/v1/changes?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
+    ("listPrograms", "GET", "/v1/programs", None, 200),
     ("listSamples", "GET", "/v1/samples", None, 200),
     ("readContents", "GET", "/v1/contents?uids=1,2,3&label=v1&index=1", None, 200),
     ("browseSpaces", "GET", "/v1/catalogue?contains={room}&sort=changed&from=0&limit=5", None, 200),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -449,4 +450,6 @@ def _text(one: lastgood.Happening) -> str:
         facts.append(f"what was there: lastgood rollback {one.named[0].space} {one.named[0].back}")
     # The API keeps the older wording because released SDKs match it.
     what = one.what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
+    if one.is_undo:
+        what = "undid the rollback of " + re.sub("( was| were)? rolled back", "", what, count=1)
     return "; ".join([what.replace(" deleted came back", " restored"), *facts])

@@ -98,6 +98,16 @@ async def test_a_rollback_and_its_undo_are_separate_rows(rig: Rig) -> None:
     rows = await told(rig)
     assert [row.what for row in rows] == ["2 spaces were rolled back"] * 3
     assert [[one.back for one in row.named[::-1]] for row in rows] == [redo, undo, first]
+    assert [bool(row.is_undo) for row in rows] == [False, True, False]
+
+
+async def test_undo_of_many_spaces_is_marked_but_its_reversal_is_not(rig: Rig) -> None:
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    rig.one(Tx(ROOMS[0], [(0, b"y")]))
+    label = "good"
+    for _ in range(4):
+        label = rig.one(RollbackSpacesOp(f"@{label}", "room-")).undo
+    assert [bool(row.is_undo) for row in await told(rig)] == [True, False, True, False]
 
 
 async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:

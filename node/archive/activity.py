@@ -1,0 +1,57 @@
+"""Counts the archived changes of the last day by author and interval, so that listing the authors reads no runs.
+
+The counts are only an overview. No rollback and no read of a state depends on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import numpy as np
+
+from lastgood_server.node.archive.database import Database
+from lastgood_server.node.archive.deltas import I64
+from lastgood_server.node.archive.records import AT_MS, AUTHOR, LVC, UID
+from lastgood_server.node.archive.run import Newest, Run
+from lastgood_server.node.archive.step import ACTIVITY_ROWS_MAX, DAY_INTERVALS, INTERVAL_MS, Activity
+
+TABLE: Final = """
+CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NOT NULL, changes INTEGER NOT NULL,
+    first_ms INTEGER NOT NULL, last_ms INTEGER NOT NULL, PRIMARY KEY(interval, author)) WITHOUT ROWID
+"""
+
+
+def count_runs(file: Database, runs: Iterable[Run]) -> None:
+    """Counts runs that are new to the file, and deletes the counts that are a day older."""
+    rows = [
+        (authored.last_ms // INTERVAL_MS, author, authored.changes, authored.first_ms, authored.last_ms)
+        for run in runs
+        for author, authored in run.authors.items()
+    ]
+    if not rows:
+        return
+    file.with_rows(
+        "INSERT INTO activity VALUES {} ON CONFLICT(interval, author) DO UPDATE SET (changes, first_ms, last_ms) = "
+        "(changes + excluded.changes, min(first_ms, excluded.first_ms), max(last_ms, excluded.last_ms))",
+        rows,
+    )
+    newest_interval = max(row[0] for row in rows)
+    file.ask("DELETE FROM activity WHERE interval < ?", (newest_interval - DAY_INTERVALS,))
+
+
+def archived(file: Database, since_ms: int) -> list[Activity]:
+    """Returns the counts of the intervals that begin after that time, newest first."""
+    query = "SELECT author, changes, first_ms, last_ms FROM activity WHERE interval > ? ORDER BY interval DESC LIMIT ?"
+    return [*map(Activity._make, file.ask(query, (since_ms // INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
+
+
+def unarchived(heads: I64, newest: Mapping[int, Newest]) -> list[Activity]:
+    """Counts the changes from the undo log that follow the `newest` archived version of their space."""
+    uids, positions = np.unique(heads[:, UID], return_inverse=True)
+    archived_lvcs = np.array([newest[uid].lvc if uid in newest else 0 for uid in uids.tolist()], np.int64)
+    changes = heads[:, [AUTHOR, AT_MS]][heads[:, LVC] > archived_lvcs[positions]]
+    authors, times_ms = changes[np.lexsort((changes[:, 1], changes[:, 0]))].T
+    numbers, starts, counts = np.unique(authors, return_index=True, return_counts=True)
+    rows = np.column_stack((numbers, counts, times_ms[starts], times_ms[starts + counts - 1]))
+    return [*map(Activity._make, rows.tolist())]

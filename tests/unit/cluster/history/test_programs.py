@@ -1,0 +1,71 @@
+"""The list of recent programs counts each change once, wherever it is stored, and reads no runs."""
+
+from lastgood.requests import ListPrograms
+from lastgood_server.cluster.answer import rfc3339
+from lastgood_server.cluster.service.status import programs
+from lastgood_server.node.log.commands import Tx
+from tests.unit.cluster.history.members import DAY_S, ROOMS, with_gap
+from tests.unit.cluster.service.parts import built
+
+
+async def response_of(member):
+    responses = []
+    await built(programs.Programs, member.parts).list_programs(ListPrograms(), responses.append)
+    return responses[0].body
+
+
+async def assert_lists_all_changes(members, member, since_ms=0):
+    times = {}
+    for versions in members.versions.values():
+        for version in versions[1:]:
+            if version.at_ms >= since_ms:
+                times.setdefault(version.program, []).append(rfc3339(version.at_ms))
+    listed = (await response_of(member)).programs
+    assert {row.program: (row.count, sum(row.counts), row.first, row.last) for row in listed} == {
+        program: (len(own), len(own), min(own), max(own)) for program, own in times.items()
+    }
+    assert [row.first for row in listed] == sorted((row.first for row in listed), reverse=True)
+
+
+async def test_archived_and_unarchived_changes_are_counted_without_reading_runs(cluster_of):
+    members = cluster_of(ROOMS, count=1)
+    (member,) = members.all
+    await members.play(6, seconds=300)
+    members.change(Tx("room", [(0, b"not archived yet")]))
+    statements = []
+    member.archivist.archive.changes.opened._sql.set_trace_callback(statements.append)
+    await assert_lists_all_changes(members, member)
+    assert {statement.split(" FROM ")[1].split()[0] for statement in statements} == {"activity", "space"}
+    await member.stop()
+    member.open()
+    await members.wait(1)
+    await assert_lists_all_changes(members, member)
+
+
+async def test_changes_copied_from_other_members_are_counted(cluster_of):
+    members = cluster_of(ROOMS, count=2)
+    await with_gap(members, members.all[1])
+    assert await members.fill() == ["complete"] * 2
+    for member in members.all:
+        await assert_lists_all_changes(members, member)
+
+
+async def test_counts_expire_after_a_day(cluster_of):
+    members = cluster_of(ROOMS, count=1)
+    (member,) = members.all
+    await members.play(2, seconds=70)
+    await members.wait(DAY_S + 1_200)
+    assert (await response_of(member)).programs == []
+    since_ms = members.wall_ms
+    await members.play(2, seconds=70)
+    await assert_lists_all_changes(members, member, since_ms)
+    assert min(row.first_ms for row in await member.archivist.activity(0)) >= since_ms
+
+
+async def test_truncated_list_says_so(cluster_of, monkeypatch):
+    members = cluster_of(ROOMS, count=1)
+    await members.play(3)
+    assert not (await response_of(members.all[0])).more
+    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    response = await response_of(members.all[0])
+    assert (len(response.programs), response.more) == (1, True)
