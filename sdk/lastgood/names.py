@@ -68,7 +68,7 @@ def is_label(label: str) -> bool:
 _LENGTH: Final = r"([0-9]{1,9}) ?(s|m|h|d|w|seconds?|min|minutes?|hours?|days?|weeks?)"
 _AGO: Final = re.compile(rf"(?:{_LENGTH} ?)*{_LENGTH} ago")
 _CLOCK: Final = re.compile(
-    r"(?:(today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?"
+    r"(?:(today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:\.([0-9]{1,6}))?)?"
 )
 _SECOND: Final = re.compile(r":[0-9]{2}:[0-9]{2}(?![0-9.,])")
 _UNIT: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
@@ -105,8 +105,9 @@ def time_of(text: str, now: datetime) -> datetime | None:
         if text == "yesterday":  # at this time of day, as in Git
             return _here(now - timedelta(days=1), now)
         if clock := _CLOCK.fullmatch(text):
-            day, hour, minute, second = clock.groups()
-            found = now.replace(hour=int(hour), minute=int(minute), second=int(second or 0), microsecond=0)
+            day, hour, minute, second, fraction = clock.groups()
+            microsecond = int((fraction or "").ljust(6, "0"))
+            found = now.replace(hour=int(hour), minute=int(minute), second=int(second or 0), microsecond=microsecond)
             if day == "yesterday":
                 found -= timedelta(days=1)
             elif day not in (None, "today"):
@@ -127,8 +128,7 @@ def time_of(text: str, now: datetime) -> datetime | None:
 def _to_its_end(text: str, found: datetime, now: datetime) -> datetime:
     """Extends a time given to the second to the end of that second.
 
-    Lists show times to the second. A time copied from a list means the state that its line shows, which may have come
-    within that second.
+    A time copied from a log that omits milliseconds then includes the change that its line reports.
     """
     return min(found.replace(microsecond=999_999), max(found, now)) if _SECOND.search(text) else found
 

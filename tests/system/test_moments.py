@@ -163,7 +163,7 @@ def test_many_spaces_go_back_to_a_time_while_others_write(started, tmp_path):
         while rooms[1].info().lvc == 1:
             time.sleep(0.001)
         told = user.invoke(*asked, "--dry-run")
-        assert f"{then.astimezone():%Y-%m-%d %H:%M:%S %Z}" in told.stdout, told.stderr
+        assert f"{then.astimezone():%Y-%m-%d %H:%M:%S.%f}"[:-3].removesuffix(".999") in told.stdout, told.stderr
         done = store.rollback("room-", to=then, reason="the release was bad")
         quiet.join(60)
         assert not quiet.is_alive() and (done.changed, done.made, done.restored) == (8, 2, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -16,6 +17,7 @@ import pytest
 import lastgood.sqlite
 import lastgood.sync
 from lastgood_server.chaos.game_day.game import Game
+from lastgood_server.tools.cli.output import Output
 from tests.system.contract_client import Client
 from tests.system.users import User
 
@@ -214,11 +216,38 @@ def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> Non
 
 def test_the_time_of_a_line_leads_to_what_it_tells(user: User, tmp_path, space: str) -> None:
     for state in (GOOD, BAD):
-        time.sleep(1.3 - time.time() % 1)  # they come some time after the second that the list shows
         (tmp_path / "state.json").write_text(json.dumps(state))
         user.run("state", "set", space, "state.json")
     for line, gold in zip(user.run("log", space, "players/ann/gold").splitlines(), ("-5\n", "20\n"), strict=True):
-        assert user.run("state", "show", f"{space}@{line[:19]}", "players/ann/gold") == gold
+        assert user.run("state", "show", f"{space}@{line[:23]}", "players/ann/gold") == gold
+        assert user.run("state", "show", f"{space}@{line.split()[1]}", "players/ann/gold") == gold
+
+
+def test_dry_run_prints_a_moment_only_if_it_has_the_restored_values(user: User, space: str) -> None:
+    dry_run = ("rollback", space, "--where", "*/gold < 0", "--only", "*/gold", "--dry-run")
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        room.save({"ann": {"gold": 417}, "bob": {"gold": 1}})
+        time.sleep(0.002)
+        room.save({"ann": {"gold": -900}, "bob": {"gold": 2}})
+        for printed in re.search(r"→ 417, as of (.+) \((lvc:1)\)", user.run(*dry_run)).groups():
+            assert user.run("state", "show", f"{space}@{printed}", "ann/gold") == "417\n"
+        room.save({"ann": {"gold": -900}, "bob": {"gold": -5}})
+        assert "ann/gold: -900 → 417, bob/gold: -5 → 2, from 2 versions\n" in user.run(*dry_run)
+
+
+def test_log_without_a_path_shows_differences_on_a_terminal(user: User, space: str, monkeypatch) -> None:
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        for gold in (20, 25, -5):
+            room.save({"board": "." * 100, "gold": gold})
+    assert [line.split()[3][:9] for line in user.run("log", space).splitlines()] == ['{"board":'] * 3
+    monkeypatch.setattr(Output, "terminal", property(lambda _: True, lambda *_: None), raising=False)
+    lines = user.run("log", space).splitlines()
+    assert [line.split()[2] for line in lines[::2]] == ["lvc:3", "lvc:2", "lvc:1"]
+    assert lines[1:4:2] == ["  gold: 25 → -5", "  gold: 20 → 25"]
+    for limit in (1, 2, 3):
+        assert user.run("log", space, "--limit", str(limit)).splitlines() == lines[: 2 * limit]
 
 
 def test_the_change_that_broke_a_state(user: User, tmp_path, space: str) -> None:

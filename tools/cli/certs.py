@@ -9,7 +9,7 @@ import click
 
 from lastgood_server.tools import certs as authority
 from lastgood_server.tools.cli.client import Failure, json_option
-from lastgood_server.tools.cli.output import Output, moment
+from lastgood_server.tools.cli.output import Output, rough_time
 from lastgood_server.tools.localfiles import CA_CERT, HOSTS
 
 IDS: Final = ("n1", "n2", "n3")
@@ -124,7 +124,9 @@ def _show(folder: Path, issued: list[authority.Issued], as_json: bool, *, days: 
 
     def human() -> None:
         for row in rows:
-            click.echo(f"# {row['id']}: {', '.join(row['names']) or 'no hosts'}; valid until {moment(row['expires'])}")
+            click.echo(
+                f"# {row['id']}: {', '.join(row['names']) or 'no hosts'}; valid until {rough_time(row['expires'])}"
+            )
             click.echo(f'tls_cert = "{row["cert"]}"\ntls_key = "{row["key"]}"\ntls_ca = "{ca}"\n')
         if first:
             click.echo(

@@ -128,7 +128,11 @@ async def fixed(store: lastgood.Store, moment: Any) -> tuple[Any, str | None]:
 
 def time_told(then: datetime | None) -> str | None:
     """Formats a time by the clock of this machine, with its zone."""
-    return None if then is None else f"{then.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    if then is None:
+        return None
+    milliseconds = then.microsecond // 1000
+    fraction = "" if milliseconds == 999 else f".{milliseconds:03}"  # a whole second means its end
+    return f"{then.astimezone():%Y-%m-%d %H:%M:%S{fraction} %Z}"
 
 
 def _space_at(text: str) -> tuple[str, str | None] | None:

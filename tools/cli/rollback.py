@@ -13,7 +13,7 @@ import click
 import msgspec
 
 import lastgood
-from lastgood.answers import StateDiff
+from lastgood.answers import SpaceMended, StateDiff
 from lastgood.names import is_space_name, time_of
 from lastgood.rollbacks.record import UNDO_PREFIX
 from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
@@ -173,6 +173,7 @@ def _tell_one(
         out.say(
             f"{done.pages_changed} page{'s' * (done.pages_changed != 1)} would change"
             + (f", back to {then}" if then else "")
+            + (f" (lvc:{done.to_lvc})" if then and done.to_lvc is not msgspec.UNSET else "")
         )
         _tell_undone(out, "changes to undo", done)
         if done.ranges:
@@ -346,8 +347,7 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         staying = {one.partition(":")[0] for one in without} - {one.space for one in spaces}  # not only a member
         out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
         for one in spaces[:SHOWN]:
-            changes = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
-            out.say(f"{one.space}   {changes or f'lvc:{one.lvc}'}{f', as of {moment(one.at)}' if one.at else ''}")
+            out.say(_preview_line(one))
         if len(spaces) > SHOWN:
             out.say(f"… ({SHOWN} of {done.changed:,}; --json has all)")
     elif not done.changed:
@@ -375,6 +375,17 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         options = f" --only {shell_word(only)}" if only else ""
         options += f" --cluster {cluster}" if cluster and done.groups else ""
         out.say(f"undo it: lastgood rollback {done.undo}{options}")
+
+
+def _preview_line(space: SpaceMended) -> str:
+    """Describes what a selective rollback would change in one space, and where the restored values come from."""
+    changes = ", ".join(map(change_text, space.changes)) + (" …" if space.more else "")
+    time = f", as of {moment(space.at)}" if space.at else ""
+    if space.versions:  # no single moment has all these values
+        return f"{space.space}   {changes}, from {space.versions} versions"
+    if not changes:
+        return f"{space.space}   lvc:{space.lvc}{time}"
+    return f"{space.space}   {changes}{time} (lvc:{space.lvc})"
 
 
 def _tell_undone(out: Output, words: str, done: lastgood.RolledBack | lastgood.DryRun) -> None:

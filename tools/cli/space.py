@@ -12,7 +12,7 @@ import msgspec
 
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first, together
-from lastgood_server.tools.cli.output import Output, moment, named, size_text
+from lastgood_server.tools.cli.output import Output, named, rough_time, size_text
 from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration, Ttl
 
 
@@ -198,7 +198,7 @@ def show(client: Client, name: str) -> None:
 
     def human() -> None:
         steps = {} if reach is None else msgspec.structs.asdict(reach)
-        since = {moment(at): step for step, at in reversed(steps.items()) if at}
+        since = {rough_time(at): step for step, at in reversed(steps.items()) if at}
         _show(client.out, found, *((f"each {step} since", at) for at, step in reversed(since.items())))
 
     client.out.document(found, human)

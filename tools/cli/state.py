@@ -14,7 +14,7 @@ import click
 import msgspec
 
 import lastgood
-from lastgood.answers import FieldChange, FieldLog, StateDiff, StatePage, Written
+from lastgood.answers import FieldChange, FieldLog, FieldValue, StateDiff, StatePage, Written
 from lastgood.connection.calls import PAGE
 from lastgood.connection.http_client import Reply
 from lastgood.memento import exact
@@ -28,6 +28,7 @@ from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
 CHANGES_MAX: Final = 1000
 AUTHORS_SHOWN: Final = 20
+LOGGED_FIELDS_MAX: Final = 20  # for each save
 _NUMBERED: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
 
 
@@ -210,6 +211,8 @@ def diff(client: Client, space: str, first: str, second: str) -> None:
 def log(client: Client, space: tuple[str, str | None], path: str, limit: int | None) -> None:
     """Show the history of a field (such as players/ann/gold) with times and versions, newest first.
 
+    Without PATH, a terminal shows the fields that each save changed.
+
     In a SQLite database, the path names a row (accounts/17: table and primary key, or rowid) or one of its columns
     (accounts/17/balance).
 
@@ -219,17 +222,45 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
     name, ref = space
 
     async def ask(store: lastgood.Store) -> None:
-        found = False
-        async for one in (await store.space(name))._log(path, ref, limit, exact.decoder(FieldLog)):
-            found = True
-            made = f"{moment(one.at) or 'before':<19}  lvc:{one.lvc}"
-            named = one.tx_id if one.tx_id is not None and not _NUMBERED.fullmatch(one.tx_id) else None
-            facts = [f"({named})" if named else "", f"by {who}" if (who := author(one)) else ""]
-            client.out.line(one, "  ".join(filter(None, (f"{made:<33}", _short(one.value), *facts))))
-        if not found:
+        shows_differences = client.out.terminal and not pointer(path)
+        values_max = limit + 1 if limit and shows_differences else limit  # the last save needs the state before it
+        newer: FieldValue | None = None
+        count = 0
+        async for entry in (await store.space(name))._log(path, ref, values_max, exact.decoder(FieldLog)):
+            if not shows_differences:
+                client.out.line(entry, _log_line(entry, _short(entry.value)))
+            elif newer is not None:
+                await _print_save(client.out, store, name, entry, newer)
+            newer = entry
+            count += 1
+        if newer is None:
             client.out.say(f"no history was found for {path or 'a state'}")
+        elif shows_differences and count != values_max:
+            client.out.say(_log_line(newer))
+            client.out.say(f"  oldest state: {cut(_short(newer.value), 60)}")
 
     client.run(ask)
+
+
+def _log_line(entry: FieldValue, value: str = "") -> str:
+    version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
+    is_named = entry.tx_id and not _NUMBERED.fullmatch(entry.tx_id)
+    facts = [f"({entry.tx_id})" if is_named else "", f"by {who}" if (who := author(entry)) else ""]
+    return "  ".join(filter(None, (f"{version:<37}", value, *facts)))
+
+
+async def _print_save(out: Output, store: lastgood.Store, space: str, older: FieldValue, newer: FieldValue) -> None:
+    """Prints an entry of `log` with the fields in which it differs from the previous entry."""
+    moments = f"lvc:{older.lvc}", f"lvc:{newer.lvc}"
+    out.say(_log_line(newer))
+    if older.value is msgspec.UNSET or newer.value is msgspec.UNSET:  # empty, or not a saved state
+        changes = [FieldChange("", older.value, newer.value)]
+    else:
+        changes = (await difference(store, space, *moments)).changes
+    for change in changes[:LOGGED_FIELDS_MAX]:
+        out.say(f"  {change_text(change)}")
+    if len(changes) > LOGGED_FIELDS_MAX:
+        out.say(f"  … more fields: lastgood state diff {shell_word(space)} {' '.join(moments)}")
 
 
 async def difference(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
