@@ -142,6 +142,7 @@ ROWS = [
     ("getEvents", "GET", "/v1/events?wait=1ms&space={room}", None, 200),
     ("tellTransfer", "PUT", "/v1/transfers/{room}", TOLD, 200),
     ("listHistory", "GET", "/v1/history?limit=5", None, 200),
+    ("getChangedFields", "GET", "/v1/changes/fields?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
     ("getChanges", "GET", "/v1/changes?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
     ("listPrograms", "GET", "/v1/programs", None, 200),
     ("listSamples", "GET", "/v1/samples", None, 200),

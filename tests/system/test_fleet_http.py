@@ -162,6 +162,7 @@ OF_ITSELF = {
     "addMember": ({"id": "n1", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 409),
     "updateMember": ({"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 404),
     "getRollbackProgress": ("request=unknown", 404),
+    "getChangedFields": ("since=1m%20ago", 200),
     "moveLeader": ({"id": "none"}, 404),
     "skipEntry": ({"entry": 2}, 409),
     "readContents": ("uids=1&index=1&at_ms=1", 200),

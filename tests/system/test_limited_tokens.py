@@ -173,6 +173,7 @@ async def test_each_operation_with_a_foreign_name_in_each_member_at_each_door(cl
             "deleted?uid=1",
             "events",
             "changes?since=1s+ago",
+            "changes/fields?since=1s+ago",
             "keys/history",
             "kv/?keys",
         ):

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 import click
 
 from lastgood.api.states import ChangedBy, ChangedSpace, Changes
+from lastgood_server.tools.cli.changed_fields import show_fields
 from lastgood_server.tools.cli.client import REFUSED, Client, client_options
 from lastgood_server.tools.cli.output import Output, moment, warn
 from lastgood_server.tools.cli.refs import TIME
@@ -15,7 +16,7 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
 
 @click.command(
     epilog="\b\nExample:\n  lastgood changed --prefix arena- --since 10:15 --until 10:17\n"
-    "  lastgood changed --prefix arena- --since '2h ago' --by 'game-server 2.3.1'"
+    "  lastgood changed --prefix arena- --since '2h ago' --by 'game-server 2.3.1' --fields"
 )
 @click.option("--prefix", default="", help="Only spaces with this prefix.")
 @click.option("--since", type=TIME, required=True, help="Start of the period, such as 10:15 or '5m ago'.")
@@ -24,14 +25,23 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
     "--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes and deletions by this program or token."
 )
 @click.option(
-    "--limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of spaces to show.  [default: 20]"
+    "--limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of rows to show.  [default: 20]"
+)
+@click.option(
+    "--fields", is_flag=True, help="Show the fields that changed unusually, compared with the previous version."
 )
 @client_options
-def changed(client: Client, prefix: str, since: str, until: str | None, by: str | None, limit: int) -> None:
+def changed(
+    client: Client, prefix: str, since: str, until: str | None, by: str | None, limit: int, fields: bool
+) -> None:
     """Show the spaces changed or deleted during a period, with authors, times and sample differences.
 
     If the history of a space has a gap in this period, the space is reported and the exit status is 1.
     """
+    if fields:
+        report = client.run(lambda store: store.changed_fields(prefix, since=since, until=until, by=by))
+        show_fields(client, report, prefix, limit)
+        return
     found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
 
     def human() -> None:
@@ -53,6 +63,8 @@ def changed(client: Client, prefix: str, since: str, until: str | None, by: str 
             out.table(["space", "changes", "differs"], rows)
         if found.changed > limit:
             out.say(f"… ({limit} of {found.changed:,}; --limit shows more)")
+        if out.terminal and found.count:
+            out.say("To find out which fields were damaged, add --fields.")
         if by:
             _tell_moments(out, found)
 

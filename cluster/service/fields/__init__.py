@@ -1,0 +1,1 @@
+"""Serves `GetChangedFields`. It selects and reads the saves that cluster/sandbox/fields compares."""
