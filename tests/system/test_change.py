@@ -1,6 +1,7 @@
 """`Space.change` and `Store.change` with overlapping requests, and trades during snapshots, backups and failures."""
 
 import asyncio
+import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,9 @@ from uuid import uuid4
 import pytest
 
 import lastgood
+from lastgood.changing import pausing
+from lastgood.memento.placing import place, read_placed
+from lastgood.requests import GetData, PauseWrites, PostJointTx
 from tests.system.users import User
 from tests.waiting import eventually
 
@@ -165,6 +169,126 @@ async def test_watches_repairs_and_rollbacks_see_both_sides(running, store, pref
     (tx_id,) = tx_ids
     assert f"{tx_id}: undone in {bob.name}, remains in {ann.name}" in output
     assert "lastgood repair" in output and "(market, pid" in output
+
+
+@pytest.mark.parametrize("kind", [None, Player])
+@pytest.mark.parametrize("count", [1, 2])
+async def test_schema_migration_record_and_undeclared_fields_are_kept(store, prefix, kind, count):
+    players = await create(store, prefix, [0] * count)
+    codec = lastgood.StructCodec(dict, name="game", version=3)
+    placed, writes = place(codec.pack({"gold": 0, "gems": 500}), 4096, note=b"lineage")
+    await players[0].tx(writes, size=placed.size)
+    await store.change(players, lambda states: donate(vars(states[0]) if kind else states[0]), kind)
+    assert await players[0].load(codec) == {"gold": 1, "gems": 500}
+    assert read_placed(await players[0].read()).note == b"lineage"
+
+
+# ---------------------------------------------------------------- requests and pauses
+
+
+@pytest.fixture
+def sent(store, monkeypatch):
+    """The requests on the stream, each with the number of round trips that preceded it."""
+    requests, finished, call = [], [0], store.stream.call
+
+    def record(operation, request, *arguments, **options):
+        round_trips = max(finished)
+        requests.append((request, round_trips))
+        response = call(operation, request, *arguments, **options)
+        response.add_done_callback(lambda _: finished.append(round_trips + 1))
+        return response
+
+    monkeypatch.setattr(store.stream, "call", record)
+    return requests
+
+
+def of_type(sent, kind):
+    return [request for request, _ in sent if isinstance(request, kind)]
+
+
+async def test_large_load_takes_one_request_and_a_trade_by_names_two_round_trips(store, prefix, sent):
+    names = [player.name for player in await create(store, prefix, [0, 20_000, 100_000, 900_000])]
+    largest = await store.space(names.pop())
+    sent.clear()
+    assert len((await largest.load())["map"]) == 900_000 and len(sent) == 1
+    sent.clear()
+    await store.change(names, lambda states: pay(states[1:]))
+    assert len({round_trips for _, round_trips in sent}) == 2
+
+
+async def test_change_confirms_its_cached_state_unless_others_write_too(store, prefix, sent):
+    async def reads():
+        sent.clear()
+        state = await room.change(donate)
+        return state.pop("gold"), ["whole" if read.length > 100 else "header" for read in of_type(sent, GetData)]
+
+    (room,) = await create(store, prefix, [100_000])
+    await room.change(donate)
+    assert await reads() == (2, ["header"])
+    await room.save(await room.load() | {"gold": 10})
+    assert [await reads() for _ in range(3)] == [(11, ["header", "whole"]), (12, ["whole"]), (13, ["header"])]
+    await room.rollback(lvc=1)
+    assert await reads() == (1, ["header", "whole"])
+
+
+@pytest.mark.parametrize(("extra", "versions"), [("text", 1), ({"a set"}, 2)], ids=["stays JSON", "leaves JSON"])
+async def test_small_trade_with_a_large_json_state_is_a_small_write(store, prefix, sent, extra, versions):
+    def advance(states):
+        states[0]["orders"] = [*states[0]["orders"][1:], {"lines": "new" * 700, "extra": extra}]
+
+    market, buyer = await create(store, prefix)
+    state = {"orders": [{"lines": random.randbytes(1000).hex(), "by": "Zoë", "fee": 1e-7} for _ in range(700)]}
+    path, headers = f"/v1/spaces/{market.name}/state", {"Content-Type": "application/json"}
+    await store.door.request("PUT", path, headers=headers, body=json.dumps(state).encode(), changing=True)
+    await store.change([market, buyer], advance)
+    advance([state])
+    assert (await market.load(), (await market.info()).lvc) == (state, 2 + versions)
+    assert sum(len(write.data) for write in of_type(sent, PostJointTx)[0].parts[0].writes) < 16_000
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("ending", ["saves", "raises", "cancelled"])
+async def test_losing_change_pauses_other_writers_and_releases_them(store, prefix, sent, monkeypatch, count, ending):
+    async def compete(states):
+        rivals.append(players[-1].tx(size=size))
+        if len(rivals) <= pausing.UNPAUSED_ATTEMPTS:
+            await rivals[-1]
+        elif ending != "saves":
+            raise ValueError if ending == "raises" else asyncio.CancelledError
+        donate(states[0])
+
+    monkeypatch.setattr(pausing, "PAUSE_S", 3)
+    monkeypatch.setattr(pausing, "FUNCTION_S_MAX", 60)
+    players, rivals = await create(store, prefix, [0] * count), []
+    size = (await players[-1].info()).size
+    with suppress(ValueError, asyncio.CancelledError):
+        await store.change(players, compete)
+    assert [pause.seconds for pause in of_type(sent, PauseWrites)] == [3] * count + [0] * count * (ending != "saves")
+    for player in players:  # this is refused if a pause remains
+        await store.ask(PauseWrites(space=player.name, tx_id="next", seconds=0.001))
+    await rivals[-1]
+    assert (len(rivals), (await players[0].load())["gold"]) == (4, ending == "saves")
+
+
+@pytest.mark.parametrize(("situation", "requests"), [("expired", 2), ("off", 0), ("slow", 0), ("refused", 4)])
+async def test_change_retries_normally_if_a_pause_does_not_help(store, prefix, sent, monkeypatch, situation, requests):
+    async def compete(state):
+        await store.ask(PauseWrites(space=room.name, tx_id="rival", seconds=0))
+        if (info := await room.info()).lvc < 7:
+            await room.tx(size=info.size)
+        donate(state)
+
+    async def begin_after_a_rival(pause, tx_id, begin=pausing.WriterPause.begin):
+        await store.ask(PauseWrites(space=room.name, tx_id="rival", seconds=3))
+        await begin(pause, tx_id)
+
+    if situation == "refused":
+        monkeypatch.setattr(pausing.WriterPause, "begin", begin_after_a_rival)
+    monkeypatch.setattr(pausing, "PAUSE_S", 0.01)
+    monkeypatch.setattr(pausing, "FUNCTION_S_MAX", -1 if situation == "slow" else 60)
+    (room,) = await create(store, prefix, [0])
+    assert (await room.change(compete, pause=situation != "off"))["gold"] == 1
+    assert sum(pause.seconds == 0.01 for pause in of_type(sent, PauseWrites)) == requests
 
 
 # ---------------------------------------------------------------- never half a trade

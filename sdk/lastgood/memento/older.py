@@ -74,7 +74,7 @@ class _Reader:
 
     def read(self, value: Any, node: Any) -> Any:
         if isinstance(node, inspect.UnionType):
-            fitting = [one for one in node.types if _fits(value, one)]
+            fitting = [one for one in node.types if fits(value, one)]
             node = fitting[0] if len(fitting) == 1 else None
         if isinstance(value, dict):
             if isinstance(node, inspect.DictType):
@@ -129,7 +129,7 @@ class _Reader:
         return self._stand_ins[shape](**found)
 
 
-def _fits(value: Any, node: Any) -> bool:
+def fits(value: Any, node: Any) -> bool:
     """Tells whether a type of a union may be that of a decoded value."""
     if isinstance(node, (*CLASSES, inspect.DictType, inspect.TypedDictType)):
         tag = getattr(node, "tag_field", None)

@@ -236,7 +236,7 @@ class _TypedCodec(Versioned, Generic[S]):
         DamagedMemento."""
         self._check_readable(memento)
         try:
-            if memento.version < self.version and self._renames:
+            if self._renames and self._may_have_old_names(memento):
                 plain = self._renames(self._format.decode(memento.payload))
                 saved = self._decode(self._format.encode(plain))
             else:
@@ -251,6 +251,13 @@ class _TypedCodec(Versioned, Generic[S]):
         thaw = self._mirror.thaw
         back: S = saved if thaw is None else thaw(saved)
         return back
+
+    def _may_have_old_names(self, memento: Memento) -> bool:
+        if memento.version != self.version:
+            return memento.version < self.version
+        # A `change` by an older codec keeps the version, but the objects that it adds have the old names.
+        payload = bytes(memento.payload)
+        return any(name.encode() in payload for names in self._renames.of.values() for name in names)
 
     def _words(self, error: Exception) -> str:
         return str(error).replace("`$", f"`{self.name}")

@@ -13,11 +13,12 @@ from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, N
 from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
 from lastgood_server.cluster.service.writing.gate import Gate
-from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX
+from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX, Pauses
 from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
+    JointTx,
     LogOperation,
     OpenUpdateOp,
     RollbackOp,
@@ -279,6 +280,23 @@ def test_lost_leadership_answers_what_was_never_submitted() -> None:
     ticks.run()
     assert [reply.code for reply in replies] == ["no_leader"]
     assert len(consensus.proposed) == 1
+
+
+async def test_trade_ends_all_of_its_own_pauses_and_no_others() -> None:
+    submitted: list[Any] = []
+    pauses = Pauses(lambda operation, *_: submitted.append(operation.tx_id))
+    assert all(
+        pauses.begin(space, tx_id, 60)
+        for space, tx_id in zip("abcd", ["first", "first", "second", "other"], strict=True)
+    )
+    assert not pauses.begin("d", "first", 60)
+    pauses.release("d", "first")
+    pauses.submit(Tx("b", [], tx_id="game"), 1, print)
+    pauses.submit(JointTx([Tx("a", []), Tx("b", [])], "first"), 1, print)
+    pauses.submit(JointTx([Tx("c", []), Tx("d", [])], "second"), 1, print)
+    assert (submitted, list(pauses.by_space)) == (["first", "game"], ["d"])
+    pauses.release("d", "other")
+    assert submitted == ["first", "game", "second"]
 
 
 async def test_a_pause_ends_with_its_transaction_its_time_its_limit_or_the_leadership() -> None:

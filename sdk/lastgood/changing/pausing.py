@@ -1,0 +1,61 @@
+"""Pauses other writers for a `change` that keeps losing to them. The conditions of its save still decide."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from lastgood.errors import LastgoodError, Refused
+from lastgood.requests import PauseWrites
+
+UNPAUSED_ATTEMPTS: Final = 3
+PAUSES_MAX: Final = 2
+FUNCTION_S_MAX: Final = 1.0
+PAUSE_S: Final = 1.2  # includes time for the load and the save
+
+
+class WriterPause:
+    """The pauses of one call."""
+
+    def __init__(
+        self, ask: Callable[[PauseWrites], Awaitable[object]], names: Sequence[str], *, is_enabled: bool
+    ) -> None:
+        self._ask = ask
+        self._names = list(names)
+        self._pauses_left = PAUSES_MAX if is_enabled else 0
+        self._lost_attempts = 0
+        self._tx_id = ""
+        self.is_due = False
+        self.held_names: set[str] = set()
+        """The spaces that may be paused, including those whose request has had no response."""
+
+    def record_loss(self, contended_name: str | None, function_s: float) -> None:
+        self._lost_attempts += 1
+        self._names.sort(key=lambda name: name != contended_name)
+        can_help = self._pauses_left > 0 and function_s <= FUNCTION_S_MAX
+        self.is_due = can_help and self._lost_attempts >= UNPAUSED_ATTEMPTS
+
+    async def begin(self, tx_id: str) -> None:
+        """Pauses the spaces until the transaction `tx_id` arrives. A refusal is not an error."""
+        self._tx_id = tx_id
+        # The contended space goes first. If another call has paused it, pausing the others would be useless.
+        await self._request(self._names[0], PAUSE_S)
+        if self.held_names:
+            self._pauses_left -= 1
+            await asyncio.gather(*(self._request(name, PAUSE_S) for name in self._names[1:]))
+
+    async def end(self) -> None:
+        """Releases the spaces after an attempt that did not save. If this fails, the pauses still expire."""
+        if self.held_names:
+            await asyncio.gather(*(self._request(name, 0) for name in self.held_names))
+            self.held_names.clear()
+
+    async def _request(self, name: str, duration_s: float) -> None:
+        self.held_names.add(name)
+        try:
+            await self._ask(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s))
+        except Refused:
+            self.held_names.discard(name)
+        except (LastgoodError, RuntimeError):  # there was no response, or the client is closed
+            pass
