@@ -1,5 +1,6 @@
 """The main job: 64 clients save and load rooms of 1, 20 and 100 KB, with the SDK and over HTTP. If etcd is on the PATH,
-it puts and gets the same rooms in the same run. Both are aged first, until the undo log is full."""
+it puts and gets the same rooms in the same run. Both are aged first, until the undo log is full.
+With --rivals, it compares loads and read-modify-writes with PostgreSQL and Redis instead."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ import msgspec
 import uvloop
 
 import lastgood
-from benchmarks import grpc_load, http_load
+from benchmarks import grpc_load, http_load, rivals
 from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
 from benchmarks.harness import (
@@ -234,6 +235,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--snapshots", action="store_true", help="of all rooms before each kind of save")
     parser.add_argument("--turns", action="store_true", help="find the longest turn of a loop, and garbage collection")
     parser.add_argument("--only", action="append", choices=(*SAVES, *LOADS, "etcd"), help="(default: all)")
+    parser.add_argument("--rivals", action="store_true", help="compare `change` with PostgreSQL and Redis or Valkey")
     given = parser.parse_args(arguments)
     if given.rooms is not None and given.rooms < CLIENTS:
         parser.error(f"--rooms is {given.rooms}, at least one for each of the {CLIENTS} clients")
@@ -244,6 +246,8 @@ def main(arguments: list[str]) -> int:
     given = _parse(arguments)
     report = Report(seconds=given.seconds, runs=given.runs)
     machine(report)
+    if given.rivals:
+        return uvloop.run(rivals.compare(report, given))
     names = given.only or (*SAVES, *LOADS, "etcd")
     with ExitStack() as others:
         turns = others.enter_context(NamedTemporaryFile("r"))
