@@ -9,6 +9,8 @@ export interface ConnectOptions {
   token?: string | undefined;
   /** How long a call keeps retrying. The default is 30,000. */
   patienceMs?: number | undefined;
+  /** Whether `change` may pause other writers for about a second after three conflicts. The default is true. */
+  pause?: boolean | undefined;
 }
 
 /** Modifies its argument in place and returns nothing. It runs again after a conflict. If it throws, nothing is saved. */

@@ -512,6 +512,62 @@ def test_change_runs_its_function_again_only_after_a_conflict(back_end, rooms, m
     assert rooms[1].load().body == {"gold": 7 if "b" in names else 10}
 
 
+todays_back_ends = pytest.mark.parametrize("back_end_command", TODAY, indirect=True, ids=client_id)
+
+
+def pauses_of(meddler):
+    return [json.loads(request.body) for request in meddler.requests if request.target.endswith("/pause")]
+
+
+def lose_attempts(meddler, save, room, count):
+    """Lets another writer win, as if any pause had expired."""
+
+    def overtake():
+        for pause in pauses_of(meddler)[-1:]:
+            room.api.good("POST", f"{room.path}/pause", pause | {"seconds": 0})
+        room.save({"gold": 10, "gems": 500})
+
+    for _ in range(count):
+        meddler.once(save, preceded_by(overtake))
+
+
+@todays_back_ends
+@pytest.mark.parametrize(("names", "save"), [("a", SAVE), ("b,a", SAVE_MANY)], ids=["single", "atomic"])
+def test_losing_change_pauses_at_most_twice_and_releases_its_pauses(back_end, rooms, meddler, names, save):
+    def outcome():
+        meddler.requests.clear()
+        return back_end(f"change:{names}")[0], [pause["seconds"] for pause in pauses_of(meddler)]
+
+    count = len(names.split(","))
+    lose_attempts(meddler, save, rooms[0], 3)
+    assert outcome()[1] == [1.2] * count
+    last_save = [request for request in meddler.requests if request.method in ("PUT", "POST")][-1]
+    assert pauses_of(meddler)[0]["tx_id"] in last_save.target + last_save.body.decode()
+    assert rooms[0].load().body == {"gold": 11 if count == 1 else 9, "gems": 500}
+    lose_attempts(meddler, save, rooms[0], 6)
+    assert outcome()[1] == ([1.2] * count + [0] * count) * 2
+    lose_attempts(meddler, save, rooms[0], 3)
+    meddler.once(save, refuse(507, "storage_full"))
+    assert outcome() == ("storage_full", [1.2] * count + [0] * count)
+    lose_attempts(meddler, save, rooms[0], 3)
+    meddler.once(f"{rooms[0].path}/pause", refuse(429, "rate_limited"))
+    assert outcome() == ("11" if count == 1 else "13,9", [1.2])
+
+
+@todays_back_ends
+@pytest.mark.parametrize(("verb", "no_pause"), [("change", "1"), pytest.param("slow", "", marks=pytest.mark.slow)])
+def test_change_does_not_pause_if_disabled_or_slow(back_end_command, prefix, rooms, meddler, verb, no_pause):
+    lose_attempts(meddler, SAVE, rooms[0], 3)
+    with driven(back_end_command, prefix, meddler.urls, NO_PAUSE=no_pause) as back_end:
+        assert (back_end(f"{verb}:a calls"), pauses_of(meddler)) == (["11", "4"], [])
+
+
+@pytest.mark.slow
+def test_go_change_preserves_undeclared_fields(built):
+    finished = subprocess.run(built(GO, "undeclared"), capture_output=True, text=True)
+    assert (finished.stdout, finished.stderr, finished.returncode) == ("", "", 0)
+
+
 def test_failed_changes_save_nothing_and_release_their_rooms(back_end, rooms, meddler):
     assert back_end("failing:a failing:a,b calls") == ["conflict", "conflict", "2"]
     meddler.once(SAVE_MANY, refuse(410, "gone"))

@@ -4,6 +4,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -107,6 +108,8 @@ func run(verb, names, argument string) (output []string, err error) {
 		err = concurrently(number, rooms, []*lastgood.Room{rooms[1], rooms[0]})
 	case "failing":
 		return change(rooms, func(*state) error { return lastgood.ErrConflict })
+	case "slow":
+		return change(rooms, func(*state) error { time.Sleep(1050 * time.Millisecond); return nil })
 	case "nested":
 		return change(rooms, func(*state) error { _, err := change(rooms[len(rooms)-1:], nil); return err })
 	case "pad":
@@ -175,6 +178,9 @@ func run(verb, names, argument string) (output []string, err error) {
 }
 
 func main() {
+	if os.Getenv("NO_PAUSE") != "" { // through JSON, because released clients lack the field
+		_ = json.Unmarshal([]byte(`{"NoPause": true}`), client)
+	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		fields := strings.Split(lines.Text()+"::", ":")
 		if output, err := run(fields[0], fields[1], fields[2]); err != nil {

@@ -3,7 +3,7 @@ import { createInterface } from 'node:readline';
 import { connect, Outdated, UnknownOutcome } from './lastgood.mjs';
 
 const [prefix, ...nodes] = process.argv.slice(2);
-const client = connect(nodes, { token: process.env.TOKEN }), handles = new Map();
+const client = connect(nodes, { token: process.env.TOKEN, pause: !process.env.NO_PAUSE }), handles = new Map();
 let calls = 0, listed = [];
 
 function describe(error) {
@@ -38,6 +38,7 @@ const commands = {
     await Promise.all([rooms, [...rooms].reverse()].map((order) => commands.concurrently(order, count)));
   },
   failing: (rooms) => change(rooms, () => { throw new Outdated(false); }),
+  slow: (rooms) => change(rooms, () => new Promise((resolve) => { setTimeout(resolve, 1050); })),
   nested: (rooms) => change(rooms, async () => { await change(rooms.slice(-1)); }),
   pad: (rooms, bytes) => change(rooms, (states) => states.forEach((state) => { state.pad = 'x'.repeat(bytes); })),
   guarded: (rooms) => rooms[0].guard('v2', 600, () => change(rooms)),
