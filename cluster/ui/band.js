@@ -1,12 +1,14 @@
-// The changes of all spaces over the last hour. Who draws over a stretch of it sees them below.
+// The changes of all spaces over time. Dragging over a range selects it for a search.
 import { html, useState } from "./html.js";
 import { useNow } from "./store.js";
 import { activityTitle, many, time } from "./format.js";
 import { useSamples } from "./metrics.js";
+import { asSamples } from "./programs.js";
 import { Ticks, useLine, useWidth } from "./timeline.js";
 
 const HEIGHT = 92, BASE = 70, TOP = 14, GAP_PX = 4, NOTED_PX = 260, AROUND_MS = 30_000;
-const SPANS = [["10 min", 600_000], ["1 h", 3_600_000]];
+const DAY_MS = 86_400_000;
+const SPANS = [["10 min", 600_000], ["1 h", 3_600_000], ["24 h", DAY_MS]];
 
 /** One bar for each sample, as wide as the time that it is about. */
 function Bars({ samples, x }) {
@@ -20,13 +22,14 @@ function Bars({ samples, x }) {
 
 /**
  * `rows`: what happened, each with a mark at its time. `since` and `until`: the stretch that is looked at, in ms, or undefined.
- * `pick(from, to)` for another one.
+ * `pick(from, to)` for another one. `programs`: the response of `usePrograms`, which covers a whole day.
  */
-export function Band({ rows, since, until, pick }) {
+export function Band({ rows, programs, since, until, pick }) {
   const [ref, width] = useWidth();
   const [span, setSpan] = useState(SPANS[0][1]);
   const to = useNow(5000), from = to - span;
-  const samples = useSamples().value?.samples ?? [];
+  const lastHour = useSamples().value?.samples ?? [];
+  const samples = span === DAY_MS && programs ? asSamples(programs) : lastHour;
   const { x, handlers, stretch, hover } = useLine({
     from, to, width, base: BASE, zoom: pick, pick: (at) => pick(at - AROUND_MS, Math.min(to, at + AROUND_MS)),
   });

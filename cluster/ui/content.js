@@ -6,7 +6,7 @@ import { count, many, size } from "./format.js";
 import { Database } from "./database.js";
 import { dryRun } from "./goback.js";
 import { Waiting } from "./parts.js";
-import { StateChanges, StateThen } from "./state.js";
+import { SaveChanges, StateChanges, StateThen } from "./state.js";
 
 const HEAD_BYTES = 512, LINE = 16, RANGES = 20;
 const DATABASE = "SQLite format 3\0", STATES = ["LGST", "LGMM"];  // how each begins: docs/format.md
@@ -68,8 +68,11 @@ export function Content({ space, at, lvc, length }) {
   const where = { space, at, lvc, length };
   if (value.kind === "database") return html`<${Database} ...${where} />`;
   if (value.kind === "state") {
+    const savedLvc = at.startsWith("lvc:") ? Number(at.slice(4)) : 0;
     return html`<div class="panes">
-      ${!now && html`<${StateChanges} ...${where} />`}
+      ${!now && html`<div class="stack">
+        ${savedLvc > 1 && html`<${SaveChanges} space=${space} lvc=${savedLvc} />`}
+        <${StateChanges} ...${where} /></div>`}
       <${StateThen} ...${where} /></div>`;
   }
   return html`${!now && html`<${PageChanges} ...${where} />`}<${Bytes} head=${value.head} now=${now} length=${length} />`;

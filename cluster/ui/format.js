@@ -19,27 +19,33 @@ export function time(at, now = Date.now()) {
   return moment.toDateString() === new Date(now).toDateString() ? clock : `${day(moment)} ${clock}`;
 }
 
+/** `12:03:11.250`, for a time that identifies a state: a typed whole second means the end of that second. */
+export const exactTime = (at, now) => `${time(at, now)}.${`${new Date(at).getMilliseconds()}`.padStart(3, "0")}`;
+
+/** The last moment that does not include a change made at that time. */
+export const instantBefore = (at) => new Date(Date.parse(at) - 1).toISOString();
+
 export const day = (moment) => moment.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
 
 /** A moment in the address as the API takes it: `14:05` is the last time that it was so late here, unless it is a label.
     `10m ago` is counted there. */
 export function momentText(at, now) {
-  const clock = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?$/.exec(at);
+  const clock = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
   if (!clock) return at;
   const then = new Date(now);
-  const set = () => then.setHours(clock[1], clock[2], clock[3] ?? 0, 0);
+  const set = () => then.setHours(clock[1], clock[2], clock[3] ?? 0, (clock[4] ?? "").padEnd(3, "0"));
   if (set() > now) then.setDate(then.getDate() - 1);
   set();
   if (then.getHours() !== Number(clock[1])) return at;  // clocks were put forward over it: the node refuses it
   const again = new Date(+then + 3600e3);  // where clocks were put back since
   if (again <= now && again.getHours() === then.getHours()) then.setTime(+again);
-  if (clock[3]) then.setTime(Math.min(+then + 999, now));  // with what a list shows at that second
+  if (clock[3] && !clock[4]) then.setTime(Math.min(+then + 999, now));  // a whole second means its end
   return `${at}=${then.toISOString()}`;
 }
 
 /**
  * A time that somebody has typed, for the API: `14:05` as above, anything else as it is. `offered`: the moment that the field
- * began with. Unless that was changed it stays exact: a clock's text would mean the end of its second.
+ * began with. Unless the text was changed, that moment is returned as it is.
  */
 export function timeText(text, now, offered = "") {
   if (text === clockText(offered, now)) return offered;
@@ -49,7 +55,7 @@ export function timeText(text, now, offered = "") {
 
 /** The other way round: a time (RFC 3339) of the last day as the clock showed it, anything else as it is. */
 export const clockText = (at, now) =>
-  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? new Date(at).toLocaleTimeString("en-GB") : at;
+  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? exactTime(at, at) : at;
 
 /** `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min`, `5 d 1 h`. */
 export function duration(ms) {
@@ -93,5 +99,7 @@ export function author({ by, program, address }) {
 }
 
 /** The title of a history entry. The API keeps an older wording for rollbacks because released SDKs match it. */
-export const activityTitle = ({ what }) =>
-  what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ").replace(" deleted came back", " restored");
+export function activityTitle({ what, is_undo: isUndo }) {
+  const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ").replace(" deleted came back", " restored");
+  return isUndo ? `undid the rollback of ${title.replace(/( was| were)? rolled back/, "")}` : title;
+}

@@ -5,6 +5,7 @@ import { useLoad } from "./store.js";
 import { many, size } from "./format.js";
 import { changedRows } from "./database.js";
 import { Cancel, Dialog, Moment, Outdated, Trouble, useChange } from "./parts.js";
+import { RepairHint, Warnings } from "./warnings.js";
 
 const FIELDS = 200, NAMED = 3;
 
@@ -29,6 +30,9 @@ async function changes(space, ref, signal) {
   }
   return {};
 }
+
+/** The target that undoes a rollback: the snapshot that the rollback left. */
+export const undoMoment = (snapshot) => ({ ref: `${snapshot}`, name: "the state before the rollback", isUndo: true });
 
 /** `moment`: `{ref, name, at, lvc}`. `onDone(answer)` after the rollback. */
 export function GoBack({ info, moment, onClose, onDone }) {
@@ -59,12 +63,12 @@ export function GoBack({ info, moment, onClose, onDone }) {
     });
     if (answer) onDone(answer);
   };
-  return html`<${Dialog} title=${`Roll back to ${moment.name}?`} onClose=${onClose}>
+  return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${info.name}?` : `Roll back to ${moment.name}?`} onClose=${onClose}>
     <form onSubmit=${go}>
       ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
       <${Trouble} problem=${dry.problem} />
       ${!dry.stale
-        ? html`<${Changes} dry=${dry.value} info=${begun} />`
+        ? html`<${Changes} dry=${dry.value} info=${begun} /><${Warnings} report=${dry.value} />`
         : !dry.problem && html`<p class="dim">Loading preview …</p>`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open}
         placeholder="for the log and your colleagues" /></label>
@@ -73,7 +77,7 @@ export function GoBack({ info, moment, onClose, onDone }) {
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" id="go" disabled=${dry.stale || busy}>
-          ${busy ? "Rolling back …" : problem?.open ? "Retry" : "Roll back"}</button>
+          ${busy ? "Rolling back …" : problem?.open ? "Retry" : moment.isUndo ? "Undo" : "Roll back"}</button>
       </footer>
     </form>
   <//>`;
@@ -93,5 +97,6 @@ const Changes = ({ dry, info }) => html`<ul class="facts" id="dry-run">
   <li>${Counted(dry, info)}</li>
   ${dry.undone > 0 && html`<li>${many(dry.undone, "later change")} would be undone.</li>`}
   ${dry.authors?.slice(0, NAMED).map((author) => html`<li>${many(author.count, "change")} by ${author.program ?? "others"}</li>`)}
+  ${dry.undone > 0 && html`<${RepairHint} />`}
   <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

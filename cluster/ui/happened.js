@@ -2,17 +2,16 @@
 import { html, useEffect, useState } from "./html.js";
 import { ask, follow, get, spacePath } from "./session.js";
 import { clock, useLoad, useNow } from "./store.js";
-import { activityTitle, ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
+import { activityTitle, ago, author, count, day, duration, many } from "./format.js";
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
-import { Action, Cancel, Dialog, Outdated, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
-import { Undone } from "./selective.js";
-import { useRollback, wouldTakeBack } from "./takeback.js";
+import { Action, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
+import { TakeBack, UndoRepair, UndoSpace } from "./undo.js";
 
 const SHOWN = 50, MOST = 1000;
 const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
 const MARKS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
-const TELLING = /^(route|update|rollback|space|kv|member|node|leader)\./;
+const TELLING = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
 
 const time = (at) => new Date(at).toLocaleTimeString("en-GB");
 
@@ -44,7 +43,7 @@ function BringBack({ one }) {
     <${Trouble} problem=${problem} /></div>`;
 }
 
-function Row({ one, now, onBack }) {
+function Row({ one, now, reversals, onReverse }) {
   const took = Date.parse(one.at) - Date.parse(one.began);
   const facts = [
     author(one) && html`<span>by <b>${author(one)}</b></span>`,
@@ -63,41 +62,30 @@ function Row({ one, now, onBack }) {
         <ol>${one.steps.map((step) => html`<li><time>${time(step.at)}</time> ${step.what}
           ${step.by && html`<span class="dim"> by ${step.by}</span>`}</li>`)}</ol></details>`}
     </div>
-    ${onBack && html`<${Action} onClick=${() => onBack(one)}>${one.undo ? "Undo …" : "Roll back …"}<//>`}
+    ${reversals.length > 0 && html`<div class="buttons">${reversals.map((reversal) => html`
+      <${Action} onClick=${() => onReverse(reversal)}>${reversal.label}<//>`)}</div>`}
     ${one.kind === "deletion" && html`<${BringBack} one=${one} />`}
   </li>`;
 }
 
-/** Asks before all spaces of an update or a rollback, and its route, become what they were before it. */
-function TakeBack({ one, onClose }) {
-  const verb = one.undo ? "Undo" : "Roll back";
-  const dry = useLoad((signal) => wouldTakeBack(one, signal), [one.update, one.undo]);
-  const { found, outdated, confirm, busy, problem } = useRollback(dry.value);
-  const go = async (event) => {
-    event.preventDefault();
-    const reason = new FormData(event.currentTarget).get("reason").trim() || "rolled back";
-    if (await confirm(reason)) onClose();
-  };
-  return html`<${Dialog} title=${`${verb} “${activityTitle(one)}”?`} onClose=${onClose}>
-    <form onSubmit=${go}>
-      <ul class="facts">
-        <li>This covers <b>${many(one.spaces, "space")}</b>. Each changed space is restored to its state at ${timeAndDay(one.began, clock.now())}.</li>
-        ${one.only ? html`<li>Only <b>${one.only}</b> is rolled back. Other changes are kept.</li>`
-          : found ? html`<${Undone} ...${found} />`
-          : html`<li>All later writes to these spaces are rolled back.</li>`}
-        ${one.service && html`<li>All users are routed to the previous version of <b>${one.service}</b>.</li>`}
-        <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
-      </ul>
-      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
-      ${outdated && html`<${Outdated} />`}
-      <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
-      <footer>
-        <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
-        <button class="danger" disabled=${busy || !dry.value}>
-          ${busy ? "Rolling back …" : problem?.open ? "Retry" : verb}</button>
-      </footer>
-    </form>
-  <//>`;
+const repairName = ({ kind, what }) => kind === "repair" && what.split(" ")[1];
+
+/** The ways to reverse an entry, each with a `label`, a `dialog` and its properties. `entries` are ordered newest first. */
+function reversalsOf(entry, entries) {
+  const isNewest = (matches) => entries.find(matches) === entry;
+  const isConfirmedUpdate = entry.state === "done" && entry.update;
+  // A route is rolled back from its current state, so only its newest release qualifies.
+  if (entry.service ? isConfirmedUpdate && isNewest(({ service }) => service === entry.service) : entry.undo || isConfirmedUpdate) {
+    return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: TakeBack, entry }] : [];
+  }
+  const name = repairName(entry);
+  if (name && entry.state === "done" && isNewest((other) => repairName(other) === name)) {
+    return [{ label: "Undo …", dialog: UndoRepair, name }];
+  }
+  if (entry.kind !== "rollback" || !/ (was|were) rolled back$/.test(entry.what)) return [];
+  const isInEffect = ({ space }) => isNewest(({ kind, named }) => kind === "rollback" && named.some((other) => other.space === space));
+  return entry.named.filter(isInEffect).map(({ space, back }) =>
+    ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, entry, space, back }));
 }
 
 /** How it is now, in one line. `open`: the number of open updates. */
@@ -111,7 +99,7 @@ function Now({ cluster, open }) {
 }
 
 /** Asks this node alone, which tells what it knows also while there is no majority: that is when people come here. */
-export function Happened({ cluster, silent, underWay, show = "all", since, until, prefix, go }) {
+export function Happened({ cluster, silent, underWay, show = "all", since, until, prefix, by, go }) {
   const [most, setMost] = useState(SHOWN);
   const now = useNow(5000);
   const { value, problem, stale, again } = useLoad((signal) => get(`v1/history?limit=${most}&consistency=stale`, signal), [most], 5000);
@@ -119,13 +107,8 @@ export function Happened({ cluster, silent, underWay, show = "all", since, until
   useEffect(() => follow((event) => (!event || TELLING.test(event.type)) && again()), []);
   const rows = value?.filter((one) => show === "all" || one.state === show) ?? [];
   const more = value && (stale || value.length === most);
-  // A route goes back from where it is: only its newest release can.
-  const newest = new Map((value ?? []).toReversed().map((one) => [one.service, one]));
-  const can = (one) => one.spaces > 0 && (one.service
-    ? one.state === "done" && one.update && newest.get(one.service) === one
-    : one.undo || one.state === "done" && one.update);
   const move = (part, replace) => {
-    const query = Object.entries({ show, since, until, prefix, ...part });
+    const query = Object.entries({ show, since, until, prefix, by, ...part });
     go("happened", Object.fromEntries(query.filter(([name, value]) => value && (name !== "show" || value !== "all"))), replace);
   };
   // Shown as one flat list: only then a row keeps what it says when a newer one comes above it.
@@ -143,19 +126,19 @@ export function Happened({ cluster, silent, underWay, show = "all", since, until
           onClick=${() => move({ show: name }, true)}>${text}</button>`)}</div>
     </header>
     ${cluster && value && !silent && html`<${Now} cluster=${cluster} open=${underWay} />`}
-    <${Changed} since=${since} until=${until} prefix=${prefix} rows=${rows} show=${move} />
+    <${Changed} since=${since} until=${until} prefix=${prefix} by=${by} rows=${rows} show=${move} />
     <${Waiting} value=${value} problem=${problem} />
     ${value && !rows.some(({ kind }) => show !== "all" || kind !== "node") && html`<p class="dim">${show === "all"
-      ? html`No activity yet. Releases, updates, rollbacks and node failures appear here. Start by creating a${" "}
-        <a href="#/spaces">space</a>.` : `No matching activity${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
+      ? html`Releases, updates and rollbacks of your <a href="#/spaces">spaces</a> will appear here, as will node failures.`
+      : `No matching activity${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
     <ol class="stream">${dated.flatMap(({ one, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
       <${Row} key=${`${one.began}${one.what}`} one=${one} now=${now}
-        onBack=${can(one) ? setAsking : null} />`)}</ol>
+        reversals=${reversalsOf(one, value)} onReverse=${setAsking} />`)}</ol>
     ${more && (value.length < MOST
       ? html`<button type="button" onClick=${() => setMost(Math.min(MOST, 2 * most))}>Earlier</button>`
       : html`<p class="dim">Only the newest ${count(MOST)} entries are loaded.</p>`)}
-    ${asking && html`<${TakeBack} one=${asking} onClose=${() => {
+    ${asking && html`<${asking.dialog} ...${asking} onClose=${() => {
       setAsking(null);
       again();
     }} />`}`;

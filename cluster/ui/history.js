@@ -15,9 +15,9 @@ const versions = (space, query, signal) => get(spacePath(space, `/versions?${que
 const between = (space, from, to, most, signal) =>
   to <= from ? [] : versions(space, `limit=${most}&step=${Math.ceil((to - from) / most)}&before=${to + 1}`, signal);
 
-/** All rollbacks that events still tell of: they know who and why. */
-async function rollbacksOf(space, signal) {
-  const query = `types=rollback.confirmed&space=${encodeURIComponent(space)}&limit=${LISTED}`;
+/** All retained events that match the filter. */
+async function events(filter, signal) {
+  const query = new URLSearchParams({ ...filter, limit: LISTED });
   const found = [];
   let more;
   do {
@@ -28,15 +28,16 @@ async function rollbacksOf(space, signal) {
 }
 
 async function marksOf(space, signal) {
-  const [snapshots, updates, rollbacks, reach] = await Promise.all([
+  const [snapshots, updates, rollbacks, bulkRollbacks, reach] = await Promise.all([
     get(spacePath(space, `/snapshots?limit=${LISTED}`), signal),
     get(spacePath(space, `/updates?limit=${LISTED}`), signal),
-    rollbacksOf(space, signal),
+    events({ types: "rollback.confirmed", space }, signal),
+    events({ types: "spaces.rolled_back" }, signal),
     get(spacePath(space, "/reach"), signal),
   ]);
   // Not every state of before the undo window is kept, but one of each second, minute, hour or day.
   const earliest = Object.values(reach).filter(Boolean).sort()[0] ?? null;
-  return { snapshots, updates, rollbacks, earliest };
+  return { snapshots, updates, rollbacks, bulkRollbacks, earliest };
 }
 
 const NOTHING = { uid: null, known: new Map(), marks: null, marked: -1 };
@@ -68,11 +69,11 @@ export function useHistory(space) {
       held.current = { ...held.current, marks, marked };
     }
     const { known, marks } = held.current;
-    return { info, known, ...marks, turned: turns(known, marks.rollbacks, info.uid) };
+    return { info, known, ...marks, turned: turns(known, marks, info.uid) };
   };
   const { value, problem, again } = useLoad(load, [space], EVERY_MS);
   useEffect(() => follow((event) => {
-    if (event && event.space !== space && !event.type.startsWith("update.")) return;
+    if (event && event.space !== space && !/^(update|spaces)\./.test(event.type)) return;
     heard.current++;
     again();
   }), [space]);
@@ -95,12 +96,14 @@ export function useHistory(space) {
 
 // ---------------------------------------------------------------- what it means
 
-/** The rollbacks of this space, newest first: those that events tell of, and those in the undo log. */
-function turns(known, rollbacks, uid) {
+/** The rollbacks of this space, newest first: those that events tell of, and those in the undo log. A field rollback has `only`. */
+function turns(known, { rollbacks, bulkRollbacks }, uid) {
   const found = new Map();
   for (const one of known.values()) if (one.kind === "rollback") found.set(one.lvc, one);
   for (const one of rollbacks) if (one.uid === uid) found.set(one.lvc, one);
-  return [...found.values()].sort((a, b) => b.lvc - a.lvc);
+  // Only the event of the whole operation names the field.
+  const fieldOf = (turn) => bulkRollbacks.find(({ epoch, at }) => epoch === turn.epoch && at === turn.at)?.only;
+  return [...found.values()].map((turn) => ({ ...turn, only: fieldOf(turn) })).sort((a, b) => b.lvc - a.lvc);
 }
 
 /** The ranges of versions that led to `lvc`, without those that a rollback undid. Each begins with a rollback, or 0. */
@@ -108,7 +111,7 @@ function living(turned, lvc) {
   const spans = [];
   let top = lvc;
   for (const turn of turned) {
-    if (turn.lvc > top) continue;
+    if (turn.lvc > top || turn.only) continue;  // after a field rollback, the other fields of those writes remain
     spans.push([turn.lvc, top]);
     top = turn.to_lvc;
   }

@@ -1,7 +1,7 @@
 // The history of a space as a list of links, newest first.
 import { html, useState } from "./html.js";
 import { clock } from "./store.js";
-import { author, many, size, time } from "./format.js";
+import { author, exactTime, many, size } from "./format.js";
 
 const SHOWN = 100;
 const REASONS = { requested: "", rollback: "taken before a rollback" };  // else in the API's own words
@@ -16,9 +16,9 @@ const WORDS = {
       : `${one.kind}: ${many(one.pages, "page")}`,
   ],
   rollback: ({ one }) => [
-    one.to_lvc === one.lvc - 1 ? "replaced" : `back to version ${one.to_lvc}`,
+    one.only ? "field rollback" : one.to_lvc === one.lvc - 1 ? "replaced" : `back to version ${one.to_lvc}`,
     one.update ? "end of an update" : "",
-    [author(one) && `by ${author(one)}`, one.reason].filter(Boolean).join(": "),
+    [one.only && `only ${one.only}`, [author(one) && `by ${author(one)}`, one.reason].filter(Boolean).join(": ")].filter(Boolean).join(", "),
   ],
   update: ({ one }) => [`update ${one.label}`, one.state, one.snapshot && `began with snapshot ${one.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
@@ -40,7 +40,7 @@ function Row({ row, link, current }) {
     <span class=${`mark ${row.kind}`}></span>
     <span class="name">${name}</span>
     <span class="dim more">${more}</span>
-    <time class="dim">${row.at ? time(row.at, clock.now()) : ""}</time>
+    <time class="dim">${row.at ? exactTime(row.at, clock.now()) : ""}</time>
     ${why && html`<span class="why">${why}</span>`}`;
   return row.ref
     ? html`<li><a href=${link(row.ref)} title=${`${name} ${more}`} aria-current=${current}>${inside}</a></li>`

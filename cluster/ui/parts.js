@@ -2,7 +2,7 @@
 import { html, useEffect, useId, useRef, useState } from "./html.js";
 import { drawKey, may, session } from "./session.js";
 import { useNow, useStore } from "./store.js";
-import { ago, time } from "./format.js";
+import { ago, exactTime } from "./format.js";
 
 /** What went wrong, in the node's words. That it does not answer at all is told once, above every view. */
 export const Trouble = ({ problem, children }) =>
@@ -16,7 +16,7 @@ export const Waiting = ({ value, problem }) =>
 /** A moment, as a clock shows it and how long ago. */
 export function Moment({ at }) {
   const now = useNow();
-  return html`<time datetime=${at} title=${at}>${time(at, now)} <span class="dim">${ago(at, now)}</span></time>`;
+  return html`<time datetime=${at} title=${at}>${exactTime(at, now)} <span class="dim">${ago(at, now)}</span></time>`;
 }
 
 /** Links to spaces, `[{space, back}]`, each at the moment `back` if it has one. */

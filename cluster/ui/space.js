@@ -4,13 +4,14 @@ import { get, may, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
 import { count, duration, many, momentText, size } from "./format.js";
 import { Content } from "./content.js";
-import { GoBack } from "./goback.js";
+import { GoBack, undoMoment } from "./goback.js";
 import { lineage, LISTED, momentOf, rows, useHistory, versionAt, writesSince } from "./history.js";
 import { List } from "./list.js";
 import { Action, Moment, Trouble, Waiting } from "./parts.js";
 import { TakeSnapshot } from "./snapshot.js";
 import { Timeline } from "./timeline.js";
 import { openUpdates, UpdateRow } from "./updates.js";
+import { Warnings } from "./warnings.js";
 
 const SPANS = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d", 86400e3]];
 const LEAST_MS = 1000;
@@ -57,7 +58,8 @@ export function Space({ name, at, go }) {
     <${Dirty} ...${value} />
     <${Trouble} problem=${problem} />
     ${openUpdates(value.updates).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
-    ${done && html`<${Done} info=${info} ...${done} onClose=${() => setDone(null)} />`}
+    ${done && html`<${Done} info=${info} ...${done} onUndo=${() => setAsking(undoMoment(done.answer.left_snapshot))}
+      onClose=${() => setDone(null)} />`}
     <${Line} value=${value} listed=${listed} picked=${picked} closer=${closer} step=${step}
       pick=${(atMs) => {
         const one = versionAt(value.known, atMs);
@@ -142,11 +144,13 @@ function Picked({ moment, onNow, onBack }) {
     <${Action} kind="main" id="go-back" onClick=${onBack}>Roll back to here …<//>`;
 }
 
-function Done({ info, answer, moment, onClose }) {
+function Done({ info, answer, moment, onUndo, onClose }) {
   const took = answer.took_ms ? ` in ${duration(answer.took_ms)}` : "";
   return html`<p class="good" role="status" id="done">
     Back at ${moment.name}: ${many(answer.undone ?? answer.from_lvc - answer.to_lvc, "change")} undone${took}.${" "}
     The replaced state is${" "}
     <a href=${`#/spaces/${info.name}?at=${answer.left_snapshot}`}>snapshot ${answer.left_snapshot}</a>.${" "}
-    <button type="button" onClick=${onClose} aria-label="Close">×</button></p>`;
+    ${!moment.isUndo && html`<${Action} onClick=${onUndo}>Undo …<//> `}
+    <button type="button" onClick=${onClose} aria-label="Close">×</button></p>
+    <${Warnings} report=${answer} />`;
 }

@@ -59,11 +59,25 @@ export function StateChanges({ space, at, lvc, length }) {
     </header>
     <${Waiting} value=${value} problem=${problem} />
     ${value && !found.length && html`<p class="dim">The same as ${other}.</p>`}
-    ${found.length > 0 && html`<div class="wide"><table class="changes">
-      <thead><tr><th>Field</th><th>Then</th><th>${isBehind ? "Later" : "Now"}</th></tr></thead>
-      <tbody>${found.map((one) => html`<tr key=${one.path}>
-        <th scope="row">${one.item_path ?? (one.path || "/")}</th><td class="then">${side(one, "before")}</td><td>${side(one, "after")}</td>
-      </tr>`)}</tbody>
-    </table></div>`}
+    <${ChangeTable} changes=${found} columns=${["Then", isBehind ? "Later" : "Now"]} />
   </section>`;
 }
+
+/** The fields in which version `lvc` differs from the version before it. */
+export function SaveChanges({ space, lvc }) {
+  const query = new URLSearchParams({ from: `lvc:${lvc - 1}`, to: `lvc:${lvc}`, limit: CHANGES });
+  const { value, problem } = useLoad((signal) => get(spacePath(space, `/state/diff?${query}`), signal), [space, lvc]);
+  return html`<section id="save-changes" aria-label="What this save changed">
+    <header><h3>What this save changed</h3>
+      <span class="dim">${value?.more ? `the first ${CHANGES} fields` : value && many(value.changes.length, "field")}</span></header>
+    ${problem ? html`<p class="dim">It cannot be compared with the previous version: ${problem.message}</p>` : html`<${Waiting} value=${value} />`}
+    <${ChangeTable} changes=${value?.changes ?? []} columns=${["Before", "After"]} />
+  </section>`;
+}
+
+const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide"><table class="changes">
+  <thead><tr><th>Field</th>${columns.map((column) => html`<th>${column}</th>`)}</tr></thead>
+  <tbody>${changes.map((change) => html`<tr key=${change.path}>
+    <th scope="row">${change.item_path ?? (change.path || "/")}</th><td class="then">${side(change, "before")}</td><td>${side(change, "after")}</td>
+  </tr>`)}</tbody>
+</table></div>`;

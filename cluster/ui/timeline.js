@@ -54,7 +54,8 @@ function Update({ one, x, width }) {
 function Rollback({ one, known, x }) {
   const back = known.get(one.to_lvc);
   const stop = back ? Math.max(0, x(back.at)) : x(one.at) - 14;
-  return html`<g class="rollback"><title>rollback to version ${one.to_lvc}</title>
+  return html`<g class=${one.only ? "rollback field" : "rollback"}>
+    <title>${one.only ? `rollback of only ${one.only}` : `rollback to version ${one.to_lvc}`}</title>
     <path d=${`M${x(one.at)} ${BASE} V${LANE + 4} H${stop} m5 -4 l-5 4 l5 4`} /></g>`;
 }
 

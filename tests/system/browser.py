@@ -164,6 +164,13 @@ class Page:
                 if not await self.value("window.aimed?.end()"):
                     return
 
+    async def click_in_row(self, text, label):
+        """Presses the button with that label in the first table row that contains the text."""
+        matches = (
+            f"button.innerText === {json.dumps(label)} && button.closest('tr').innerText.includes({json.dumps(text)})"
+        )
+        await self.until(f"[...document.querySelectorAll('tr button')].find(button => {matches}).click() ?? true")
+
     async def type(self, selector, text):
         """Into the first field that fits, as with a keyboard."""
         await self.click(selector)

@@ -294,7 +294,7 @@ async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_b
         with pytest.raises(lastgood.StaleEpoch):
             await bad.save({"cows": -2})
         assert await (await store.route("barn")).space("barn-later", "v1") is not None
-        await page.until("!document.querySelector('dialog')")
+        await page.until("!!document.querySelector('#undone')")
         assert (await store.routes.take_back("barn")).version == "v0"
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
@@ -312,7 +312,7 @@ async def test_whoever_took_back_too_much_undoes_it(page, endpoint):
         await page.click(".happened button")  # of the newest, the rollback
         await page.until("document.querySelector('dialog').innerText.includes('no writes since then. 2 spaces would')")
         await page.click("dialog button.danger")
-        await page.until("!document.querySelector('dialog')")
+        await page.until("!!document.querySelector('#undone')")
         assert [await (await store.space(pen.name)).load() for pen in pens] == [{"pigs": 7}] * 2
 
 
@@ -534,8 +534,10 @@ async def test_repairs_and_their_undos_are_listed(page, endpoint):
         room = await store.space("mended-1", create=True)
         await room.save({"gold": 170})
         await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="lvc:0")
-        await sign_in(page, endpoint, "read", "/#/happened")
+        await sign_in(page, endpoint, "write", "/#/happened")
         await page.until(shown("repair tenfold changed mended-1"))
+        await press_button(page, "Undo …")
+        await page.until(in_dialog("lastgood repair tenfold --undo --dry-run"))
         await store.undo_repair("tenfold")
         await page.until(shown("repair tenfold was undone in mended-1"))
 
@@ -869,3 +871,88 @@ async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
     for node in running.ids[1:]:
         running.restart(node)
     await page.until("document.querySelector('.now').innerText.match(/(healthy|Now): 3 nodes/)?.length")
+
+
+def in_dialog(text):
+    return f"document.querySelector('dialog[open]').innerText.includes({json.dumps(text)})"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dialog", ["single", "selective", "update"])
+async def test_every_dialog_warns_of_a_one_sided_trade(page, endpoint, dialog):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        ann, bob = [await store.space(f"{dialog}-{name}", create=True) for name in ("ann", "bob")]
+        await ann.save({"items": ["sword"]})
+        await bob.save({"items": []})
+        await store.updates.confirm(await store.updates.open(prefix=ann.name, label=dialog, deadline_s=600))
+        await store.change([ann, bob], lambda states: states[1]["items"].append(states[0]["items"].pop()))
+    views = {"single": f"spaces/{ann.name}?at=lvc:1", "selective": f"spaces?text={ann.name}", "update": "happened"}
+    await sign_in(page, endpoint, "write", f"/#/{views[dialog]}")
+    await press_button(page, "Roll back to here …" if dialog == "single" else "Roll back …")
+    if dialog == "selective":
+        await page.type("dialog[open] input[name=only]", "items")
+        await page.type("input[name=to]", f"update:{dialog}")
+        await press_button(page, "Show what would change")
+    warning = f"Undone in {ann.name}, remains in {bob.name}"
+    await page.until(in_dialog(warning))
+    await page.click("dialog button.danger")
+    await page.until(f"!document.querySelector('dialog form') && {shown(warning)}")
+
+
+@pytest.mark.slow
+async def test_rollback_of_an_author_keeps_the_saves_before_its_first_change(page, endpoint):
+    async with (
+        lastgood.connect(endpoint, token=TOKENS["write"], program="mill 1") as old,
+        lastgood.connect(endpoint, token=TOKENS["write"], program="mill 2") as new,
+    ):
+        await (await old.space("mill", create=True)).save({"flour": 1})
+        for store, flour in ((old, 2), (new, -1), (new, -2)):
+            await (await store.space("mill")).save({"flour": flour})
+        await sign_in(page, endpoint, "write", "/#/happened?since=1m ago&prefix=mill")
+        await page.click_in_row("mill 2", "Roll back …")
+        await press_button(page, "Show what would change")
+        await page.until(in_dialog("flour: -2 → 2"))
+        printed = await page.value("document.querySelector('#dry-run time').innerText")
+        await page.click("#go")
+        await page.until(in_dialog("1 space rolled back"))
+        assert await (await old.space("mill")).load() == {"flour": 2}
+        await page.value(f"location.hash = '#/spaces/mill?at={printed}'")
+        assert await page.until("document.querySelector('#save-changes tbody').innerText") == "/flour\t1\t2"
+
+
+@pytest.mark.slow
+async def test_field_rollback_is_not_drawn_as_a_whole_rollback(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("forge", create=True)
+        for tick, gold in enumerate((5, -1, -2)):
+            await room.save({"gold": gold, "tick": tick})
+            await asyncio.sleep(0.2)  # so that each has its own bar
+        await store.rollback("forge", where="gold < 0", only="gold")
+        await sign_in(page, endpoint, "read", "/#/spaces/forge")
+        await page.until(f"{shown('only gold, by write-only')} && !!document.querySelector('.rollback.field')")
+        assert not await page.value(f"{shown('back to version')} || !!document.querySelector('.undone')")
+        await (await store.space("forge")).rollback(lvc=1)
+        await page.until(f"{shown('back to version 1')} && !!document.querySelector('.undone')")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("view", ["space", "history"])
+async def test_rollback_of_one_space_has_an_undo_button(page, endpoint, view):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space(f"cellar-{view}", create=True)
+        for wine in (1, 2):
+            await room.save({"wine": wine})
+        await sign_in(page, endpoint, "write", f"/#/spaces/{room.name}?at=lvc:1")
+        await page.click("#go-back")
+        await page.click("#go")
+        await page.until(shown("Back at version 1"))
+        if view == "history":
+            await page.value("location.hash = '#/happened'")
+            await page.until(shown("What happened"))
+        await press_button(page, "Undo …")
+        await page.until(in_dialog(f"Undo the rollback of {room.name}?"))
+        await page.click("#go")
+        await page.until("!document.querySelector('dialog form')")
+        assert await room.load() == {"wine": 2}
+        await page.value("location.hash = '#/happened'")
+        await page.until(shown(f"undid the rollback of {room.name}"))

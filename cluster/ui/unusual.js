@@ -1,0 +1,54 @@
+// Compares the saves of a program version with those of its predecessor, like `lastgood changed --fields`.
+import { html, useEffect, useRef, useState } from "./html.js";
+import { get } from "./session.js";
+import { useLoad } from "./store.js";
+import { count } from "./format.js";
+import { Action, SpaceLinks, Trouble } from "./parts.js";
+import { TakeBackBad } from "./selective.js";
+
+const Example = ({ space, lvc, before, after }) => html`
+  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} /><span class="fields">${before} → <b>${after}</b></span>`;
+
+function FieldTable({ comparison, onPreview }) {
+  const hasBaseline = comparison.baseline !== "none";
+  const rows = hasBaseline ? comparison.unusual : comparison.changed;
+  const baseline = comparison.baseline_programs.length === 1 ? comparison.baseline_programs[0] : "others";
+  if (!rows.length) return comparison.sampled > 0 && html`<p>No ${hasBaseline && "unusual "}field changes were found in this sample.</p>`;
+  return html`<table class="changed">
+    <thead><tr><th>Field</th><th>${hasBaseline ? "Unusual change" : "Change"}</th><th class="number">${comparison.by}</th>
+      ${hasBaseline && html`<th class="number">${baseline}</th>`}<th>Example</th><th></th></tr></thead>
+    <tbody>${rows.map((row) => html`<tr key=${`${row.path} ${row.change}`}>
+      <th scope="row"><code>${row.path || "entire state"}</code></th>
+      <td class="whole">${row.change}</td>
+      <td class="number half" data-label=${comparison.by}><b>${count(row.saves)}</b></td>
+      ${hasBaseline && html`<td class="number half" data-label=${baseline}>${count(row.baseline_saves)}</td>`}
+      <td class="grow">${row.example && html`<${Example} ...${row.example} />`}</td>
+      <td>${(row.where || comparison.before) && html`<${Action} onClick=${() => onPreview(row)}>Preview rollback …<//>`}</td>
+    </tr>`)}</tbody>
+  </table>`;
+}
+
+/** Examines the saves `by` a program in a period. */
+export function Unusual({ by, since, until, prefix, onClose }) {
+  // The query is fixed, because `since` advances for a program that has run for more than a day.
+  const [query] = useState(() => new URLSearchParams({ by, since, ...(until && { until }), prefix }));
+  const { value: comparison, problem } = useLoad((signal) => get(`v1/changes/fields?${query}`, signal), []);
+  const [previewed, setPreviewed] = useState(null);
+  const section = useRef(null);
+  useEffect(() => {
+    section.current.scrollIntoView({ block: "nearest" });
+  }, [comparison]);
+  return html`<section id="unusual" aria-label="Unusual changes" ref=${section}>
+    <header><h2>Unusual changes by ${by}</h2><span class="space"></span>
+      <button type="button" onClick=${onClose} aria-label="Close">×</button></header>
+    <${Trouble} problem=${problem} />
+    ${!comparison && !problem && html`<p class="dim">Comparing saves …</p>`}
+    ${comparison && html`
+      <p>${comparison.summary}</p>
+      <${FieldTable} comparison=${comparison} onPreview=${setPreviewed} />
+      ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`<code>${path}</code> `)}</p>`}
+      ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
+    ${previewed && html`<${TakeBackBad} prefix=${prefix} since=${comparison.before ?? ""} by=${previewed.where ? "" : by}
+      suggested=${previewed} onClose=${() => setPreviewed(null)} />`}
+  </section>`;
+}
