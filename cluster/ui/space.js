@@ -41,6 +41,8 @@ export function Space({ name, at, go }) {
   const pick = (ref) => go(`spaces/${name}`, ref ? { at: ref } : {});
   const pickVersion = (lvc) => pick(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
   const step = (by) => pickVersion((picked?.lvc ?? info.lvc) + by);
+  // Right after a rollback, its response is newer than `info`.
+  const newest = done?.answer.epoch > info.epoch ? { ...info, epoch: done.answer.epoch, lvc: done.answer.lvc } : info;
   const back = (answer) => {
     setAsking(null);
     setDone({ answer, moment: asking });
@@ -82,7 +84,7 @@ export function Space({ name, at, go }) {
           length=${picked ? picked.bytes : info.size} />
       </div>
     </div>
-    ${asking && html`<${GoBack} info=${info} moment=${asking} onClose=${() => setAsking(null)} onDone=${back} />`}`;
+    ${asking && html`<${GoBack} info=${newest} moment=${asking} onClose=${() => setAsking(null)} onDone=${back} />`}`;
 }
 
 /** The counters that make the next baseline due, beside their thresholds. */

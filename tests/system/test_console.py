@@ -19,7 +19,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.status import _warnings
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import NO_TRUST
-from tests.system import browser
+from tests.system import bad_deploy, browser
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -956,3 +956,61 @@ async def test_rollback_of_one_space_has_an_undo_button(page, endpoint, view):
         assert await room.load() == {"wine": 2}
         await page.value("location.hash = '#/happened'")
         await page.until(shown(f"undid the rollback of {room.name}"))
+
+
+@pytest.mark.slow
+async def test_start_page_leads_from_a_deploy_to_its_rollback_and_undo(page, tmp_path):
+    with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
+        damaged = await bad_deploy.play(cluster.endpoints[0])
+
+        async def load_rooms():
+            async with lastgood.connect(cluster.endpoints) as store:
+                return {room: await (await store.space(room)).load() for room in bad_deploy.ROOMS}
+
+        await page.open(f"{cluster.endpoints[0]}/ui/")
+        newest = await page.until("document.querySelector('#programs tbody tr').innerText")
+        assert newest.startswith(f"{bad_deploy.FAULTY}\t1,200 changes")
+        await page.click_in_row(bad_deploy.FAULTY, "Unusual changes")
+        await page.until(f"{shown('players/*/inventory')} && {shown('players/*/steps_walked')}")
+        for width_px, example_px_min in ((390, 300), (1440, 500)):
+            size = {"width": width_px, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+            await page.call("Emulation.setDeviceMetricsOverride", **size)
+            await page.until(f"document.documentElement.scrollWidth <= {width_px}")
+            await page.until(f"document.querySelector('#unusual .grow').offsetWidth >= {example_px_min}")
+        await page.click_in_row("became negative", "Preview rollback …")
+        await page.until(in_dialog("46 of 300 spaces match; each has a good value"))
+        assert await load_rooms() == damaged
+
+        await page.click("#go")
+        await page.until(in_dialog("players/*/gold rolled back in 46 spaces"))
+        for room, state in (await load_rooms()).items():
+            for name, player in state["players"].items():
+                assert player["gold"] > 0
+                if (debt := damaged[room]["players"][name]["gold"]) < 0:
+                    player["gold"] = debt
+            assert state == damaged[room], "only negative gold may change"
+
+        await page.click("#undo")
+        await page.click("dialog button.danger")
+        await page.until(in_dialog("Undone in 46 spaces"))
+        assert await load_rooms() == damaged
+        await page.until(shown("undid the rollback of players/*/gold of 46 spaces"))
+        assert page.problems == []
+
+
+@pytest.mark.slow
+async def test_field_without_a_condition_is_previewed_with_a_warning_and_stays_text(page, endpoint):
+    for program, reward in (("quarry 1", 1), (f"quarry 2{MARKUP}", 1_000)):
+        async with lastgood.connect(endpoint, token=TOKENS["write"], program=program) as store:
+            for number in range(12):
+                room = await store.space(f"quarry-{number}", create=True)
+                state = await room.load(default={MARKUP: 10})
+                for _ in range(6):
+                    state[MARKUP] += reward
+                    await room.save(state)
+    await sign_in(page, endpoint, "write")
+    await page.click_in_row(program, "Unusual changes")
+    await page.click_in_row(MARKUP, "Preview rollback …")
+    await page.until(in_dialog(f"undamaged values of {MARKUP} would be rolled back too"))
+    assert await page.value(f"{in_dialog(f'{MARKUP}: 6016 → 16')} && {in_dialog('Roll back in 12 spaces')}")
+    assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
