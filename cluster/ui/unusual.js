@@ -31,7 +31,7 @@ function FieldTable({ comparison, onPreview }) {
 /** Examines the saves `by` a program in a period. */
 export function Unusual({ by, since, until, prefix, onClose }) {
   // The query is fixed, because `since` advances for a program that has run for more than a day.
-  const [query] = useState(() => new URLSearchParams({ by, since, ...(until && { until }), prefix }));
+  const [query] = useState(() => new URLSearchParams({ changed_by: by, since, ...(until && { until }), prefix }));
   const { value: comparison, problem } = useLoad((signal) => get(`v1/changes/fields?${query}`, signal), []);
   const [previewed, setPreviewed] = useState(null);
   const section = useRef(null);
