@@ -31,7 +31,7 @@ const Author = ({ one, onExamine, onBack }) => html`<tr>
   <td class="half" data-label="first"><time>${one.first ? exactTime(one.first, clock.now()) : "?"}</time></td>
   <td class="half" data-label="last"><time>${one.last ? exactTime(one.last, clock.now()) : "?"}</time></td>
   <td class="grow"><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
-  <td class="whole">${nameOf(one) && html`<button type="button" onClick=${() => onExamine(nameOf(one))}>Unusual changes</button>${" "}
+  <td class="whole">${nameOf(one) && html`<button type="button" onClick=${() => onExamine(nameOf(one))}>Find unusual changes</button>${" "}
     <${Action} onClick=${() => onBack(nameOf(one))}>Roll back …<//>`}</td>
 </tr>`;
 

@@ -27,7 +27,7 @@ function Program({ activity, fromMs, toMs, isSelected, onSelect }) {
     <td class="half" data-label="last"><time datetime=${last} title=${exactTime(last, clock.now())}>${ago(last, toMs)}</time></td>
     <td class="grow"><svg width="100%" height="10" aria-hidden="true">
       <rect class="writes" x=${`${percent(first)}%`} width=${`${percent(last) - percent(first) + BAR_PERCENT_MIN}%`} height="10" rx="2" /></svg></td>
-    <td>${program && html`<button type="button" aria-pressed=${isSelected} onClick=${() => onSelect(program)}>Unusual changes</button>`}</td>
+    <td>${program && html`<button type="button" aria-pressed=${isSelected} onClick=${() => onSelect(program)}>Find unusual changes</button>`}</td>
   </tr>`;
 }
 

@@ -26,7 +26,17 @@ const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;
 const origin = ({ versions, at, lvc }) =>
   versions ? `from ${versions} versions` : at ? `as of ${exactTime(at, clock.now())} (lvc:${lvc})` : `lvc:${lvc}`;
 
-function DryRun({ found, asked }) {
+/** Warns that a field rollback may include valid values. */
+function caveat({ only, where }, suggested) {
+  if (only && !where) {
+    return html`There is no condition, so undamaged values of ${only} would be rolled back too.${" "}
+      <code>lastgood repair</code> can correct only the damaged ones.`;
+  }
+  return suggested?.baseline_saves > 0 && where === suggested.where
+    && "The compared saves have this change too, so the condition may also match valid values.";
+}
+
+function DryRun({ found, asked, suggested }) {
   const { spaces } = found;
   return html`<div id="dry-run">
     <ul class="facts">
@@ -37,9 +47,7 @@ function DryRun({ found, asked }) {
         found.other_authors.length > NAMED && ", …"}.</li>`}
       ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${exactTime(found.to, clock.now())}</time>.</li>`}
     </ul>
-    <${Warnings} report=${found}>${asked.only && !asked.where && html`
-      There is no condition, so undamaged values of ${asked.only} would be rolled back too.${" "}
-      <code>lastgood repair</code> can correct only the damaged ones.`}<//>
+    <${Warnings} report=${found}>${caveat(asked, suggested)}<//>
     ${spaces?.length > 0 && html`<ul class="mended">
       ${spaces.toSorted((a, b) => byName(a.space, b.space)).slice(0, SHOWN).map((one) => html`<li key=${one.space}>
         <${SpaceLinks} spaces=${[one]} /> <${Fields} ...${one} />${" "}
@@ -79,7 +87,7 @@ function Result({ result, asked, previewed, onClose }) {
 
 /**
  * Of the spaces below `prefix`, or of these `names`. `since`: the moment that is offered to go back to. `by`: whose changes are
- * to go, one of `authors`. `suggested`: the `path` and `where` of a field rollback, which is previewed immediately.
+ * to go, one of `authors`. `suggested`: a row of unusual changes, whose rollback is previewed immediately.
  */
 export function TakeBackBad({ prefix = "", names, since = "", by = "", authors = [], suggested, onClose }) {
   const [where, setWhere] = useState(suggested?.where ?? "");
@@ -128,7 +136,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
               disabled=${!!toGood} required=${!toGood} /></label>
         </div>
       </fieldset></details>
-      ${dry && html`<${DryRun} asked=${dry.asked} found=${found} />
+      ${dry && html`<${DryRun} asked=${dry.asked} found=${found} suggested=${suggested} />
         <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>`}
       ${outdated && html`<${Outdated} />`}
       <${Trouble} problem=${problem}>${dry && problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>

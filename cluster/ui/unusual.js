@@ -7,15 +7,17 @@ import { Action, SpaceLinks, Trouble } from "./parts.js";
 import { TakeBackBad } from "./selective.js";
 
 const Example = ({ space, lvc, before, after }) => html`
-  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} /><span class="fields">${before} → <b>${after}</b></span>`;
+  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} /><span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
 
 function FieldTable({ comparison, onPreview }) {
   const hasBaseline = comparison.baseline !== "none";
-  const rows = hasBaseline ? comparison.unusual : comparison.changed;
+  const hasUnusual = comparison.unusual.length > 0;
+  const rows = hasUnusual ? comparison.unusual : comparison.changed;
   const baseline = comparison.baseline_programs.length === 1 ? comparison.baseline_programs[0] : "others";
-  if (!rows.length) return comparison.sampled > 0 && html`<p>No ${hasBaseline && "unusual "}field changes were found in this sample.</p>`;
-  return html`<table class="changed">
-    <thead><tr><th>Field</th><th>${hasBaseline ? "Unusual change" : "Change"}</th><th class="number">${comparison.by}</th>
+  if (!rows.length) return comparison.sampled > 0 && html`<p>No field changed in this sample.</p>`;
+  return html`${!hasUnusual && html`<p>These fields changed most often:</p>`}
+  <table class="changed">
+    <thead><tr><th>Field</th><th>${hasUnusual ? "Unusual change" : "Change"}</th><th class="number">${comparison.by}</th>
       ${hasBaseline && html`<th class="number">${baseline}</th>`}<th>Example</th><th></th></tr></thead>
     <tbody>${rows.map((row) => html`<tr key=${`${row.path} ${row.change}`}>
       <th scope="row"><code>${row.path || "entire state"}</code></th>
@@ -48,7 +50,7 @@ export function Unusual({ by, since, until, prefix, onClose }) {
       <${FieldTable} comparison=${comparison} onPreview=${setPreviewed} />
       ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`<code>${path}</code> `)}</p>`}
       ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
-    ${previewed && html`<${TakeBackBad} prefix=${prefix} since=${comparison.before ?? ""} by=${previewed.where ? "" : by}
+    ${previewed && html`<${TakeBackBad} prefix=${prefix} since=${comparison.before ?? ""} by=${by}
       suggested=${previewed} onClose=${() => setPreviewed(null)} />`}
   </section>`;
 }

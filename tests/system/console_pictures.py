@@ -19,7 +19,7 @@ from tests.system import bad_deploy, browser
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "images"
 COLOURS = 256  # enough for a page without photos, in a third of the bytes
-WIDE, PHONE = (1440, 800), (390, 760)
+WIDE, PHONE = (1440, 830), (390, 760)
 PAUSE_S = 2  # between batches of saves, so that the incident fills most of the start page's ten minutes
 
 
@@ -28,8 +28,9 @@ async def take(page, url, file, size, scheme):
         "Emulation.setDeviceMetricsOverride", width=size[0], height=size[1], deviceScaleFactor=1, mobile=size == PHONE
     )
     await page.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+    await page.call("Emulation.setScrollbarsHidden", hidden=True)
     await page.open(url)
-    await page.click_in_row(bad_deploy.FAULTY, "Unusual changes")
+    await page.click_in_row(bad_deploy.FAULTY, "Find unusual changes")
     await page.until("!!document.querySelector('#unusual td')")
     await asyncio.sleep(1)  # for scrolling
     await page.until("document.querySelector('.live:not(.off)') && true")

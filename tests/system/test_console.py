@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import sqlite3
+from contextlib import closing
 from datetime import UTC, datetime
 
 import msgspec
@@ -962,15 +964,23 @@ async def test_rollback_of_one_space_has_an_undo_button(page, endpoint, view):
 async def test_start_page_leads_from_a_deploy_to_its_rollback_and_undo(page, tmp_path):
     with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
         damaged = await bad_deploy.play(cluster.endpoints[0])
+        # The start page has no prefix, so the spaces of other services are examined too.
+        with lastgood.sync.connect(cluster.endpoints, program="bank") as bank:
+            bank.space("blob", create=True).write(0, b"raw")
+            with closing(sqlite3.connect(":memory:")) as database:
+                database.execute("CREATE TABLE players(gold)")
+                bank.space("ledger", create=True).write(0, database.serialize())
+            loans = bank.space("loans", create=True)
+            for gold in (0, -50):
+                loans.save({"players": {"ann": {"gold": gold}}})
 
         async def load_rooms():
             async with lastgood.connect(cluster.endpoints) as store:
                 return {room: await (await store.space(room)).load() for room in bad_deploy.ROOMS}
 
         await page.open(f"{cluster.endpoints[0]}/ui/")
-        newest = await page.until("document.querySelector('#programs tbody tr').innerText")
-        assert newest.startswith(f"{bad_deploy.FAULTY}\t1,200 changes")
-        await page.click_in_row(bad_deploy.FAULTY, "Unusual changes")
+        await page.until(shown(f"{bad_deploy.FAULTY}\t1,200 changes"))
+        await page.click_in_row(bad_deploy.FAULTY, "Find unusual changes")
         await page.until(f"{shown('players/*/inventory')} && {shown('players/*/steps_walked')}")
         for width_px, example_px_min in ((390, 300), (1440, 500)):
             size = {"width": width_px, "height": 800, "deviceScaleFactor": 1, "mobile": False}
@@ -978,7 +988,7 @@ async def test_start_page_leads_from_a_deploy_to_its_rollback_and_undo(page, tmp
             await page.until(f"document.documentElement.scrollWidth <= {width_px}")
             await page.until(f"document.querySelector('#unusual .grow').offsetWidth >= {example_px_min}")
         await page.click_in_row("became negative", "Preview rollback …")
-        await page.until(in_dialog("46 of 300 spaces match; each has a good value"))
+        await page.until(in_dialog("46 of 303 spaces match; each has a good value"))
         assert await load_rooms() == damaged
 
         await page.click("#go")
@@ -1009,7 +1019,7 @@ async def test_field_without_a_condition_is_previewed_with_a_warning_and_stays_t
                     state[MARKUP] += reward
                     await room.save(state)
     await sign_in(page, endpoint, "write")
-    await page.click_in_row(program, "Unusual changes")
+    await page.click_in_row(program, "Find unusual changes")
     await page.click_in_row(MARKUP, "Preview rollback …")
     await page.until(in_dialog(f"undamaged values of {MARKUP} would be rolled back too"))
     assert await page.value(f"{in_dialog(f'{MARKUP}: 6016 → 16')} && {in_dialog('Roll back in 12 spaces')}")
