@@ -54,7 +54,14 @@ def identity(args: requests.Seated) -> ops.Ident | None:
         return ops.Seat(args.session, args.seq or 0, args.ack or 0)
     if args.idempotency_key is not None:
         return ops.Key(args.idempotency_key, getattr(args, "made_from", None) or fingerprint(args))
+    if type(args) is requests.PostTx and args.create and args.made_from:
+        return put_key(args.made_from)
     return None
+
+
+def put_key(digest: bytes) -> ops.Key:
+    """Returns the idempotency key of a save with `create` and a unique `tx_id`. The digest covers that ID."""
+    return ops.Key(ops.PUT_KEY + digest.hex(), digest)
 
 
 def authored(args: requests.Seated) -> ops.RequestId | None:
@@ -139,6 +146,8 @@ def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
     pages = None if condition.pages is None else {int(page): lvc for page, lvc in condition.pages.items()}
     etag = live_etag(args, versions)
     tx = ops.Tx(args.space, writes, authored(args), epoch, condition.lvc, etag, pages, args.size, args.tx_id)
+    if args.create and not args.needs_space:
+        return ops.CreatingTx(tx.space, writes, tx.ident, size=tx.size, tx_id=tx.tx_id, if_empty=bool(args.if_empty))
     return _owned(tx, args.owner)
 
 

@@ -39,7 +39,26 @@ export interface Client {
   ): Promise<Map<string, Error>>;
 
   /** Lists the rooms whose names begin with `prefix`, ordered by name. */
-  states<State = any>(prefix?: string, options?: ListOptions): AsyncGenerator<Listed<State>, void>;
+  states<State = any>(prefix?: string, options?: ListOptions): Listing<State>;
+
+  /** Replaces the state of a room, and creates the room if necessary. With `ifAbsent`, an existing state is kept.
+   * Returns whether the state was stored. It never takes effect twice, but does not detect concurrent saves or
+   * rollbacks. Throws `Refused` (`precondition_required`) if the room has the `conditional` policy. */
+  put(name: string, state: unknown, options?: { ifAbsent?: boolean | undefined }): Promise<boolean>;
+}
+
+/** Returns a valid room name for any non-empty key, such as `ann~40example.org` for `ann@example.org`. */
+export function spaceName(key: string): string;
+
+/** Reverses `spaceName`. Returns undefined if the name was shortened, or is not the name of any key. */
+export function spaceKey(name: string): string | undefined;
+
+/** The counts are final once the iteration has ended. */
+export interface Listing<State = any> extends AsyncGenerator<Listed<State>, void> {
+  /** The number of spaces that were examined. */
+  readonly seen: number;
+  /** How many of them were skipped, because they have no readable state or the condition does not apply. */
+  readonly unknown: number;
 }
 
 export interface ListOptions {
@@ -56,6 +75,8 @@ export interface Listed<State = any> {
   changed: string | null;
   /** Absent if the path is absent or the state exceeds 4 MiB. */
   state?: State;
+  /** True if `state` is absent because of its size. */
+  too_large?: boolean;
   /** A handle at the listed version. `save` requires that the whole state was listed or has been loaded. */
   readonly room: Room;
 }

@@ -65,7 +65,7 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
             for page_size, pages in operation.room.items():
                 needed[page_size] = needed.get(page_size, 0) + pages
         for tx in transactions_of(operation):
-            uid = registry.spaces.uids.get(tx.space, 0)
+            uid = registry.spaces.uids.get(tx.space) or registry.covered.get(tx.space, (0, 0))[0]
             page_size = registry.spaces.page_size(uid) or created.get(tx.space, PAGE_SIZE_DEFAULT)
             slots = _slots_of(tx.writes, page_size)
             if tx.stage_parts and tx.stage in registry.stages.stages:

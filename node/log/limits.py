@@ -12,6 +12,8 @@ RING_MAX: Final = 65_536
 POSITION_BITS: Final = 12
 
 HOUR_MS = 3_600_000
+# Puts are too frequent for `key_ttl_ms`: a few hundred per second would fill the table of idempotency keys.
+PUT_KEY_TTL_MS: Final = 300_000
 SPACES_MAX_FIRST = 100_000  # the default below level PACKED_SPACES
 SPACES_MAX = 10_000_000  # and from there on
 

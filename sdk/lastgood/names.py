@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 from zlib import crc32
 
 from lastgood.errors import BadRequest
 
-SPACE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
+SPACE_NAME: Final = re.compile(r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}\Z")
+SPACE_NAME_CHARS_MAX: Final = 128
+_SIMPLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
 LABEL_CHARS_MAX: Final = 128
 
 
@@ -50,8 +53,43 @@ def check_seconds(**given: float) -> None:
 
 
 def is_space_name(name: str) -> bool:
-    """Checks the name of a space: `[A-Za-z0-9][A-Za-z0-9._-]{0,127}`."""
     return SPACE_NAME.match(name) is not None
+
+
+def is_simple_name(name: str) -> bool:
+    """Checks the name of a route, version or repair, which cannot contain `:` or `~`."""
+    return _SIMPLE_NAME.match(name) is not None
+
+
+def space_name(key: str | bytes) -> str:
+    """Returns a valid space name for any non-empty key. Different keys get different names.
+
+    `~` and the UTF-8 bytes that a name cannot contain become `~XX`. A result of more than 128 characters is shortened
+    and ends in a digest of the key. The Go and JavaScript clients compute the same names.
+
+    >>> lastgood.space_name("user:42"), lastgood.space_name("ann@example.org")
+    ('user:42', 'ann~40example.org')
+    """
+    if not isinstance(key, str | bytes):
+        raise TypeError(f"a key must be a string or bytes, got {key!r:.80}")
+    if not key:
+        raise ValueError("a key must not be empty")
+    key_bytes = key.encode() if isinstance(key, str) else key
+    name = re.sub(rb"\A[._:-]|[^A-Za-z0-9._:-]", lambda match: b"~%02X" % ord(match[0]), key_bytes).decode()
+    if len(name) <= SPACE_NAME_CHARS_MAX:
+        return name
+    suffix = f"~~{sha256(key_bytes).hexdigest()[:32]}"  # escaping never produces two tildes in a row
+    return name[: SPACE_NAME_CHARS_MAX - len(suffix)] + suffix
+
+
+def space_key(name: str) -> str | None:
+    """Reverses `space_name`. Returns None if the name was shortened, or is not the name of any text key.
+
+    >>> lastgood.space_key("ann~40example.org")
+    'ann@example.org'
+    """
+    key = unquote(name.replace("~", "%"))
+    return key if is_space_name(name) and space_name(key) == name else None
 
 
 def is_label(label: str) -> bool:

@@ -88,6 +88,7 @@ class RandomLog:
             5: [self.demand_conditions, self.write_if_match, self.replace_parts, self.resume],
             6: [self.delete_if_match, self.save_unchanged, self.open_random_session, self.write_in_random_session],
             7: [self.write_jointly, self.write_jointly],
+            8: [self.put, self.put, self.delete_and_put],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -472,3 +473,20 @@ class RandomLog:
         names = self.rng.sample(self.names, self.rng.choice((2, 2, 3)))
         parts = [ops.Tx(name, self.writes(), etag=self.maybe(self.etag(name))) for name in names]
         return ops.JointTx(parts, self.rng.randbytes(16).hex(), self.ident())
+
+    # ------------------------------------------------------------ operations of level 8
+
+    def put(self) -> ops.CreatingTx:
+        rng = self.rng
+        name = rng.choice(("a-x:1", "~40b", ":invalid")) if rng.random() < 0.15 else self.name()
+        ident = self.maybe(ops.Key(f"{ops.PUT_KEY}{rng.randrange(20)}", bytes(16)), 0.4) or self.ident()
+        size = self.maybe(rng.randrange(30_000), 0.5)
+        put = ops.CreatingTx(name, self.writes(), ident, size=size, if_empty=rng.random() < 0.3)
+        if rng.random() < 0.1:
+            put.stage, put.stage_parts = "stage", 1
+        return put
+
+    def delete_and_put(self) -> ops.LogOperation:
+        put = self.put()
+        self.entry([ops.DeleteSpaceOp(put.space)])
+        return put

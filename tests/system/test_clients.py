@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from lastgood import space_key, space_name
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import HOST, LocalCluster, free_ports
 from tests.system.contract_client import Client, Reply
@@ -133,6 +134,25 @@ def do(command, room, meddler):
     with driven(command, room.name, meddler.urls) as driver:
         assert driver("load earn") == ["0", "1"]
         yield driver
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client", TODAY, ids=client_id)
+def test_put_with_lost_responses_listing_counts_and_names(client, built, room, meddler):
+    prefix = f"{room.name}:"
+    overwritten = Room(room.api, f"{prefix}a")
+    keys = ["user:42", "ann+x@example.org", "_a~40%41 /\n", "Zoë😀", "\ufeffa", "a" * 128, "a" * 129, "é" * 30]
+
+    def lose_response(request):
+        assert request.send().status == 200
+        overwritten.save("newer")
+
+    meddler.once("^PUT .*:a/state", lose_response)
+    meddler.once("^PUT .*:b/state", lose_response)
+    lines = subprocess.check_output([*built(client, "put"), meddler.urls[0], prefix, *keys], text=True).splitlines()
+    assert lines[:5] == ["true", "false", "precondition_required", f"{prefix}b", "3 2"]
+    assert lines[5:] == [f"{name} {json.dumps(space_key(name) is not None)}" for name in map(space_name, keys)]
+    assert overwritten.load().headers["x-lastgood-lvc"] == "3"
 
 
 def refuse(status: int, code: str):

@@ -389,3 +389,22 @@ async def test_a_second_space_stays_readable_and_is_named(fleet):
     await asyncio.to_thread(run, "space", "delete", room, "--cluster", "a", *at)
     assert json.loads(await asyncio.to_thread(run, "status", "--json", *at))["misplaced"] == {}
     assert fleet.good("a", "GET", f"{space}/state") == {"gold": 17}
+
+
+def test_put_creates_a_space_only_in_its_own_cluster(fleet):
+    target = f"/v1/spaces/{name_in('b')}/state"
+    assert fleet.ask("a", "PUT", f"{target}?create=true", 1, Lastgood_Cluster="a").code == "wrong_cluster"
+    fleet.good("a", "PUT", f"{target}?create=true", 2)
+    assert fleet.ask("b", "GET", target).body == 2
+
+
+@pytest.mark.slow
+def test_import_reaches_all_clusters_and_listing_counts_each_space_once(fleet, tmp_path, monkeypatch):
+    monkeypatch.setattr("lastgood.store.PAGE", 3)
+    (file := tmp_path / "in").write_text("".join(f'{{"id": {number}, "n{number % 2}": 1}}' for number in range(10, 70)))
+    run("state", "import", str(file), "--key", "id", "--prefix", "doc:", "--endpoints", fleet.urls["a"][0])
+    with lastgood.sync.connect(fleet.urls["a"]) as store:
+        assert not any(store.put(f"doc:{number}", 0, if_absent=True) for number in range(10, 70))
+        listing = store.states("doc:", where="n0 = 1")
+        assert [row.state["id"] for row in listing] == list(range(10, 70, 2))
+        assert (listing.seen, listing.unknown) == (60, 30)

@@ -386,3 +386,9 @@ async def test_trades_and_listings_stay_within_the_prefixes(ops, game):
     ann = await game.space("room-ann")
     for report in (await ann.rollback_dry_run("before"), await game.rollback("room-ann", to="before")):
         assert [save.other for save in report.one_sided] == [None, "room-bob"]
+
+
+async def test_put_stays_within_the_prefixes(game):
+    assert await game.put("room-put:1", 1)
+    with pytest.raises(lastgood.Forbidden):
+        await game.put("shop-put:1", 1)

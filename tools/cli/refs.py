@@ -11,7 +11,16 @@ from typing import Any, Final, NoReturn
 import click
 
 import lastgood
-from lastgood.names import ago_of, is_label, is_snapshot_text, is_space_name, moment_text, time_of, time_text
+from lastgood.names import (
+    ago_of,
+    is_label,
+    is_simple_name,
+    is_snapshot_text,
+    is_space_name,
+    moment_text,
+    time_of,
+    time_text,
+)
 from lastgood_server.cluster.units import check_age_unit, parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
@@ -45,7 +54,7 @@ class Reference(Word):
     """A snapshot or a moment. If the value looks like a label without its @, the error suggests that label."""
 
     def _error_text(self, value: str) -> str:
-        if value[:1].isalpha() and is_space_name(value):
+        if value[:1].isalpha() and is_simple_name(value):
             return f"{super()._error_text(value)}. Did you mean '@{value}'?"
         return super()._error_text(value)
 
@@ -118,6 +127,11 @@ def is_moment(text: str) -> bool:
     return is_snapshot_ref(text) or not is_snapshot_text(moment_text(text))
 
 
+def means_space(text: str) -> bool:
+    """Decides an argument that can be a space or a moment. `14:05` and `lvc:7` are valid names, but mean moments."""
+    return is_space_name(text) and not (":" in text and is_moment(text))
+
+
 async def fixed(store: lastgood.Store, moment: Any) -> tuple[Any, str | None]:
     """Turns a moment such as "10s ago" into one that stays the same after a wait. Also returns its time, formatted
     by `time_told`. It still means a label that reads so, if there is one."""
@@ -160,7 +174,10 @@ def _program(text: str) -> list[str] | None:
 
 PROGRAM: Final = Word("command", _program, "is not an executable command")
 SPACE: Final = Word(
-    "space", when(is_space_name), "is not a valid space name; use up to 128 letters, digits, '.', '_' or '-'"
+    "space", when(is_space_name), "is not a valid space name; use up to 128 letters, digits, '.', '_', '-', ':' or '~'"
+)
+SIMPLE_NAME: Final = Word(
+    "name", when(is_simple_name), "is not a valid name; use up to 128 letters, digits, '.', '_' or '-'"
 )
 SNAPSHOT: Final = Reference("snapshot", when(is_snapshot_ref), "is not a valid snapshot; use its ID or @LABEL")
 LABEL: Final = Word(
@@ -168,7 +185,7 @@ LABEL: Final = Word(
 )
 SPACE_OR_MOMENT: Final = Word(
     "space or moment",
-    when(lambda text: is_space_name(text) or is_moment(text)),
+    when(lambda text: means_space(text) or is_moment(text)),
     f"is neither a space name nor a moment ({MOMENTS})",
 )
 MOMENT: Final = Reference("moment", when(is_moment), f"is not a valid moment; use {MOMENTS}")

@@ -10,7 +10,7 @@ import lastgood
 from lastgood.routes.checks import Check
 from lastgood.routes.releases import WEIGHTS
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.refs import SPACE, Duration, Word
+from lastgood_server.tools.cli.refs import SIMPLE_NAME, Duration, Word
 
 EVERY_S_MAX = 6 * 86_400
 
@@ -34,8 +34,8 @@ def _first(text: str) -> dict[str, list[str]] | None:
     "lastgood release game v2 --spaces room- --weights 1,10,50,100 --every 5m \\\n    "
     "--prometheus http://127.0.0.1:9090 --check 'error_ratio{version=\"v2\"} < 0.01'"
 )
-@click.argument("service", type=SPACE)
-@click.argument("version", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
+@click.argument("version", type=SIMPLE_NAME)
 @click.option(
     "--spaces",
     "prefix",

@@ -18,7 +18,7 @@ from lastgood.names import is_space_name, time_of
 from lastgood.rollbacks.record import UNDO_PREFIX
 from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
 from lastgood_server.tools.cli.output import Output, moment, named, notice, shell_word, size_text
-from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
+from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, means_space, time_told
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
 from lastgood_server.tools.cli.state import change_text, difference, tell, tell_other_authors
 
@@ -113,8 +113,11 @@ def rollback(
         "names": None if names is None else names_in(names),
         "group_size": group_size,
     }
+    # A name such as 14:05 means a space only if another argument specifies the moment.
+    has_moment = (target, lvc, update) != (None, None, None)
+    is_space = space is not None and (is_space_name(space) if has_moment else means_space(space))
     if any(one is not None for one in chosen.values()) or (space or "").startswith(UNDO_PREFIX):
-        if prefix is None and names is None and space is not None and is_space_name(space):
+        if prefix is None and names is None and is_space:
             space, target, chosen["names"] = target, None, [space]
         if lvc is not None or if_lvc is not None or keep_new or target is not None:
             raise click.UsageError(
@@ -126,7 +129,7 @@ def rollback(
         how = {"to": space, "update": update, "or_before": or_before, **chosen}
         selective(client, prefix, reason, dry_run=dry_run, **how)
         return
-    if prefix is not None or space is None or not is_space_name(space):
+    if prefix is not None or space is None or not is_space:
         if target is not None or lvc is not None or if_lvc is not None or (space is None) == (update is None):
             raise click.UsageError("to roll back multiple spaces, specify a @LABEL, a time or --update LABEL|ID")
         if prefix is None and space is not None and not space.startswith("@"):
@@ -344,7 +347,7 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
     if done.dry_run:
         to_good = how["to"] is None and how["update"] is None and done.changed and not without
         told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
-        staying = {one.partition(":")[0] for one in without} - {one.space for one in spaces}  # not only a member
+        staying = {one.partition(": ")[0] for one in without} - {one.space for one in spaces}  # not only a member
         out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
         for one in spaces[:SHOWN]:
             out.say(_preview_line(one))
@@ -365,7 +368,7 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         out.say(f"{what}: {'at most ' if done.at_most else ''}{done.writes:,}")
         _tell_authors(out, done, by=how["by"])
     for name in without[:SHOWN]:
-        out.say(f"not rolled back: {name}{'' if ':' in name else ': it has no good state'}")
+        out.say(f"not rolled back: {name}{'' if ': ' in name else ': it has no good state'}")
     if len(without) > SHOWN:
         out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
     if done.paused_ms:

@@ -18,7 +18,7 @@ import lastgood
 from lastgood.routes import nginx
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
 from lastgood_server.tools.cli.output import Output, shell_word
-from lastgood_server.tools.cli.refs import SPACE
+from lastgood_server.tools.cli.refs import SIMPLE_NAME
 from lastgood_server.wal.disk import RealDisk, install_file
 
 PERCENT = click.FloatRange(0, 100)
@@ -34,8 +34,8 @@ def route() -> None:
 
 
 @route.command("start", epilog="\b\nExample:\n  lastgood route start shop v2 --percent 10")
-@click.argument("service", type=SPACE)
-@click.argument("version", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
+@click.argument("version", type=SIMPLE_NAME)
 @click.option(
     "--percent", type=PERCENT, default=0, show_default=True, help="Percentage of users to route to this version."
 )
@@ -53,7 +53,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
 
 
 @route.command("weight", epilog="\b\nExample:\n  lastgood route weight shop 50")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @click.argument("percent", type=PERCENT)
 @client_options
 def weight(client: Client, service: str, percent: float) -> None:
@@ -62,7 +62,7 @@ def weight(client: Client, service: str, percent: float) -> None:
 
 
 @route.command("promote", epilog="\b\nExample:\n  lastgood route promote shop")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @client_options
 def promote(client: Client, service: str) -> None:
     """Route all users to the new version."""
@@ -72,7 +72,7 @@ def promote(client: Client, service: str) -> None:
 @route.command(
     "rollback", epilog="\b\nExample:\n  lastgood route rollback shop\n  lastgood route rollback game --spaces"
 )
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @click.option("--spaces", is_flag=True, help="Also roll the release's spaces back to their state before the release.")
 @click.option("--reason", default="rolled back", help="With --spaces: reason to record in the events.")
 @client_options
@@ -96,7 +96,7 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
 
 
 @route.command("pause", epilog="\b\nExample:\n  lastgood route pause shop --reason 'Ann looks at the orders'")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @click.option("--reason", default="paused", help="Reason to show to other users and record in the event.")
 @client_options
 def pause(client: Client, service: str, reason: str) -> None:
@@ -105,7 +105,7 @@ def pause(client: Client, service: str, reason: str) -> None:
 
 
 @route.command("resume", epilog="\b\nExample:\n  lastgood route resume shop")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @client_options
 def resume(client: Client, service: str) -> None:
     """Resume a release that is paused or awaiting approval."""
@@ -113,7 +113,7 @@ def resume(client: Client, service: str) -> None:
 
 
 @route.command("delete", epilog="\b\nExample:\n  lastgood route delete shop")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @client_options
 def delete(client: Client, service: str) -> None:
     """Delete the route of a service."""
@@ -140,7 +140,7 @@ def list_(client: Client) -> None:
 
 
 @route.command("show", epilog="\b\nExample:\n  lastgood route show shop")
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @client_options
 def show(client: Client, service: str) -> None:
     """Show which users get which version."""
@@ -191,7 +191,7 @@ def render() -> None:
     epilog="\b\nExample:\n  lastgood route render nginx shop --user '$cookie_user' --attr group='$cookie_group'\n  "
     "lastgood route render nginx shop --output /etc/nginx/conf.d/shop.conf --watch --reload 'nginx -s reload'",
 )
-@click.argument("service", type=SPACE)
+@click.argument("service", type=SIMPLE_NAME)
 @click.option("--user", default="$cookie_user", show_default=True, help="NGINX variable that contains the user ID.")
 @click.option(
     "--attr", "attrs", multiple=True, metavar="NAME=$VARIABLE", help="NGINX variable that contains a cohort attribute."

@@ -14,18 +14,19 @@ import click
 import msgspec
 
 import lastgood
-from lastgood.answers import FieldChange, FieldLog, FieldValue, StateDiff, StatePage, Written
+from lastgood.answers import FieldChange, FieldLog, FieldValue, ListedState, StateDiff, StatePage, Written
 from lastgood.connection.calls import PAGE
 from lastgood.connection.http_client import Reply
+from lastgood.listings import StateListing
 from lastgood.memento import exact
 from lastgood.names import pointer
 from lastgood.requests import ListStates
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable, shell_word
+from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable, shell_word, warn
 from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT
+from lastgood_server.tools.cli.state_import import JSON_HEADERS, import_
 
-JSON_HEADERS: Final = {"Content-Type": "application/json"}
 CHANGES_MAX: Final = 1000
 AUTHORS_SHOWN: Final = 20
 LOGGED_FIELDS_MAX: Final = 20  # for each save
@@ -35,6 +36,9 @@ _NUMBERED: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that the
 @click.group(epilog="\b\nExample:\n  lastgood state show room-17 players/ann/gold")
 def state() -> None:
     """Show, edit, replace and compare the state that a space holds, as JSON."""
+
+
+state.add_command(import_)
 
 
 @state.command("show", epilog="\b\nExample:\n  lastgood state show room-17@14:05 players/ann")
@@ -64,37 +68,72 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
     """List the current states of many spaces, or their field at PATH, ordered by name.
 
     Each line shows the name, the ETag, the time of the last change and the beginning of the value. With --json, each
-    line is a JSON object with the complete value. Spaces without a readable state are skipped.
+    line is a JSON object with the complete value, which `lastgood state import` can read. Spaces that have no readable
+    state, or to which the condition does not apply, are skipped and counted on stderr.
     """
     if len(where) > 1:
         raise click.UsageError("--where can be given only once; combine conditions with `and` or `or`")
     request = ListStates(prefix=prefix, where=where[0] if where else None, path=pointer(path), limit=PAGE)
 
     async def print_states(store: lastgood.Store) -> None:
-        is_empty = True
-        async for listed in store._states(request, exact.decoder(StatePage)):
-            is_empty = False
+        listing = StateListing(store, request, exact.decoder(StatePage))
+        printed = incomplete = 0
+        async for row in listing:
+            listed = row
+            if row.state is msgspec.UNSET and (row.too_large or not path):  # nodes of 0.7.0 do not set `too_large`
+                try:
+                    listed = await _with_large_state(store, row, request.path)
+                except lastgood.Refused as error:
+                    warn(f"cannot read the state of {row.space}: {error}")
+                    incomplete += 1
+            printed += 1
             columns = listed.space, listed.etag, moment(listed.changed) or "-", _short(listed.state)
             client.out.line(listed, "  ".join(columns))
-        if is_empty:
+        if not printed:
             client.out.say("no matching states")
+        if listing.unknown:
+            _warn_of_unknown(listing, request.where)
+        if incomplete:
+            raise Failure(f"the listing is incomplete: {incomplete:,} of its {printed:,} rows have no value")
 
     client.run(print_states)
+
+
+async def _with_large_state(store: lastgood.Store, row: ListedState, path: str) -> ListedState:
+    """Loads the value of the listed version, which did not fit into a page."""
+    door = (await store.home(row.space)).door
+    reply = await door.request("GET", _path(row.space), params={"path": path})
+    listed_lvc = row.etag.strip('"').rpartition("-")[2]
+    if reply.headers["X-Lastgood-LVC"] != listed_lvc:
+        reply = await door.request("GET", _path(row.space), params={"path": path, "at": f"lvc:{listed_lvc}"})
+    return ListedState(row.space, row.etag, row.changed, exact.decode(reply.body))
+
+
+def _warn_of_unknown(listing: StateListing, where: str | None) -> None:
+    text = f"skipped {listing.unknown:,} of {listing.seen:,} spaces that have no readable state"
+    if where is not None:
+        text += (
+            f" or lack what the condition names: {where} (write paths as a/b; strings are not compared with numbers)"
+        )
+    warn(text)
 
 
 @state.command("set", epilog="\b\nExample:\n  lastgood state set room-17 state.json --if-lvc 41")
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
 @click.option("--if-lvc", type=click.IntRange(min=0), help="Refuse unless the space is at this version (LVC).")
+@click.option("--create", is_flag=True, help="Create the space if it does not exist.")
 @client_options
-def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None) -> None:
+def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create: bool) -> None:
     """Replace the state of a space with JSON from a file (or - for stdin)."""
+    if create and if_lvc is not None:
+        raise click.UsageError("--create cannot be combined with --if-lvc, which requires an existing space")
     with wrong_usage(ValueError, what=f"{file.name}: "):
         body = decode_text(file.read()).encode()
 
     async def replace(store: lastgood.Store) -> Written:
         if if_lvc is None:
-            return await _replace(store, space, body)
+            return await _replace(store, space, body, create=create)
         there = await store.space_info(space)
         return await _replace(store, space, body, f'"{there.uid}-{there.epoch}-{if_lvc}"', if_lvc)
 
@@ -102,13 +141,24 @@ def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None) -> Non
 
 
 async def _replace(
-    store: lastgood.Store, space: str, body: bytes, etag: str | None = None, lvc: int | str | None = None
+    store: lastgood.Store,
+    space: str,
+    body: bytes,
+    etag: str | None = None,
+    lvc: int | str | None = None,
+    *,
+    create: bool = False,
 ) -> Written:
     """Replaces the state. `etag`: only if the space still has that state, which it had at `lvc`."""
     headers = {**JSON_HEADERS, "Idempotency-Key": store.idempotency_key(), **({"If-Match": etag} if etag else {})}
     try:
         reply = await (await store.home(space)).door.request(
-            "PUT", _path(space), headers=headers, body=body, changing=True
+            "PUT",
+            _path(space),
+            params={"create": "true"} if create else None,
+            headers=headers,
+            body=body,
+            changing=True,
         )
     except lastgood.PreconditionFailed as error:
         words = f"{space} is no longer at LVC {lvc}; `lastgood state diff {space} lvc:{lvc}` shows what changed"

@@ -42,6 +42,7 @@ Positive = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 REST: Final = "{key}"  # in a path: all that is left of it, slashes too
 END: Final = r"(?![\s\S])"
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
+_SPACE_NAME: Final = r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}"
 _REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
 _RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # name of a space that receives a stream, see files/hidden_spaces.py
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?)"
@@ -73,7 +74,7 @@ class Names(enum.Enum):
     ROUTE = enum.auto()
 
 
-SpaceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}"), Names.SPACE]
+SpaceName = Annotated[str, Meta(pattern=f"^(?:{_SPACE_NAME}|{_RECEIVING}){END}"), Names.SPACE]
 SpacePrefix = Annotated[str, Meta(max_length=512), Names.SPACES]
 KeyName = Annotated[str, Names.KEYS]
 KeyPrefix = Annotated[str, Meta(max_length=512), Names.KEYS]  # no key is longer

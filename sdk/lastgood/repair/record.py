@@ -20,7 +20,7 @@ from lastgood.api.events import NAMED
 from lastgood.connection.calls import if_there
 from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
-from lastgood.names import is_space_name
+from lastgood.names import is_simple_name
 from lastgood.repair.outcome import RepairFailed
 from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.requests import PutSpace
@@ -99,7 +99,7 @@ def runs_in(tail: bytes) -> list[RunSummary]:
 
 def check_name(name: str) -> None:
     """Raises ValueError for an invalid name of a repair."""
-    if not is_space_name(name) or len(name) > NAME_CHARS_MAX:
+    if not is_simple_name(name) or len(name) > NAME_CHARS_MAX:
         raise ValueError(
             f"{name!r:.120} is not a valid repair name; use up to {NAME_CHARS_MAX} letters, digits, '.', '_' or '-'"
         )

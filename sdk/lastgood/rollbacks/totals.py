@@ -31,7 +31,7 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     if totals["spaces"]:
         totals["spaces"].sort(key=lambda row: row.space)
     if totals["without"]:
-        totals["without"].sort(key=lambda line: line.partition(":")[0])
+        totals["without"].sort(key=lambda line: line.partition(": ")[0])
     if totals["writers"]:
         totals["writers"] = list({(writer.client, writer.address): writer for writer in totals["writers"]}.values())
 

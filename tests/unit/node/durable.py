@@ -148,7 +148,7 @@ def everything(node: DurableNode) -> dict[str, object]:
         "meta": (registry.applied_index, registry.now_ms, registry.counter, registry.cluster_id, registry.limits),
         "spaces": spaces,
         "keys": {key: (row.fingerprint, row.result, row.due_ms) for key, row in book.keys.items()},
-        "expiry of keys": (book.rows, [row.due_ms for row in book.keys.values()]),
+        "expiry of keys": (book.rows, [book.keys[key].due_ms for key in (*book._order, *book._put_order)]),
         "sessions": {number: (s.ack, s.used_ms, s.results) for number, s in sorted(book.sessions.items())},
         "stages": {name: (stage.due_ms, stage.parts) for name, stage in sorted(registry.stages.stages.items())},
         "updates": (

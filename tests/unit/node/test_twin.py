@@ -11,7 +11,15 @@ from unittest.mock import patch
 from hypothesis import HealthCheck, event, given, note, settings
 from hypothesis import strategies as st
 
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
+from lastgood_server.node.log.commands import (
+    CreateSpaceOp,
+    CreatingTx,
+    DeleteSpaceOp,
+    RollbackOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
 from lastgood_server.node.log.levels import LEVEL, TAIL_UNDO_RECORDS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
@@ -77,7 +85,7 @@ class World:
         if name not in self.twins:
             self.create(name)
         twin = self.twins[name]
-        outcome = self.apply(Tx(name, writes, size=size))
+        outcome = self.apply((CreatingTx if twin.lvc % 4 == 3 else Tx)(name, writes, size=size))
         twin.tx(writes, size, TWIN_POLICY)
         assert isinstance(outcome, TxDone) and (outcome.lvc, outcome.epoch) == (twin.lvc, twin.epoch)
 

@@ -24,9 +24,9 @@ from tests.unit.node.rot import flip
 def stopped(tmp_path_factory):
     """A node's folder with a journal, a checkpoint, snapshots, undo records and two page sizes."""
     folder = tmp_path_factory.mktemp("verify") / "n"
-    random_log = RandomLog(2).start()
+    random_log = RandomLog(2, level=7).start()  # the tests depend on the undo segments of exactly this log
     log = []
-    node = DurableNode(str(folder), log)
+    node = DurableNode(str(folder), log, level=7)
     for _ in range(60):
         random_log.step(node)
     node.apply(

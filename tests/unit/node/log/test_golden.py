@@ -26,6 +26,7 @@ from lastgood_server.node.log.commands import (
     Configure,
     ConfirmUpdateOp,
     CreateSpaceOp,
+    CreatingTx,
     DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
@@ -236,6 +237,13 @@ def test_a_delete_with_a_condition():
     operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-unchanged.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_creating_transaction():
+    operations = [CreatingTx("a:~", [(0, memoryview(b"x"))], Key("put 00", bytes(16)), size=1, if_empty=True)]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-creating.bin", raw)
     assert decode_command(raw).operations == operations
 
 

@@ -1,0 +1,193 @@
+"""`lastgood state import`: stores the documents of a file as states, in batches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import IO, Final
+
+import click
+import msgspec
+from msgspec import UNSET
+
+import lastgood
+from lastgood.answers import SaveResult, StatesSaved
+from lastgood.errors import from_problem
+from lastgood.requests import StateSave
+from lastgood_server.tools.cli.client import Client, Failure, client_options, failure
+from lastgood_server.tools.cli.output import readable
+from lastgood_server.tools.documents import BadDocument, Document, Layout, read_documents
+
+BATCH_DOCUMENTS_MAX: Final = 500
+BATCH_BYTES_MAX: Final = 2 << 20
+FAILURES_MAX: Final = 100
+PROGRESS_INTERVAL_S: Final = 2.0
+RETRY_PAUSE_S: Final = 0.2
+JSON_HEADERS: Final = {"Content-Type": "application/json"}
+# These errors concern one document, so the import continues with the others.
+DOCUMENT_ERRORS: Final = ("bad_request", "too_large", "unsupported_media_type", "precondition_required", "stale_epoch")
+
+
+class Counts(msgspec.Struct):
+    imported: int = 0
+    skipped: int = 0
+    failed: int = 0
+
+    def __str__(self) -> str:
+        text = f"imported {self.imported:,} {'document' if self.imported == 1 else 'documents'}"
+        if self.skipped:
+            text += f", skipped {self.skipped:,} that already had a state"
+        return f"{text}, {self.failed:,} failed" if self.failed else text
+
+
+@click.command(
+    "import",
+    epilog="\b\nExample:\n  lastgood state import export.jsonl\n"
+    "  lastgood state import users.json --key email --prefix user:",
+)
+@click.argument("file", type=click.File("rb"))
+@click.option("--key", metavar="FIELD", help="Name each space after this top-level field, escaped if necessary.")
+@click.option("--value", metavar="FIELD", help="With --key, store only this field instead of the whole document.")
+@click.option("--prefix", default="", help="Prepend this text to each key.")
+@click.option("--replace", is_flag=True, help="Overwrite existing states instead of skipping them.")
+@client_options
+def import_(client: Client, file: IO[bytes], key: str | None, value: str | None, prefix: str, replace: bool) -> None:
+    """Store each JSON document of a file (or - for stdin) in its own space.
+
+    The file contains the output of `lastgood state list --json` or, with --key, JSON Lines or an array of objects.
+    Missing spaces are created. The import is not atomic; if it is interrupted, run it again.
+    """
+    if value is not None and key is None:
+        raise click.UsageError("--value requires --key")
+    layout = Layout(key, value, prefix)
+    job = _Import(replace=replace, timeout_s=client.timeout_s)
+
+    async def run(store: lastgood.Store) -> None:
+        try:
+            await job.run(store, read_documents(file, layout))
+        except lastgood.LastgoodError as error:
+            cause = failure(error, local=client.local)
+            text = f"{cause.message}\n{job.counts} so far; run the command again to continue"
+            document = cause.document | msgspec.structs.asdict(job.counts)
+            raise Failure(text, exit_code=cause.exit_code, lines=True, **document) from None
+
+    try:
+        if file.seekable():
+            job.check(file, layout)
+        client.run(run, doing="importing")
+    except BadDocument as error:
+        raise Failure(f"{error}; {job.counts}", code="bad_request", **msgspec.structs.asdict(job.counts)) from None
+    if job.counts.failed:
+        raise Failure(str(job.counts), code="import_failed", **msgspec.structs.asdict(job.counts))
+    client.out.line(job.counts, str(job.counts))
+    if job.counts.skipped:
+        client.out.say("use --replace to overwrite existing states")
+
+
+class _Import:
+    def __init__(self, *, replace: bool, timeout_s: float, clock_s: Callable[[], float] = monotonic) -> None:
+        self.counts = Counts()
+        self._replace, self._timeout_s, self._clock_s = replace, timeout_s, clock_s
+        self._total = 0  # unknown for a pipe
+        self._progress_due_s = clock_s() + PROGRESS_INTERVAL_S
+
+    def check(self, file: IO[bytes], layout: Layout) -> None:
+        """Reads the file once in advance, so that a malformed file changes nothing."""
+        start = file.tell()
+        for _ in read_documents(file, layout):
+            self._total += 1
+            self._show_progress(f"checked {self._total:,} documents")
+        file.seek(start)
+
+    async def run(self, store: lastgood.Store, documents: Iterator[Document]) -> None:
+        batches, done = _batches(documents), 0
+        # A slow pipe must not block the event loop, which keeps the connections alive.
+        while batch := await asyncio.to_thread(lambda: next(batches, None)):
+            by_cluster = defaultdict[lastgood.Store, list[Document]](list)
+            for document in batch:
+                by_cluster[await store.home(document.space)].append(document)
+            for cluster, share in by_cluster.items():
+                await self._save(cluster, share)
+            if self.counts.failed >= FAILURES_MAX:
+                raise BadDocument(batch[-1].line, f"stopped because at least {FAILURES_MAX} documents were rejected")
+            done += len(batch)
+            self._show_progress(f"{done / self._total:.0%}: {self.counts}" if self._total else str(self.counts))
+
+    async def _save(self, cluster: lastgood.Store, documents: list[Document]) -> None:
+        lines = {document.space: document.line for document in documents}
+        pending = {document.space: self._request(cluster, document) for document in documents}
+        deadline_s = self._clock_s() + self._timeout_s
+        while True:
+            errors: list[SaveResult] = []
+            for result in await _send(cluster, list(pending.values())):
+                if self._count(result, lines[result.space]):
+                    del pending[result.space]
+                else:
+                    errors.append(result)
+            if not errors:
+                return
+            for error in errors:
+                if error.status not in (429, 503, 504) or self._clock_s() > deadline_s:
+                    raise from_problem(error.status or 500, msgspec.to_builtins(error), changing=True)
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    def _request(self, cluster: lastgood.Store, document: Document) -> StateSave:
+        save = StateSave(space=document.space, state=msgspec.Raw(document.state), create=True)
+        if self._replace:
+            save.tx_id = cluster.idempotency_key()
+        else:
+            save.if_none_match = "*"  # a retry is harmless, so it need not occupy an idempotency key
+        return save
+
+    def _count(self, result: SaveResult, line: int) -> bool:
+        """Returns False if the save failed for a reason other than its document."""
+        if result.status == 200:
+            self.counts.imported += 1
+        elif result.code == "precondition_failed":
+            self.counts.skipped += 1
+        elif result.code in DOCUMENT_ERRORS:
+            self.counts.failed += 1
+            click.echo(readable(f"line {line}: {result.space}: {result.detail}"), err=True)
+        else:
+            return False
+        return True
+
+    def _show_progress(self, text: str) -> None:
+        if self._clock_s() >= self._progress_due_s:
+            self._progress_due_s = self._clock_s() + PROGRESS_INTERVAL_S
+            click.echo(text, err=True)
+
+
+def _batches(documents: Iterator[Document]) -> Iterator[list[Document]]:
+    """A document that exceeds the size of a batch is yielded alone."""
+    batch, batch_bytes = list[Document](), 0
+    for document in documents:
+        if batch and (len(batch) == BATCH_DOCUMENTS_MAX or batch_bytes + len(document.state) > BATCH_BYTES_MAX):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(document)
+        batch_bytes += len(document.state)
+    if batch:
+        yield batch
+
+
+async def _send(cluster: lastgood.Store, saves: list[StateSave]) -> list[SaveResult]:
+    if len(saves[0].state) > BATCH_BYTES_MAX:
+        return [await _send_large(cluster, saves[0])]
+    body = msgspec.json.encode({"atomic": False, "saves": saves})
+    reply = await cluster.door.request("POST", "/v1/states", headers=JSON_HEADERS, body=body, changing=True)
+    return msgspec.json.decode(reply.body, type=StatesSaved).saved
+
+
+async def _send_large(cluster: lastgood.Store, save: StateSave) -> SaveResult:
+    """A single save has a higher size limit than a batch."""
+    params = {"create": "true"} | ({"tx_id": save.tx_id} if save.tx_id else {})
+    headers = JSON_HEADERS | ({"If-None-Match": "*"} if save.if_none_match else {})
+    path = f"/v1/spaces/{save.space}/state"
+    try:
+        await cluster.door.request("PUT", path, params=params, headers=headers, body=bytes(save.state), changing=True)
+    except lastgood.Refused as error:
+        return SaveResult(save.space, error.status, code=error.code or UNSET, detail=error.detail)
+    return SaveResult(save.space, 200)
