@@ -1,4 +1,4 @@
-"""Fixes the gold of nine players in each of 1,000 busy rooms of 20 KB, five minutes after it was corrupted.
+"""Finds and fixes the gold of nine players in each of 1,000 busy rooms of 20 KB, five minutes after it was corrupted.
 
 The game keeps running during a rollback without a moment, its undo, and a rollback with a moment. After each of them,
 every value of every room is compared with a model. Other rooms open and close throughout, and the undo log and the
@@ -10,11 +10,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import multiprocessing
 import os
 import random
 import time
 from contextlib import AsyncExitStack
 from itertools import count
+from multiprocessing.sharedctypes import Synchronized
 from typing import Any
 
 import msgspec
@@ -31,14 +33,17 @@ LOSS = 1_000_000
 BAD_PLAYERS = 9
 FILLER_BYTES = 200_000
 CONNECTIONS = 4
+GOOD_SAVES = 9
+BAD_PROGRAM = "game 1.1"
+SPAWN = multiprocessing.get_context("spawn")
 
 
 class Room:
     """One game, with a model of what the cluster must contain."""
 
-    def __init__(self, space: lastgood.Space, seed: int, state_bytes: int) -> None:
+    def __init__(self, space: lastgood.Space, game: Game, seed: int) -> None:
         self.space = space
-        self.game = Game(seed, state_bytes)
+        self.game = game
         players = self.game.state["players"]
         self.victims = random.Random(seed).sample(range(len(players)), BAD_PLAYERS)
         self.gold_at_moment = {index: players[index]["gold"] for index in self.victims}
@@ -83,7 +88,7 @@ class Service:
     def __init__(self, interval_s: float) -> None:
         self.rooms: list[Room] = []
         self.latencies_s: list[float] = []
-        self.other_latencies_s: list[float] = []
+        self.longest_other_save_s = SPAWN.Value("d", 0.0)
         self._interval_s = interval_s
         self._turn = asyncio.Semaphore(32)
 
@@ -103,16 +108,32 @@ class Service:
             else:
                 self.latencies_s.append(time.monotonic() - started_s)
 
-    async def open_and_close_rooms(self, store: lastgood.Store, state_bytes: int) -> None:
-        for number in count():
-            space = await store.space(f"room-short-{number % 7}", create=True)
-            game = Game(number, state_bytes)
-            for _ in range(10):
-                started_s = time.monotonic()
-                await space.save(game.step())
-                self.other_latencies_s.append(time.monotonic() - started_s)
-                await asyncio.sleep(0.1)
-            await space.delete()
+
+def _open_and_close_rooms(endpoints: list[str], state_bytes: int, longest_save_s: Synchronized[float]) -> None:
+    """Runs in a process of its own, so that its latency does not include the reloading of the other rooms."""
+
+    async def play() -> None:
+        async with lastgood.connect(endpoints, timeout_s=60, program="lobby 1.0") as store:
+            for number in count():
+                space = await store.space(f"room-short-{number % 7}", create=True)
+                game = Game(number, state_bytes)
+                for _ in range(10):
+                    started_s = time.monotonic()
+                    await space.save(game.step())
+                    longest_save_s.value = max(longest_save_s.value, time.monotonic() - started_s)
+                    await asyncio.sleep(0.1)
+                await space.delete()
+
+    uvloop.run(play())
+
+
+async def _find_damage(report: Report, store: lastgood.Store) -> None:
+    started_s = time.monotonic()
+    fields = await store.changed_fields("room-", since="1h ago", by=BAD_PROGRAM)
+    report.add("changed_fields_duration", [time.monotonic() - started_s], "s")
+    report.note(fields.summary)
+    if [row.where for row in fields.unusual[:1]] != [SELECTION["where"]]:
+        raise AssertionError(f"the comparison did not lead to the damage: {fields}")
 
 
 async def _fill_history(store: lastgood.Store, total_bytes: int) -> None:
@@ -132,7 +153,7 @@ async def _roll_back(
     for room in service.rooms:
         room.expected_gold = getattr(room, expected_gold)
     service.latencies_s.clear()
-    service.other_latencies_s.clear()
+    service.longest_other_save_s.value = 0
     started_s = time.monotonic()
     result = await store.rollback(**request, progress=ProgressLines())
     duration_s = time.monotonic() - started_s
@@ -146,23 +167,37 @@ async def _roll_back(
     report.add(f"{name}_pause", [result.paused_ms / 1000], "s")
     report.add(f"{name}_saves_per_s", [saves / duration_s], "1/s")
     report.add(f"{name}_longest_save", [max(service.latencies_s)], "s")
-    report.add(f"{name}_longest_save_of_another_room", [max(service.other_latencies_s, default=0)], "s")
+    report.add(f"{name}_longest_save_of_another_room", [service.longest_other_save_s.value], "s")
     return result.undo
 
 
 async def _run(report: Report, endpoints: list[str], given: argparse.Namespace) -> None:
     async with AsyncExitStack() as stack:
-        connections = (lastgood.connect(endpoints, timeout_s=60) for _ in range(CONNECTIONS + 1))
-        await _incident(report, [await stack.enter_async_context(store) for store in connections], given)
+        programs = ["operator", "game 1.0", *[BAD_PROGRAM] * CONNECTIONS]
+        connections = (lastgood.connect(endpoints, timeout_s=60, program=program) for program in programs)
+        stores = [await stack.enter_async_context(store) for store in connections]
+        service = Service(given.interval)
+        lobby = SPAWN.Process(
+            target=_open_and_close_rooms, args=(endpoints, given.state_bytes, service.longest_other_save_s)
+        )
+        lobby.start()
+        stack.callback(lobby.join)
+        stack.callback(lobby.terminate)
+        await _incident(report, stores, service, given)
+        if not lobby.is_alive():
+            raise AssertionError("a request for a room outside the rollback failed")
 
 
-async def _incident(report: Report, stores: list[lastgood.Store], given: argparse.Namespace) -> None:
-    operator = stores[-1]
-    service = Service(given.interval)
+async def _incident(report: Report, stores: list[lastgood.Store], service: Service, given: argparse.Namespace) -> None:
+    operator, good_version, *bad_version = stores
 
     async def create(number: int) -> None:
-        space = await stores[number % CONNECTIONS].space(f"room-{number}", create=True)
-        room = Room(space, number, given.state_bytes)
+        space = await good_version.space(f"room-{number}", create=True)
+        game = Game(number, given.state_bytes)
+        for _ in range(GOOD_SAVES):
+            await space.save(game.step())
+        room = Room(await bad_version[number % CONNECTIONS].space(space.name), game, number)
+        await room.space.load()
         await room.save()
         service.rooms.append(room)
 
@@ -174,11 +209,11 @@ async def _incident(report: Report, stores: list[lastgood.Store], given: argpars
     await asyncio.sleep(1)
     async with asyncio.TaskGroup() as tasks:
         traffic = [tasks.create_task(service.play(room)) for room in service.rooms]
-        traffic.append(tasks.create_task(service.open_and_close_rooms(operator, given.state_bytes)))
         await asyncio.sleep(given.age)
         while any(len(room.last_good_gold) < BAD_PLAYERS for room in service.rooms):
             await asyncio.sleep(1)
         report.add("saves_per_room_since_the_damage", [len(service.latencies_s) / given.rooms], "")
+        await _find_damage(report, operator)
         request = {"prefix": "room-", "group_size": given.group_size, **SELECTION}
         undo = await _roll_back(report, "search", operator, service, "last_good_gold", **request)
         await _roll_back(report, "undo", operator, service, "gold_before_rollback", to=undo)
