@@ -47,7 +47,12 @@ def _suggest(client: Client, report: ChangedFields, prefix: str, row: FieldFindi
         words += ["--where", row.where]
     elif report.before is not None:
         words += [report.before, *(["--by", report.by] if report.by else [])]
-    words += ["--only", row.path, *(["--cluster", client.cluster] if client.cluster else []), "--dry-run"]
+    is_whole_state = row.path == "*" and row.where is None  # `--only '*'` would not restore lost members
+    if not is_whole_state:
+        words += ["--only", row.path]
+    elif not report.by:
+        words.append("--keep-new")
+    words += [*(["--cluster", client.cluster] if client.cluster else []), "--dry-run"]
     client.out.say(f"Preview a rollback: {' '.join(map(shell_word, words))}")
     if row.where is None:
         warning = "No condition expresses this change, so undamaged values would be rolled back too."

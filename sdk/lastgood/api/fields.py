@@ -28,7 +28,7 @@ class FieldExample(Struct, frozen=True):
 class FieldFinding(Struct, frozen=True):
     """One kind of change to a field.
 
-    path: The field, in the form that `only` of a rollback accepts.
+    path: The field, in the form that `only` of a rollback accepts. `*` alone stands for the whole state.
     change: Description of the change. Its wording may differ between releases.
     saves: Number of sampled saves with this change.
     baseline_saves: Number of sampled saves of the baseline with this change.
@@ -70,6 +70,7 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
     baseline_sampled: Number of saves of the baseline that were examined.
     summary: These numbers as a sentence.
     before: The instant before the first of its saves in the period (RFC 3339); null if there was none.
+    saved_earlier: Whether saves by the same author were found before the period.
     unusual: Up to 20 fields, most unusual first.
     changed: If nothing is unusual or there is no baseline, the 20 fields that changed most often.
     new_fields: Up to 20 fields that the baseline does not have.
@@ -87,6 +88,7 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
     baseline_sampled: int
     summary: str
     before: str | None
+    saved_earlier: bool
     unusual: list[FieldFinding]
     changed: list[FieldFinding]
     new_fields: list[str]
