@@ -15,7 +15,7 @@ const byName = new Intl.Collator("en", { numeric: true }).compare;
 function summary({ seen, changed, spaces, without = [] }, { where, only, to }) {
   const good = changed > 0 && !without.length && !to ? `; each has a good ${only ? "value" : "state"}` : "";
   const mended = new Set(spaces.map((one) => one.space));  // in some of these only a member stays
-  const staying = without.filter((one) => !mended.has(one.split(":")[0]));
+  const staying = without.filter((one) => !mended.has(one.split(": ")[0]));
   return `${count(changed + staying.length)} of ${many(seen, "space")} ${where ? "match" : "would change"}${where ? good : ""}.`;
 }
 
@@ -28,9 +28,10 @@ const origin = ({ versions, at, lvc }) =>
 
 /** Warns that a field rollback may include valid values. */
 function caveat({ only, where }, suggested) {
-  if (only && !where) {
-    return html`There is no condition, so undamaged values of ${only} would be rolled back too.${" "}
-      <code>lastgood repair</code> can correct only the damaged ones.`;
+  if ((only || suggested) && !where) {
+    return html`There is no condition, so undamaged values${only && ` of ${only}`} would be rolled back too.${" "}
+      <code>lastgood repair</code> can correct only the damaged ones.
+      ${suggested?.savedEarlier && " This version also saved before the examined period, so the restored values may be damaged too."}`;
   }
   return suggested?.baseline_saves > 0 && where === suggested.where
     && "The compared saves have this change too, so the condition may also match valid values.";

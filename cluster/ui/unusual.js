@@ -20,7 +20,7 @@ function FieldTable({ comparison, onPreview }) {
     <thead><tr><th>Field</th><th>${hasUnusual ? "Unusual change" : "Change"}</th><th class="number">${comparison.by}</th>
       ${hasBaseline && html`<th class="number">${baseline}</th>`}<th>Example</th><th></th></tr></thead>
     <tbody>${rows.map((row) => html`<tr key=${`${row.path} ${row.change}`}>
-      <th scope="row"><code>${row.path || "entire state"}</code></th>
+      <th scope="row"><code>${row.path}</code></th>
       <td class="whole">${row.change}</td>
       <td class="number half" data-label=${comparison.by}><b>${count(row.saves)}</b></td>
       ${hasBaseline && html`<td class="number half" data-label=${baseline}>${count(row.baseline_saves)}</td>`}
@@ -36,6 +36,10 @@ export function Unusual({ by, since, until, prefix, onClose }) {
   const [query] = useState(() => new URLSearchParams({ changed_by: by, since, ...(until && { until }), prefix }));
   const { value: comparison, problem } = useLoad((signal) => get(`v1/changes/fields?${query}`, signal), []);
   const [previewed, setPreviewed] = useState(null);
+  const preview = (row) => {
+    const isWholeState = row.path === "*" && !row.where;  // a rollback of only `*` would not restore lost members
+    setPreviewed({ ...row, path: isWholeState ? "" : row.path, savedEarlier: comparison.saved_earlier });
+  };
   const section = useRef(null);
   useEffect(() => {
     section.current.scrollIntoView({ block: "nearest" });
@@ -47,7 +51,7 @@ export function Unusual({ by, since, until, prefix, onClose }) {
     ${!comparison && !problem && html`<p class="dim">Comparing saves …</p>`}
     ${comparison && html`
       <p>${comparison.summary}</p>
-      <${FieldTable} comparison=${comparison} onPreview=${setPreviewed} />
+      <${FieldTable} comparison=${comparison} onPreview=${preview} />
       ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`<code>${path}</code> `)}</p>`}
       ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
     ${previewed && html`<${TakeBackBad} prefix=${prefix} since=${comparison.before ?? ""} by=${by}

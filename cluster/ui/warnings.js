@@ -48,7 +48,7 @@ export function Warnings({ report, children }) {
     notice && notice[0].toUpperCase() + notice.slice(1),
     unknownPaths && `No state has a value to compare at ${unknownPaths.join(", ")}.`,
     incomplete && `${many(incomplete, "space")} skipped because of a gap in the history.`,
-    ...without.slice(0, NAMED).map((name) => `Not rolled back: ${name.includes(":") ? name : `${name}: it has no good state`}`),
+    ...without.slice(0, NAMED).map((name) => `Not rolled back: ${name.includes(": ") ? name : `${name}: it has no good state`}`),
     without.length > NAMED && `and ${count(without.length - NAMED)} more skipped`,
   ].filter(Boolean);
   return warnings.length > 0 && html`<ul class="warnings">${warnings.map((warning) => html`<li class="warning">${warning}</li>`)}</ul>`;

@@ -45,14 +45,14 @@ def play_faulty_turn(room, state, turn, rng):
         victim["inventory"] = []
 
 
-async def play(endpoint, *, pause_s=0.0):
+async def play(endpoint, *, good_turns=TURNS, pause_s=0.0):
     """Runs three releases in turn, and returns the final state of each room. `pause_s` follows each batch of saves."""
     rng = random.Random(7)
     states = {room: new_room(rng) for room in ROOMS}
     for program in ("game 2.2.1", GOOD, FAULTY):
         async with lastgood.connect(endpoint, program=program) as store:
             spaces = [await store.space(room, create=True) for room in ROOMS]
-            for turn in range(TURNS):
+            for turn in range(good_turns if program == GOOD else TURNS):
                 for room, state in states.items():
                     play_turn(state, rng)
                     if program == FAULTY:

@@ -20,7 +20,7 @@ from tests.system import bad_deploy, browser
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "images"
 COLOURS = 256  # enough for a page without photos, in a third of the bytes
 WIDE, PHONE = (1440, 830), (390, 760)
-PAUSE_S = 2  # between batches of saves, so that the incident fills most of the start page's ten minutes
+PAUSE_S = 1.3  # between batches of saves, so that the incident fills most of the start page's ten minutes
 
 
 async def take(page, url, file, size, scheme):
@@ -45,7 +45,7 @@ async def main(folder):
         cluster.start()
         try:
             cluster.wait_ready(timeout_s=60)
-            await bad_deploy.play(cluster.endpoints[0], pause_s=PAUSE_S)
+            await bad_deploy.play(cluster.endpoints[0], good_turns=16, pause_s=PAUSE_S)
             url = f"{cluster.endpoints[0]}/ui/"
             for name, size, scheme in (("console", WIDE, "light"), ("console-phone", PHONE, "dark")):
                 (profile := Path(scratch) / name).mkdir()

@@ -688,11 +688,11 @@ async def test_a_node_that_hangs_is_not_called_well(page, tmp_path):
 
 async def test_spaces_that_go_bad_after_the_preview_stay(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
-        mines = [await store.space(f"mine-{number}", create=True) for number in range(4)]
+        mines = [await store.space(f"mine:{number}", create=True) for number in range(4)]
         for mine, gold in zip(mines, (17, 17, 17, -1), strict=True):
             await mine.save({"gold": gold})
         await mines[0].save({"gold": -1})
-        await sign_in(page, endpoint, "write", "/#/spaces?text=mine-")
+        await sign_in(page, endpoint, "write", "/#/spaces?text=mine:")
         await press_button(page, "Roll back …")
         await page.type("dialog[open] input[name=where]", "gold < 0")
         await press_button(page, "Show what would change")
@@ -701,7 +701,7 @@ async def test_spaces_that_go_bad_after_the_preview_stay(page, endpoint):
         await page.click("#go")
         assert (await page.until("document.querySelector('#taken-back').innerText")).startswith("1 space rolled back")
         assert [(await (await store.space(mine.name)).load())["gold"] for mine in mines] == [17, -1, 17, -1]
-        assert await page.value(shown("Not rolled back: mine-3"))
+        assert await page.value(shown("Not rolled back: mine:3: "))
 
 
 @pytest.mark.slow

@@ -211,7 +211,7 @@ def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> Non
     asked = ["changed", "--prefix", "who-", "--since", "1m ago", "--endpoints", lastgood_cluster.endpoints[0]]
     told = CliRunner().invoke(cli, asked).output
     assert re.search(r"\nAUTHOR +CHANGES +FIRST +LAST +FOR EXAMPLE +DIFFERS\n", told)
-    assert re.search(r"\ngame 2.3.1 +3 +([-0-9]+ [:0-9]+ +){2}who-0 +gold: 17 → -1", told)
+    assert re.search(r"\ngame 2.3.1 +3 +([-0-9]+ [:0-9]+\.\d{3} +){2}who-0 +gold: 17 → -1", told)
     new, old = found.authors
     assert old.first <= old.last <= new.first <= new.last
     with lastgood.sync.connect(lastgood_cluster.endpoints, program="game 2.3.1") as game:

@@ -30,6 +30,7 @@ from lastgood_server.tools.cli.state_import import JSON_HEADERS, import_
 CHANGES_MAX: Final = 1000
 AUTHORS_SHOWN: Final = 20
 LOGGED_FIELDS_MAX: Final = 20  # for each save
+_GENERATED: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # names that the SDK gives to saves
 _NUMBERED: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
 
 
@@ -295,6 +296,8 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
 def _log_line(entry: FieldValue, value: str = "") -> str:
     version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
     is_named = entry.tx_id and not _NUMBERED.fullmatch(entry.tx_id)
+    if not value and _GENERATED.fullmatch(entry.tx_id or ""):  # a heading has to fit into 80 columns
+        is_named = False
     facts = [f"({entry.tx_id})" if is_named else "", f"by {who}" if (who := author(entry)) else ""]
     return "  ".join(filter(None, (f"{version:<37}", value, *facts)))
 
