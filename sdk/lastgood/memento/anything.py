@@ -51,8 +51,8 @@ def pack_anything(value: Any, later: Later | None = None) -> Memento:
     if has_fields(kind) or hasattr(kind, "DESCRIPTOR"):
         codec = _codec_of(kind)
         return codec.pack_soon(value, later) if isinstance(codec, StructCodec) else codec.pack(value)
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, numpy.ndarray):
+    array_type: Any = getattr(sys.modules.get("numpy"), "ndarray", ())  # another thread may still be importing NumPy
+    if isinstance(value, array_type):
         if value.dtype.hasobject:
             raise Unsavable(
                 f"an array of {value.dtype} holds references, which cannot be serialized; use another dtype"
