@@ -162,7 +162,7 @@ OF_ITSELF = {
     "addMember": ({"id": "n1", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 409),
     "updateMember": ({"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 404),
     "getRollbackProgress": ("request=unknown", 404),
-    "getChangedFields": ("since=1m%20ago", 200),
+    "getChangedFields": ("prefix=none-&since=1m%20ago", 404),
     "moveLeader": ({"id": "none"}, 404),
     "skipEntry": ({"entry": 2}, 409),
     "readContents": ("uids=1&index=1&at_ms=1", 200),
@@ -243,6 +243,12 @@ def test_a_request_about_the_cluster_stays_there(fleet, op):
         method, target, body = request_of(op, given, space="room-none")
         reply = fleet.ask(at, method, target, body)
         assert reply.status == status and MISSING not in reply.headers, reply
+
+
+def test_comparison_of_fields_names_the_cluster_that_it_examined(fleet):
+    target = f"/v1/changes/fields?prefix={fleet.room('b')}&since=1m%20ago"
+    assert fleet.ask("b", "GET", target).body["cluster"] == "b"
+    assert "in cluster a of the fleet" in fleet.ask("a", "GET", target).body["detail"]
 
 
 def test_atomic_save_is_redirected_only_if_one_cluster_has_all_spaces(fleet):
