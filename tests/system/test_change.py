@@ -265,7 +265,7 @@ async def test_losing_change_pauses_other_writers_and_releases_them(store, prefi
         await store.change(players, compete)
     assert [pause.seconds for pause in of_type(sent, PauseWrites)] == [3] * count + [0] * count * (ending != "saves")
     for player in players:  # this is refused if a pause remains
-        await store.ask(PauseWrites(space=player.name, tx_id="next", seconds=0.001))
+        await store.ask(PauseWrites(space=player.name, tx_id="next", seconds=0.001, replace=False))
     await rivals[-1]
     assert (len(rivals), (await players[0].load())["gold"]) == (4, ending == "saves")
 
@@ -289,6 +289,17 @@ async def test_change_retries_normally_if_a_pause_does_not_help(store, prefix, s
     (room,) = await create(store, prefix, [0])
     assert (await room.change(compete, pause=situation != "off"))["gold"] == 1
     assert sum(pause.seconds == 0.01 for pause in of_type(sent, PauseWrites)) == requests
+
+
+async def test_pause_replaces_or_ends_another_one_by_default(store, prefix):
+    (room,) = await create(store, prefix, [0])
+    await store.ask(PauseWrites(space=room.name, tx_id="change", seconds=3, replace=False))
+    await store.ask(PauseWrites(space=room.name, tx_id="repair", seconds=3))
+    await store.ask(PauseWrites(space=room.name, tx_id="change", seconds=0, replace=False))
+    with pytest.raises(lastgood.RateLimited, match="already paused"):
+        await store.ask(PauseWrites(space=room.name, tx_id="change", seconds=3, replace=False))
+    await store.ask(PauseWrites(space=room.name, tx_id="operator", seconds=0))
+    await store.ask(PauseWrites(space=room.name, tx_id="change", seconds=0.001, replace=False))
 
 
 # ---------------------------------------------------------------- never half a trade

@@ -561,6 +561,7 @@ def test_losing_change_pauses_at_most_twice_and_releases_its_pauses(back_end, ro
     count = len(names.split(","))
     lose_attempts(meddler, save, rooms[0], 3)
     assert outcome()[1] == [1.2] * count
+    assert all(pause["replace"] is False for pause in pauses_of(meddler))
     last_save = [request for request in meddler.requests if request.method in ("PUT", "POST")][-1]
     assert pauses_of(meddler)[0]["tx_id"] in last_save.target + last_save.body.decode()
     assert rooms[0].load().body == {"gold": 11 if count == 1 else 9, "gems": 500}

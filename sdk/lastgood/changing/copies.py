@@ -1,17 +1,22 @@
 """Detects that a function may have replaced an object by a copy, which lacks the object's undeclared fields.
 
 Refusing every change that removes one object and adds another would block all capped lists. A new object is therefore
-suspect only if it has a *trait* of a removed one that no remaining object has: its place, or the value of a field.
+suspect only if it has a *trait* of a removed one: its place, its key, or the value of a field. Decoding creates a
+separate Python object for most strings and numbers. A copy shares these with its original, and an equal
+new object does not.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from lastgood.changing.origins import MISSING, Origin, Origins, Path, member, path_text
 from lastgood.memento.frame import Unsavable
+
+_SHARED_BY_COPIES: Final = (str, bytes, int, float)  # even by deepcopy
+_CACHED_INTEGERS: Final = range(-5, 257)
 
 
 def check_no_copies(origins: Origins, visited: list[tuple[Path, Any]]) -> None:
@@ -44,26 +49,70 @@ def _find_copied(removed: list[Origin], origins: Origins, visited: list[tuple[Pa
     if len(added) == len(peers):
         return removed[0]
 
-    traits = {trait for _, instance in added for trait in _field_traits(instance, names)}
-    for _, instance in peers:
-        if id(instance) in origins.objects:
-            traits.difference_update(_field_traits(instance, names))
     loaded_paths = {path: origins.objects[id(owner)].path for path, owner in visited if id(owner) in origins.objects}
+    mapping_paths = {path for path, _ in visited}
     places = {_path_at_load(path, loaded_paths) for path, _ in added}
+    keys = {path[-1] for path, _ in added if path[:-1] in mapping_paths and path[:-1] not in loaded_paths}
+    grown_lists = {_path_at_load(path, loaded_paths)[:-1] for path, _ in added if path[:-1] not in mapping_paths}
+    evicted_paths = _evicted_paths(origins, visited, loaded_paths)
     contents = {repr([member(instance, name) for name in names]) for _, instance in added}
+    added_traits = {trait for _, instance in added for trait in _field_traits(instance, names)}
+    kept_traits = {trait for _, peer in peers if id(peer) in origins.objects for trait in _field_traits(peer, names)}
     for origin in removed:
+        path = origin.path
+        is_evicted = any(path[: length + 1] in evicted_paths for length in range(len(path)))
         is_equal = repr([member(origin.instance, name) for name in names]) in contents
-        if is_equal or origin.path in places or not traits.isdisjoint(_field_traits(origin.instance, names)):
+        if not is_evicted and (is_equal or path in places or path[-1] in keys):
+            return origin
+        shared_traits = added_traits.intersection(_field_traits(origin.instance, names, by_identity=is_evicted))
+        if (is_evicted or path[:-1] in grown_lists) and _has_own_value(origin, kept_traits):
+            shared_traits -= kept_traits
+        if shared_traits:
             return origin
     return None
 
 
-def _field_traits(instance: Any, names: list[str]) -> Iterator[Hashable]:
+def _field_traits(instance: Any, names: list[str], *, by_identity: bool = False) -> Iterator[Hashable]:
     for name in names:
         value = member(instance, name)
-        if value is not MISSING and value is not None and not isinstance(value, bool):
-            yield name, id(value)  # a copy shares its strings with the original, but not with an equal object
-            yield name, repr(value)
+        if value is not MISSING and value is not None:
+            yield name, id(value)
+            if not (by_identity and type(value) in _SHARED_BY_COPIES):
+                yield name, repr(value)
+
+
+def _has_own_value(origin: Origin, kept_traits: set[Hashable]) -> bool:
+    """Returns whether an object has a string or number whose identity would reveal a copy."""
+    for declared in origin.node.fields:
+        value = member(origin.instance, declared.name)
+        if type(value) in _SHARED_BY_COPIES and (declared.name, id(value)) not in kept_traits:
+            is_small_integer = type(value) is int and value in _CACHED_INTEGERS
+            is_character = isinstance(value, str | bytes) and len(value) <= 1
+            if not is_small_integer and not is_character:
+                return True
+    return False
+
+
+def _evicted_paths(origins: Origins, visited: list[tuple[Path, Any]], loaded_paths: dict[Path, Path]) -> set[Path]:
+    """Returns the loaded paths of the items that were dropped from one end of a list that has grown at the other."""
+    mapping_paths = {path for path, _ in visited}
+    indexes_by_list = defaultdict(list)  # the index of each item at the load, or None if it is new in the list
+    for path, _ in visited:
+        if isinstance(path[-1], int) and path[:-1] not in mapping_paths:
+            list_path = _path_at_load(path, loaded_paths)[:-1]
+            loaded_path = loaded_paths.get(path, ())
+            is_kept = loaded_path[:-1] == list_path and isinstance(loaded_path[-1], int)
+            indexes_by_list[list_path].append(loaded_path[-1] if is_kept else None)
+    evicted_paths = set()
+    for origin in origins.objects.values():
+        index = origin.path[-1]
+        if isinstance(index, int) and (indexes := indexes_by_list.get(origin.path[:-1])):
+            first, last = indexes[0], indexes[-1]
+            left_at_front = last is None and first is not None and index < first
+            left_at_back = first is None and last is not None and index > last
+            if left_at_front or left_at_back:
+                evicted_paths.add(origin.path)
+    return evicted_paths
 
 
 def _path_at_load(path: Path, loaded_paths: dict[Path, Path]) -> Path:

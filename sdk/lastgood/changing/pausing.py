@@ -54,7 +54,7 @@ class WriterPause:
     async def _request(self, name: str, duration_s: float) -> None:
         self.held_names.add(name)
         try:
-            await self._ask(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s))
+            await self._ask(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s, replace=False))
         except Refused:
             self.held_names.discard(name)
         except (LastgoodError, RuntimeError):  # there was no response, or the client is closed

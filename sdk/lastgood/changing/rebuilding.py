@@ -25,7 +25,10 @@ class Rebuilder:
     encoding: Kind
     excluded: Collection[str]
     has_codec: bool
-    has_newer_schema: bool
+    omits_defaults: bool
+    """A stored default would hide the value that a codec reads from the field's other name."""
+    is_versioned: bool
+    """False if a plain class may have saved the state. Such a class can replace one field by another."""
     was_json: bool
     visited: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and dicts of the changed state."""
@@ -74,13 +77,20 @@ class Rebuilder:
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt
-        for name, default in origin.removed.items() if self.has_newer_schema else ():
+        for name, default in origin.removed.items() if self.omits_defaults else ():
             if fields.get(name, default) == default:
                 rebuilt.pop(name, None)
                 self.differs_from_class = True
             elif self.has_codec:
                 where = path_text((*path, name))
                 raise Unsavable(f"cannot change {where}: a newer codec has removed or renamed this field", path=where)
+            elif self.is_versioned and origin.undeclared:
+                where = path_text((*path, name))
+                raise Unsavable(
+                    f"cannot change {where}: the state's schema lacks this field, and may store it under another name, "
+                    f"such as {next(iter(origin.undeclared))!r}; pass the current codec to change()",
+                    path=where,
+                )
         if origin.undeclared:
             rebuilt = self._undeclared_fields(origin) | rebuilt
             self.differs_from_class = True

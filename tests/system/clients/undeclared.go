@@ -117,6 +117,61 @@ func examples() {
 	expect(`[[{"id":1,"x":1},{"id":2,"x":2}],[]]`, `[[{"id":2,"x":2},{"id":3}],[]]`, func(a, _ *[]item) { *a = append((*a)[1:], item{ID: 3}) })
 }
 
+type unit struct {
+	Name string `json:",omitempty"`
+	X, Y int    `json:",omitempty"`
+}
+
+// expectOne changes a single state. An empty expectation means that the change is ambiguous.
+func expectOne[State any](stored, expected string, modify func(State) State) {
+	both := "[" + expected + ",null]"
+	if expected == "" {
+		both = "null"
+	}
+	expect("["+stored+",null]", both, func(a, _ *State) { *a = modify(*a) })
+}
+
+func replacedValues() {
+	type seats = map[int]unit
+	swap := func(s seats) seats { a, b := s[1], s[2]; a.X--; b.X--; return seats{1: b, 2: a} }
+	moveAndClear := func(s seats) seats { a := s[1]; a.X++; return seats{1: {}, 2: a} }
+	named := `{"1":{"Name":"a","X":10,"z":1},"2":{"Name":"b","X":20,"z":2}}`
+	expectOne(named, `{"2":{"Name":"a","X":9,"z":1},"1":{"Name":"b","X":19,"z":2}}`, swap)
+	expectOne(named, "", moveAndClear)
+	expectOne(named, "", func(s seats) seats { s[1] = unit{Name: "cy", X: 10}; return s })
+	expectOne(named, "", func(s seats) seats { a, b := s[1], s[2]; a.Name, b.Name = b.Name, a.Name; return seats{1: a, 2: b} })
+	type teams = [2]struct{ Name, Team string }
+	match := `[{"Name":"ann","Team":"red","z":1},{"Name":"bob","Team":"blue","z":2}]`
+	expectOne(match, strings.Replace(match, "red", "blue", 1), func(s *teams) *teams { s[0].Team = s[1].Team; return s })
+	expectOne(match, "", func(s *teams) *teams { s[0].Name, s[1].Name = s[1].Name, s[0].Name; return s })
+	unnamed := `{"1":{"X":10,"Y":1,"z":1},"2":{"X":20,"Y":2,"z":2}}`
+	expectOne(unnamed, "", swap)
+	expectOne(unnamed, "", moveAndClear)
+	expectOne(`{"1":{"X":4,"Y":3,"z":1},"2":{"X":7,"Y":3}}`, "", func(s map[int]*unit) map[int]*unit {
+		return map[int]*unit{2: s[2], 3: {X: 100, Y: s[1].Y}}
+	})
+	expect(`[{"M":{"kind":"duel","z":1}},{"M":{}}]`, `[{"M":{"kind":"raid","z":1}},{"M":{}}]`, func(a, _ *struct{ M item }) { a.M.Kind = "raid" })
+}
+
+func editedSlices() {
+	expire := func(s []unit) []unit { s[1].X--; return s[1:] }
+	expectOne(`[{"Name":"p","X":1,"z":1},{"Name":"p","X":2,"z":2}]`, `[{"Name":"p","X":1,"z":2}]`, expire)
+	expectOne(`[{"X":1,"z":1},{"X":2,"z":2}]`, "", expire)
+	expectOne(`[{"X":1,"Y":2,"z":1}]`, `[{"X":2,"Y":2,"z":1}]`, func(s []unit) []unit { s[0].X++; return s })
+	trail := `[{"X":1,"z":1},{"X":2,"z":2},{"X":3,"z":3}]`
+	expectOne(trail, `[{"X":2,"z":2},{"X":3,"z":3},{"X":4}]`, func(s []unit) []unit { return append(s[1:], unit{X: 4}) })
+	expectOne(trail, "", func(s []unit) []unit { s[0].X++; s[1].X++; s[2].X++; return s })
+	bob, edited := `{"Name":"bob","X":2,"z":2}`, `{"Name":"ann","X":9,"z":1}`
+	chat, post := `[{"Name":"ann","X":1,"z":1},`+bob+`]`, unit{Name: "ann", X: 9}
+	expectOne(chat, `[`+edited+`,`+bob+`,{"Name":"ann","X":9}]`, func(s []unit) []unit { s[0].X = 9; return append(s, post) })
+	expectOne(chat, `[`+bob+`,`+edited+`]`, func(s []unit) []unit { s[0].X = 9; s[0], s[1] = s[1], s[0]; return s })
+	advanced := `[` + bob + `,{"Name":"ann","X":9}]`
+	expectOne(chat, advanced, func(s []unit) []unit { return append(s[1:], post) })
+	expectOne(chat, advanced, func(s []unit) []unit { copy(s, s[1:]); s[1] = post; return s })
+	expectOne(chat, advanced, func(s []*unit) []*unit { return append(s[1:], &post) })
+	expectOne(chat, "", func(s []*unit) []*unit { first := *s[0]; first.X = 9; return append(s[1:], &first) })
+}
+
 // play edits, shuffles, moves and removes items. The steps depend only on the seed.
 func play[Item any](seed int64, edit func(*Item)) func(a, b *[]Item) {
 	return func(a, b *[]Item) {
@@ -157,5 +212,7 @@ func randomChanges() {
 
 func main() {
 	examples()
+	replacedValues()
+	editedSlices()
 	randomChanges()
 }
