@@ -62,6 +62,7 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
 
     by: The program or token that was examined; null for all saves of the period.
     cluster: In a fleet, the one cluster that was examined.
+    programs: Authors of the examined saves, most frequent first.
     saves: Number of its saves in the period.
     sampled: Number of these saves that were examined.
     baseline: What they were compared with: other `versions` of the program, other `authors`, `earlier` saves, or
@@ -81,6 +82,7 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
 
     by: str | None
     cluster: str | None
+    programs: list[str]
     saves: int
     sampled: int
     baseline: Baseline
