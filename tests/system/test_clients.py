@@ -137,6 +137,13 @@ def do(command, room, meddler):
 
 
 @pytest.mark.slow
+@clients(*RELEASED, *TODAY)
+def test_room_with_colon_and_tilde_in_its_name(command, room, whole):
+    with driven(command, f"~40:{room.name}", whole.endpoints) as driver:
+        assert driver("load earn load") == ["0", "1", "1"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("client", TODAY, ids=client_id)
 def test_put_with_lost_responses_listing_counts_and_names(client, built, room, meddler):
     prefix = f"{room.name}:"

@@ -202,3 +202,11 @@ def test_export_and_import_preserve_large_documents_and_numbers(api, user, name)
     assert "skipped 3" in user.run("state", "import", "-", given=export)
     parts = user.invoke("state", "list", "map", "--prefix", name, "--json").stdout.splitlines()
     assert [len(json.loads(line).get("state", "")) for line in parts] == [4_600_000, 0, 0]
+
+
+def test_new_names_in_declarative_files_and_databases(user, name):
+    (user.folder / "spaces.yaml").write_text(f'spaces:\n  "{name}": {{}}\n')
+    user.run("apply", "spaces.yaml")
+    user.run("sql", name, "create table t (a); insert into t values (4711)")
+    assert "4711" in user.run("sql", name, "select a from t")
+    assert f"spaces={name}" in user.run("token", "new", "--role", "write", "--name", "app", "--spaces", name)
