@@ -246,6 +246,23 @@ async def test_small_trade_with_a_large_json_state_is_a_small_write(store, prefi
     assert sum(len(write.data) for write in of_type(sent, PostJointTx)[0].parts[0].writes) < 16_000
 
 
+async def test_small_http_trade_with_a_large_state_that_python_saved(store, prefix):
+    async def save_of(space, state):
+        info = await space.info()
+        return {"space": space.name, "state": state, "if_match": f'"{info.uid}-{info.epoch}-{info.lvc}"'}
+
+    market, buyer = await create(store, prefix)
+    orders = [{"lines": random.randbytes(1000).hex(), "by": "Zoë", "fee": 1.0} for _ in range(700)]
+    await market.save({"orders": orders})
+    state = {"orders": [order | {"fee": 1} for order in orders[1:]], "sold": 2**70}
+    saves = [await save_of(market, state), await save_of(buyer, {"gold": 1})]
+    body = json.dumps({"saves": saves, "tx_id": uuid4().hex}, sort_keys=True).encode()
+    headers = {"Content-Type": "application/json"}
+    for _ in range(2):  # the second request is a retry
+        await store.door.request("POST", "/v1/states", headers=headers, body=body, changing=True)
+        assert (await market.load(), await buyer.load(), (await market.info()).lvc) == (state, {"gold": 1}, 3)
+
+
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("ending", ["saves", "raises", "cancelled"])
 async def test_losing_change_pauses_other_writers_and_releases_them(store, prefix, sent, monkeypatch, count, ending):
