@@ -46,7 +46,9 @@ def _suggest(client: Client, report: ChangedFields, prefix: str, row: FieldFindi
     if row.where is not None:
         words += ["--where", row.where]
     elif report.before is not None:
-        words += [report.before, *(["--by", report.by] if report.by else [])]
+        words.append(report.before)
+    if report.by and not (prefix and row.where):  # without a prefix, a condition could match other services too
+        words += ["--by", report.by]
     is_whole_state = row.path == "*" and row.where is None  # `--only '*'` would not restore lost members
     if not is_whole_state:
         words += ["--only", row.path]
