@@ -32,7 +32,8 @@ def check_no_copies(origins: Origins, visited: list[tuple[Path, Any]]) -> None:
             where = path_text(original.path)
             raise Unsavable(
                 f"{where} has the undeclared field {next(iter(original.undeclared))!r}, and was replaced by an object "
-                "that may be a copy; nothing was saved. Modify the object in place, or declare the field",
+                "that may be a copy; nothing was saved. Modify the object in place, declare the field, or use an "
+                "untyped change",
                 path=where,
             )
 

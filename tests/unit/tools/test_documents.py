@@ -32,6 +32,17 @@ def test_exported_names_are_not_escaped_again_and_numbers_keep_their_digits():
     assert read(b'{"id":"a~40b","v":null}', value="v") == [(1, "u:a~7E40b", b"null")]
 
 
+def test_prefix_of_an_export_is_prepended_to_the_key():
+    assert read(b'{"space":"~5Fa","state":1}', key=None)[0].space == "u:_a"
+    with pytest.raises(BadDocument, match="without --prefix"):
+        read(b'{"space":"a~~0f","state":1}', key=None)
+
+
+def test_syntax_error_in_a_long_document_names_its_own_line():
+    with pytest.raises(BadDocument, match=r"line 1: invalid JSON: .* at line 3"):
+        read(b'{\n"id": 1,\n"a" 2}')
+
+
 @pytest.mark.parametrize("content", [b"", b"\n", b"[ ]"])
 def test_empty_input(content):
     assert read(content) == []
