@@ -13,7 +13,10 @@ new_state = v1.new_state
 
 
 def migrate(memory: memoryview, from_version: str) -> memoryview:
-    """Gives everybody a shield to begin with. `memory` is a copy."""
+    """Gives everybody a shield to begin with. `memory` is a copy.
+
+    An arena has no named fields. Rules whose state is a dict or a class use `hotswap.Migrations` instead.
+    """
     head, players = world.arrays(memory)
     players["shield"] = head["tick"] + SHIELD_TICKS
     return memory

@@ -6,13 +6,14 @@
     outcome = await host.swap("rules_v2.py")      # in another
 
 `Host` is for asyncio, `ThreadHost` for threads; docs/hotswap.md is the guide. Reading order: `loading.py` and
-`imports.py`, `core.py` (what a swap decides), `lineage.py`, `takeover.py` and `swap.py` (how a version gets its
-state), `base.py` (both hosts), `state_sync.py` (the room), `memory.py` (an arena).
+`imports.py`, `core.py` (what a swap decides), `migrations.py`, `lineage.py`, `takeover.py` and `swap.py` (how a version
+gets its state), `base.py` (both hosts), `state_sync.py` (the room), `memory.py` (an arena).
 """
 
 from lastgood.hotswap.core import BrokenRule, HotswapError, Limits, Outcome, Phase, Reason, SwapInProgress
 from lastgood.hotswap.host import Host
 from lastgood.hotswap.loading import Code, load
+from lastgood.hotswap.migrations import Migrations
 from lastgood.hotswap.state_sync import Health, WayBack
 from lastgood.hotswap.takeover import Origin
 from lastgood.hotswap.threads import ThreadHost
@@ -24,6 +25,7 @@ __all__ = [
     "Host",
     "HotswapError",
     "Limits",
+    "Migrations",
     "Origin",
     "Outcome",
     "Phase",

@@ -45,6 +45,7 @@ from lastgood.hotswap.core import (
     check_code,
     check_invariant,
     first_charge,
+    given_state,
     new_state,
     trace_of,
     words_of,
@@ -125,7 +126,9 @@ class BaseHost(ABC, Generic[G]):
                 raise TypeError("this arena is not linked to a space, which a host needs to store its state")
         self._codec: GivenCodec = codec or (None if room is None else PlainCodec)
         check_code(code, self._codec)
-        self._first: Callable[[], Any] = (lambda: new_state(code)) if state is NOTHING else (lambda: state)
+        self._first: Callable[[], Any] = (
+            partial(new_state, code) if state is NOTHING else partial(given_state, code, state)
+        )
         self._charge = first_charge(code, self._first() if room is None else None)
         self._room = room
         self._state_sync: StateSync | None = None

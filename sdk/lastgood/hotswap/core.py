@@ -15,14 +15,18 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any, Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from lastgood.errors import LastgoodError
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.migrations import SUPPORTED_STATES, check_count, migrations_of, saves_field
 from lastgood.hotswap.takeover import Newcomer, first_lineage
 from lastgood.memento import Codec
 from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import NAME_BYTES_MAX, Memento
 from lastgood.memento.plain import pack_plain
+from lastgood.states.migration_count import FIELD, count_of
 from lastgood.verdicts import is_false
 
 # ------------------------------------------------------------------
@@ -286,8 +290,8 @@ class Outcome:
 
 
 class InCharge(NamedTuple):
-    """The running version, its state, and the versions that have had that before. `warning`: set if the migration
-    that produced the state may have been a repetition."""
+    """The running version, its state, and the versions that have had that before. `warning`: set if `migrate`
+    may have repeated or missed a migration."""
 
     code: Code
     state: Any
@@ -319,12 +323,24 @@ def new_state(code: Code) -> Any:
     make = code.get("new_state")
     if make is None:
         raise HotswapError(f"{code.name} {code.version} defines no new_state, and the host was given no state")
-    return make()
+    migrations = migrations_of(code)
+    return make() if migrations is None else migrations.new(make())
+
+
+def given_state(code: Code, state: Any) -> Any:
+    """Prepares the state that was passed to a host. It is new unless it has a number. Raises Incompatible."""
+    migrations, count = migrations_of(code), count_of(state)
+    check_count(count, migrations, code.version, had_count=False)
+    if migrations is None:
+        return state
+    is_new = count is None if isinstance(state, dict) else not count  # in a class, 0 is the default
+    return migrations.new(state) if is_new else migrations.apply(state)
 
 
 def first_charge(code: Code, state: Any) -> InCharge:
     """Returns a version with a state that was made for it."""
-    return InCharge(code, state, first_lineage(newcomer_of(code)))
+    lineage = first_lineage(newcomer_of(code))
+    return InCharge(code, state, replace(lineage, had_count=migrations_of(code) is not None))
 
 
 def newcomer_of(code: Code) -> Newcomer:
@@ -333,7 +349,12 @@ def newcomer_of(code: Code) -> Newcomer:
 
 def check_code(code: Code, codec: GivenCodec) -> None:
     """Raises HotswapError if a host can't run the code."""
-    codec_of(code, codec)
+    used = codec_of(code, codec)
+    if migrations_of(code) is not None and not isinstance(used, PlainCodec) and not saves_field(used):
+        raise HotswapError(
+            f"{code.name} {code.version} defines MIGRATIONS, but its state ({type(used).__name__}) cannot hold the "
+            f"field {FIELD}; {SUPPORTED_STATES}. Arenas and codecs other than StructCodec and JsonCodec need `migrate`"
+        )
     for name in ("tick", "new_state", "migrate", "health_check", "invariant"):
         function = code.get(name)
         if function is None and name != "tick":
@@ -345,6 +366,17 @@ def check_code(code: Code, codec: GivenCodec) -> None:
 
 
 def check_invariant(charge: InCharge) -> None:
+    """Checks that a state may be saved. Raises BrokenRule."""
+    migrations = migrations_of(charge.code)
+    if migrations is not None and (count := count_of(charge.state)) != len(migrations):
+        raise BrokenRule(
+            f"the rules changed {FIELD} from {len(migrations)} to {count!r:.80}; "
+            "call MIGRATIONS.new(state) after resetting a state"
+        )
+    check_own_invariant(charge)
+
+
+def check_own_invariant(charge: InCharge) -> None:
     """Checks a state with the module's `invariant`. Raises BrokenRule."""
     rule = charge.code.get("invariant")
     if rule is None:

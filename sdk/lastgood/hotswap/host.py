@@ -64,8 +64,8 @@ class Host(BaseHost[Guard]):
     """Runs the ticks of a module on a state, and swaps the module for another version between two ticks.
 
     The module defines `tick(state, …)`, and if needed `VERSION`, `CODEC` (by default the host's `codec`),
-    `new_state()`, `migrate(old_state, from_version)`, `health_check(state)` and `invariant(state)`. All are plain
-    functions.
+    `new_state()`, `MIGRATIONS` (or the older `migrate`), `health_check(state)` and `invariant(state)`. None of the
+    functions may be a coroutine.
 
     With a `room` (a `lastgood.Space`), the state is loaded when the host is entered. It is saved between ticks every
     `save_every_s`, at each switch, and on exit. If a swap fails or its process dies, the room is rolled back to the

@@ -8,11 +8,13 @@ from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, NamedTuple
+from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from lastgood.hotswap.imports import parsed
-from lastgood.memento import DamagedMemento
+from lastgood.memento import DamagedMemento, Memento
 
 FORMAT: Final = 1
 VERSIONS_MAX: Final = 16
@@ -39,7 +41,7 @@ class Migration(NamedTuple):
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Two facts about a state: which code ran it last, and which migrations it has been through.
 
-    Release 0.6.0 reads and writes only the first four fields, so new fields must be appended.
+    Release 0.6.0 reads and writes only the first four fields, and 0.7.0 the first ten, so append new fields.
     """
 
     format: int = FORMAT
@@ -62,6 +64,34 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Short digests of the strings in that version's `migrate`, which include the names of older versions."""
     is_mixed: bool = False
     """Whether an older version may have undone a part of `shape`."""
+    had_count: bool = False
+    """Whether a host has saved the state with the field `migrations_applied`."""
+    doubt: str = ""
+    """Why `shape` may be wrong. It is reported when `migrate` is next run or skipped."""
+    payload_crc: int | None = None
+    """Checksum of the state as older code saved it, which reveals edits by other clients. Set only within a note."""
+
+    @property
+    def is_with_older_code(self) -> bool:
+        return self.migrated_at is not None and self.at < self.migrated_at
+
+    @property
+    def doubt_after_edit(self) -> str:
+        """The value of `doubt` after another client has edited the state."""
+        if self.doubt or not self.is_with_older_code:
+            return self.doubt
+        return f"another client edited the state while the older version {self.by:.40} had it"
+
+    def note_for(self, memento: Memento) -> bytes:
+        """Returns the note to save with a state."""
+        return bytes(replace(self, payload_crc=crc32(memento.payload)) if self.is_with_older_code else self)
+
+    @classmethod
+    def from_note(cls, note: bytes, memento: Memento) -> Lineage:
+        """Reads the note of a state, which other clients preserve when they edit it. Raises DamagedMemento."""
+        saved = cls.from_bytes(note)
+        is_edited = saved.payload_crc is not None and saved.payload_crc != crc32(memento.payload)
+        return replace(saved, payload_crc=None, doubt=saved.doubt_after_edit if is_edited else saved.doubt)
 
     @classmethod
     def from_bytes(cls, note: bytes) -> Lineage:

@@ -61,12 +61,19 @@ class Attempt(NamedTuple):
     lineage: Lineage
     lineage_if_altered: Lineage
     """Replaces `lineage` if the codec drops fields or `migrate` changes the state."""
+    doubt: str = ""
+    """The doubt that this takeover reports."""
 
     @property
     def warning(self) -> str | None:
         origin = self.origin
         if origin is None or origin.certain:
-            return None
+            action = "was skipped" if origin is None else f"ran with from_version {origin.from_version!r}"
+            warning = (
+                f"{self.lineage.by} may have repeated or missed a migration: migrate {action}, but {self.doubt}; "
+                "check the state, and declare future migrations with hotswap.Migrations"
+            )
+            return warning if self.doubt else None
         return (
             f"{self.lineage.by} may have repeated a migration: migrate ran with from_version {origin.from_version!r}, "
             f"but the state was migrated by {origin.newest or 'a newer version'} before {origin.last_run} ran it; "
@@ -77,7 +84,26 @@ class Attempt(NamedTuple):
 def plan_takeover(saved: Lineage, new: Newcomer) -> list[Attempt]:
     """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous."""
     saved = _completed(saved)
-    place, texts = saved.place_of(new.migration), new.migration.texts
+    place = saved.place_of(new.migration)
+    if place is None and not saved.doubt and _is_unordered(saved, new):
+        other = saved.migrated_by or "the version that last migrated the state"
+        saved = replace(saved, doubt=f"it is unknown whether {new.version:.40} is older or newer than {other:.40}")
+    attempts = _attempts(saved, new, place)
+    if not (saved.doubt and new.has_migrate):
+        return attempts
+    # A version that merely reloads its own state neither runs nor skips a migration.
+    return [attempt if place == saved.at and attempt.origin is None else _reporting(attempt) for attempt in attempts]
+
+
+def _reporting(attempt: Attempt) -> Attempt:
+    """Reports the doubt. It stays in the lineage while older code has the state, because newer code will follow."""
+    origin, lineage, if_altered, _ = attempt
+    remaining = lineage.doubt if lineage.is_with_older_code else ""
+    return Attempt(origin, replace(lineage, doubt=remaining), replace(if_altered, doubt=remaining), lineage.doubt)
+
+
+def _attempts(saved: Lineage, new: Newcomer, place: int | None) -> list[Attempt]:
+    texts = new.migration.texts
     is_behind = _is_behind(saved, new, place)
     newest = saved.shape or None
     from_last_run = Origin(saved.by, saved.by, newest)
@@ -142,7 +168,15 @@ def _is_behind(saved: Lineage, new: Newcomer, place: int | None) -> bool | None:
     migrated_at = _migrated_at(saved)
     if place is not None:
         return place < migrated_at
-    if migrated_at < 0 and not saved.migrated_by:
+    if (is_older := _is_older(saved, new)) is not None:
+        return is_older
+    # After a downgrade, a version without `migrate` may be a fix of either the older or the newer version.
+    return None if saved.at < migrated_at and not new.has_migrate else False
+
+
+def _is_older(saved: Lineage, new: Newcomer) -> bool | None:
+    """Orders a version that has never run the state against its last migration. Returns None if nothing decides."""
+    if _migrated_at(saved) < 0 and not saved.migrated_by:
         return False
     name = new.migration.name
     if new.has_older_codec or (name != saved.migrated_by and _short_digest(name) in saved.replaces):
@@ -150,8 +184,17 @@ def _is_behind(saved: Lineage, new: Newcomer, place: int | None) -> bool | None:
     own, other = NUMBERED.fullmatch(name), NUMBERED.fullmatch(saved.migrated_by)
     if own and other and own[1] == other[1]:
         return _numbers(own[2]) < _numbers(other[2])
-    # After a downgrade, a version without `migrate` may be a fix of either the older or the newer version.
-    return None if saved.at < migrated_at and not new.has_migrate else False
+    return None
+
+
+def _is_unordered(saved: Lineage, new: Newcomer) -> bool:
+    """Tells whether the host can only guess that a version is newer than the last migration of the state."""
+    migrated_at = _migrated_at(saved)
+    if 0 <= migrated_at < len(saved.met) and not saved.met[migrated_at][1]:  # no `migrate` is known to have run
+        return False
+    knows_migration = bool(saved.migrated_by) and saved.migrated_by in {new.migration.name, *new.migration.texts}
+    has_newer_codec = new.has_newer_fields and not saved.is_with_older_code
+    return _is_older(saved, new) is None and not knows_migration and not has_newer_codec
 
 
 def _behind(saved: Lineage, new: Newcomer, place: int | None) -> Lineage:

@@ -105,7 +105,7 @@ class Copier:
                 if self._excluded and (label := f"{kind.__name__}.{name}") in self._excluded:
                     self._left_out.append((label, inner, new))
                 elif type(inner) not in ATOMS and hasattr(new, name := renamed.get(name, name)):
-                    _set(new, name, self.link(inner, getattr(new, name)))
+                    set_field(new, name, self.link(inner, getattr(new, name)))
         return new
 
     def _matter(self, values: Collection[Any]) -> list[bool]:
@@ -130,7 +130,7 @@ class Copier:
             if is_replaced and id(value) not in olds and _leads_to(value, olds):
                 self.reset.add(label)
                 continue
-            _set(owner, name, value := self._moved(value, INDEX_DEPTH_MAX))
+            set_field(owner, name, value := self._moved(value, INDEX_DEPTH_MAX))
             if type(value) not in ATOMS:
                 self._carried.append((label, value))
 
@@ -184,6 +184,6 @@ def cloned(state: Any, codec: Codec[Any]) -> Any:
     return copy.deepcopy(state, made)
 
 
-def _set(owner: Any, name: str, value: Any) -> None:
+def set_field(owner: Any, name: str, value: Any) -> None:
     """Sets a field, also of a frozen class."""
     (msgspec.structs.force_setattr if isinstance(owner, msgspec.Struct) else object.__setattr__)(owner, name, value)

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from lastgood.repair.deleted import RETENTION
+from lastgood.repair.saved import Saved
+from lastgood.states.migration_count import CROSSING_ADVICE, count_of, counts_differ
 
 NAMES_MAX: Final = 3
 
@@ -18,6 +20,12 @@ class Caveats:
     approximate: set[str] = field(default_factory=set)
     other_period: set[str] = field(default_factory=set)
     unknown_predecessors: set[str] = field(default_factory=set)
+    across_migration: set[str] = field(default_factory=set)
+
+    def note_migration(self, name: str, *states: Saved | None) -> None:
+        """Notes whether the states that a change combines have been through different numbers of migration steps."""
+        if counts_differ(*(count_of(state.value) for state in states if state is not None)):
+            self.across_migration.add(name)
 
     def warnings(self, skipped: set[str]) -> list[str]:
         """Incomplete input is not mentioned for skipped spaces, because it had no effect."""
@@ -41,6 +49,7 @@ class Caveats:
                 f"deleted spaces are retained for only {RETENTION.days} days, so earlier spaces with the name of {{}} "
                 "may be missing from the script's input",
             ),
+            (self.across_migration - skipped, f"this change crosses a migration in {{}}: {CROSSING_ADVICE}"),
         )
         return [text.format(_listed(names)) for names, text in templates if names]
 

@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.answers import Overwritten, SpacesRolledBack
+from lastgood.states.migration_count import ROLLBACK_WARNING
 
 OTHER_AUTHORS_MAX: Final = 1_000
 
@@ -44,6 +45,14 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     unknown = [result.unknown_paths or [] for result in results if result.seen] or [[]]
     totals["unknown_paths"] = [path for path in unknown[0] if all(path in paths for paths in unknown)] or UNSET
     totals["missing"] = {cluster: why for missing in values("missing") for cluster, why in missing.items()} or UNSET
-    totals["notice"] = max(values("notice"), default=UNSET)  # the one with the latest time
+    totals["notice"] = _combined_notice(values("notice")) or UNSET
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
     return replace(results[0], **totals)
+
+
+def _combined_notice(notices: list[str]) -> str:
+    """Keeps the notice with the latest time, and one warning about migrations, which is always last in a notice."""
+    parts = [notice.partition(ROLLBACK_WARNING) for notice in notices]
+    general = max((text.rstrip() for text, _, _ in parts), default="")
+    migration = next((start + rest for _, start, rest in parts if start), "")
+    return f"{general} {migration}".strip()

@@ -1,0 +1,41 @@
+"""The field in which a state counts its migration steps. Hosts, repairs and partial rollbacks read it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from lastgood.memento.anything import READABLE
+from lastgood.memento.frame import Memento
+
+FIELD: Final = "migrations_applied"
+ROLLBACK_WARNING: Final = "Warning: this rollback crosses a migration"
+CROSSING_ADVICE: Final = (
+    f"{FIELD} differs between the moments, and restored values are not migrated unless that number is restored too"
+)
+
+
+class _Counted(msgspec.Struct):
+    migrations_applied: Any = None
+
+
+def count_of(state: Any) -> Any:
+    """Returns the unchecked value of the field, or None if the state has none."""
+    return state.get(FIELD) if isinstance(state, dict) else getattr(state, FIELD, None)
+
+
+def count_in(memento: object) -> Any:
+    """Like `count_of` for a packed state. The other fields are not decoded if that can be avoided."""
+    if not isinstance(memento, Memento) or memento.kind not in READABLE or FIELD.encode() not in bytes(memento.payload):
+        return None
+    decode = READABLE[memento.kind]
+    with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
+        return count_of(decode(memento.payload, type=_Counted))
+    return count_of(decode(memento.payload))
+
+
+def counts_differ(first: Any, *others: Any) -> bool:
+    """Compares values of the field. A missing field counts as 0."""
+    return any((other or 0) != (first or 0) for other in others)
