@@ -17,9 +17,9 @@ async def test_warning_if_the_number_differs(running, count):
         await scene.rooms[1].change(lambda state: state.update(migrations_applied=count))
         since = scene.how["since"]
         for options in ({"at": since}, {"where": "gold > 50"}, {"at": since, "group_size": 1}):
-            preview = await store.rollback(scene.prefix, only="gold", dry_run=True, **options)
+            preview = await store.rollback_dry_run(scene.prefix, only="gold", **options)
             assert (f"crosses a migration, for example in {scene.names[1]}" in (preview.notice or "")) == bool(count)
-        assert not (await store.rollback(scene.prefix, where="gold > 50", dry_run=True)).notice
+        assert not (await store.rollback_dry_run(scene.prefix, where="gold > 50")).notice
         repaired = await scene.repair()
         assert [f"crosses a migration in {scene.names[1]}:" in text for text in repaired.warnings] == [True] * count
         await scene.rooms[1].change(lambda state: state.update(migrations_applied=2 * count))

@@ -193,8 +193,7 @@ def _is_unordered(saved: Lineage, new: Newcomer) -> bool:
     if 0 <= migrated_at < len(saved.met) and not saved.met[migrated_at][1]:  # no `migrate` is known to have run
         return False
     knows_migration = bool(saved.migrated_by) and saved.migrated_by in {new.migration.name, *new.migration.texts}
-    has_newer_codec = new.has_newer_fields and not saved.is_with_older_code
-    return _is_older(saved, new) is None and not knows_migration and not has_newer_codec
+    return _is_older(saved, new) is None and not knows_migration
 
 
 def _behind(saved: Lineage, new: Newcomer, place: int | None) -> Lineage:

@@ -89,4 +89,6 @@ def last_attempt(sequence: str) -> Attempt:
 def test_takeover(sequence: str, expected: tuple[str, str | None] | None) -> None:
     attempt = last_attempt(sequence)
     assert (attempt.origin and (attempt.origin.from_version, attempt.origin.newest)) == expected
-    assert (attempt.warning is not None) == (expected is not None and expected[0] != expected[1])
+    is_uncertain = expected is not None and expected[0] != expected[1]
+    is_unordered = sequence == "beta(alpha) alpha gamma(alpha)"
+    assert (attempt.warning is not None) == (is_uncertain or is_unordered)
