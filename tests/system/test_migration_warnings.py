@@ -16,7 +16,7 @@ async def test_warning_if_the_number_differs(running, count):
         scene = await Scene(store).begin(2)
         await scene.rooms[1].change(lambda state: state.update(migrations_applied=count))
         since = scene.how["since"]
-        for options in ({"at": since}, {"where": "gold > 50"}, {"at": since, "group_size": 1}):
+        for options in ({"to": since}, {"where": "gold > 50"}, {"to": since, "group_size": 1}):
             preview = await store.rollback_dry_run(scene.prefix, only="gold", **options)
             assert (f"crosses a migration, for example in {scene.names[1]}" in (preview.notice or "")) == bool(count)
         assert not (await store.rollback_dry_run(scene.prefix, where="gold > 50")).notice
@@ -24,4 +24,4 @@ async def test_warning_if_the_number_differs(running, count):
         assert [f"crosses a migration in {scene.names[1]}:" in text for text in repaired.warnings] == [True] * count
         await scene.rooms[1].change(lambda state: state.update(migrations_applied=2 * count))
         assert len((await scene.undo()).warnings) == count
-        assert bool((await store.rollback(scene.prefix, only="gold", at=since)).notice) == bool(count)
+        assert bool((await store.rollback(scene.prefix, only="gold", to=since)).notice) == bool(count)
