@@ -41,7 +41,7 @@ def test_over_http(api: Client, space: str) -> None:
     assert nothing.status == 404
     written = api.good("PUT", place, GOOD, If_Match=nothing.headers["etag"])
     assert api.ask("PUT", place, BAD, If_Match=nothing.headers["etag"]).status == 412  # who comes second
-    assert "send the ETag" in api.ask("PUT", place, BAD, If_None_Match="*").body["detail"]
+    assert api.ask("PUT", place, BAD, If_None_Match="*").status == 412
     assert "the body is empty" in api.ask("PUT", place, b"").body["detail"]
     shown = api.ask("GET", f"{place}?path=/players/ann/gold")
     etag = f'"{space_uid(api, space)}-{written["epoch"]}-{written["lvc"]}"'

@@ -33,6 +33,7 @@ def reserve(free: int) -> Reserve:
     registry: Any = SimpleNamespace(
         heaps=SimpleNamespace(heaps={}),
         by_name={},
+        covered={},
         spaces=Spaces(),
         stages=SimpleNamespace(stages={}),
         restored_bytes=0,
