@@ -324,7 +324,7 @@ def new_state(code: Code) -> Any:
     if make is None:
         raise HotswapError(f"{code.name} {code.version} defines no new_state, and the host was given no state")
     migrations = migrations_of(code)
-    return make() if migrations is None else migrations.new(make())
+    return given_state(code, make()) if migrations is None else migrations.new(make())
 
 
 def given_state(code: Code, state: Any) -> Any:

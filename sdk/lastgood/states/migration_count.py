@@ -13,7 +13,8 @@ from lastgood.memento.frame import Memento
 FIELD: Final = "migrations_applied"
 ROLLBACK_WARNING: Final = "Warning: this rollback crosses a migration"
 CROSSING_ADVICE: Final = (
-    f"{FIELD} differs between the moments, and restored values are not migrated unless that number is restored too"
+    f"{FIELD} differs between the moments. Restored values are migrated only if a repair also sets that number back, "
+    "which runs all later steps again"
 )
 
 
