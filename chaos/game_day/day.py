@@ -157,18 +157,8 @@ class GameDay:
         arena.say(f"the {remedy} after {deploy.program} took {deploy.remedy_ended - deploy.remedy_began:.1f} s")
 
     async def _roll_back(self) -> None:
-        """Uses groups only if the command advises it because this machine is too slow for a single pause."""
-        command = "rollback", "--where", "players/*/hp < 0", "--only", "players/*/hp"
         async with self._traffic.tournament():
-            try:
-                await self._as_operator(*command)
-            except EventFailed as error:
-                advice = re.search(r"writes may be paused.*--group-size (\d+)", str(error))
-                if advice is None:
-                    raise
-                self._arena.say(f"the rollback was too slow for one step; retrying in groups of {advice[1]}")
-                self._arena.notes["rollback group size"] = advice[1]
-                await self._as_operator(*command, "--group-size", advice[1])
+            await self._as_operator("rollback", "--where", "players/*/hp < 0", "--only", "players/*/hp")
 
     async def _repair(self, deploy: Deploy) -> None:
         changes = await self._as_operator("changed", "--since", "1h ago", "--by", deploy.program)
