@@ -347,7 +347,7 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
     if done.dry_run:
         to_good = how["to"] is None and how["update"] is None and done.changed and not without
         told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
-        staying = {one.partition(": ")[0] for one in without} - {one.space for one in spaces}  # not only a member
+        staying = {line.partition(": ")[0] for line in without} - {row.space for row in spaces}  # not only a member
         out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
         for one in spaces[:SHOWN]:
             out.say(_preview_line(one))

@@ -74,7 +74,7 @@ class _Reader:
 
     def read(self, value: Any, node: Any) -> Any:
         if isinstance(node, inspect.UnionType):
-            fitting = [one for one in node.types if fits(value, one)]
+            fitting = [option for option in node.types if fits(value, option)]
             node = fitting[0] if len(fitting) == 1 else None
         if isinstance(value, dict):
             if isinstance(node, inspect.DictType):
