@@ -147,7 +147,10 @@ def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
     etag = live_etag(args, versions)
     tx = ops.Tx(args.space, writes, authored(args), epoch, condition.lvc, etag, pages, args.size, args.tx_id)
     if args.create and not args.needs_space:
-        return ops.CreatingTx(tx.space, writes, tx.ident, size=tx.size, tx_id=tx.tx_id, if_empty=bool(args.if_empty))
+        note_crc = None if args.if_note_crc is UNSET else args.if_note_crc
+        return ops.CreatingTx(
+            tx.space, writes, tx.ident, size=tx.size, tx_id=tx.tx_id, if_empty=bool(args.if_empty), if_note_crc=note_crc
+        )
     return _owned(tx, args.owner)
 
 

@@ -2,17 +2,23 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import make_dataclass
 from datetime import date
 from uuid import uuid4
 
 import pytest
 
 import lastgood.sync
+from lastgood import hotswap, putting
+from lastgood.memento.placing import place, read_placed
+from lastgood.memento.plain import pack_plain
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
 ABSENT = {"If_None_Match": "*"}
+Game = make_dataclass("Game", [("map", str)])
+CODEC = lastgood.StructCodec(Game, version=3)
 
 
 @pytest.fixture
@@ -116,6 +122,69 @@ def test_put_respects_policy_and_owner(api, store, name):
     assert not store.put(name, 2, if_absent=True)
     assert store.space(name).load() == state
     assert api.good("PUT", f"{put_path(name)}&owner={owner}", 2)["lvc"] == 2
+
+
+def save_with_note(room, memento, note):
+    placed, writes = place(memento, 4096, note=note)
+    room.tx(writes, size=placed.size)
+
+
+async def test_put_on_an_idle_room_does_not_repeat_migrations(contract_cluster, name, tmp_path):
+    source = tmp_path / "rules.py"
+    source.write_text("from lastgood import hotswap\nMIGRATIONS = hotswap.Migrations([dict])\ndef tick(state): pass\n")
+    async with lastgood.connect(contract_cluster.endpoints) as client:
+
+        async def start():
+            room = await client.space(name, create=True)
+            async with hotswap.Host(hotswap.load(source), {"gold": 1}, room=room) as host:
+                return host.state
+
+        await start()
+        await client.put(name, {"gold": 5})
+        with pytest.raises(lastgood.Incompatible, match="dropped"):
+            await start()
+        await client.put(name, state := {"gold": 5, "migrations_applied": 1})
+        assert await start() == state
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(5_000_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("codec", [None, CODEC, lastgood.JsonCodec(Game, version=3)])
+def test_put_keeps_the_schema_and_note_of_a_host(store, name, codec, size):
+    stored = codec.pack(Game("")) if codec else pack_plain({}, "state of v2", exact=True)
+    save_with_note(room := store.space(name, create=True), stored, b"lineage")
+    for letter, kind, given_codec in ("a", dict, None), ("b", Game, None), ("c", Game, codec):
+        assert store.put(name, kind(map=letter * size), given_codec)
+        placed = read_placed(room.read())
+        assert placed.note == b"lineage"
+        assert (placed.memento.schema, placed.memento.version) == (stored.schema, stored.version)
+        assert room.load(codec or Game) == Game(letter * size)
+    assert not store.put(name, 1, if_absent=True)
+    assert room.info().lvc == 4
+
+
+@pytest.mark.parametrize("note", [b"newer", b""])
+def test_put_does_not_restore_a_note_that_has_changed_since_its_read(contract_cluster, store, name, monkeypatch, note):
+    save_with_note(room := store.space(name, create=True), CODEC.pack(Game("")), b"older")
+    read_content = putting._read_content
+
+    async def read_then_interfere(*arguments):
+        content = await read_content(*arguments)
+        monkeypatch.undo()
+        async with lastgood.connect(contract_cluster.endpoints) as client:
+            other = await client.space(name)
+            placed, writes = place(CODEC.pack(Game("")), 4096, note=note)
+            await other.tx(writes, size=placed.size)
+        return content
+
+    monkeypatch.setattr(putting, "_read_content", read_then_interfere)
+    store.put(name, {"map": "new"})
+    assert (read_placed(room.read()).note, room.load()) == (note, {"map": "new"})
+
+
+def test_error_for_an_invalid_name_mentions_space_name(store, user):
+    with pytest.raises(lastgood.BadRequest, match="space_name"):
+        store.space("ann@example.org", create=True)
+    assert "space_name" in user.run("state", "set", "ann smith", "-", "--create", given="1", code=2)
 
 
 @pytest.mark.slow

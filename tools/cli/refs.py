@@ -174,7 +174,10 @@ def _program(text: str) -> list[str] | None:
 
 PROGRAM: Final = Word("command", _program, "is not an executable command")
 SPACE: Final = Word(
-    "space", when(is_space_name), "is not a valid space name; use up to 128 letters, digits, '.', '_', '-', ':' or '~'"
+    "space",
+    when(is_space_name),
+    "is not a valid space name; use up to 128 letters, digits, '.', '_', '-', ':' or '~', or convert the key with "
+    "lastgood.space_name()",
 )
 SIMPLE_NAME: Final = Word(
     "name", when(is_simple_name), "is not a valid name; use up to 128 letters, digits, '.', '_' or '-'"

@@ -1,9 +1,9 @@
 """Detects that a function may have replaced an object by a copy, which lacks the object's undeclared fields.
 
 Refusing every change that removes one object and adds another would block all capped lists. A new object is therefore
-suspect only if it has a *trait* of a removed one: its place, its key, or the value of a field. Decoding creates a
-separate Python object for most strings and numbers. A copy shares these with its original, and an equal
-new object does not.
+suspect only if it has a *trait* of a removed one: its place, its key, the value of a field, or an item of that value.
+Decoding creates a separate Python object for most strings and numbers. A copy shares these with its original, and an
+equal new object does not.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from lastgood.changing.origins import MISSING, Origin, Origins, Path, member, path_text
 from lastgood.memento.frame import Unsavable
+from lastgood.memento.mirrors import has_fields
 
 _SHARED_BY_COPIES: Final = (str, bytes, int, float)  # even by deepcopy
 _CACHED_INTEGERS: Final = range(-5, 257)
@@ -80,17 +81,26 @@ def _field_traits(instance: Any, names: list[str], *, by_identity: bool = False)
             yield name, id(value)
             if not (by_identity and type(value) in _SHARED_BY_COPIES):
                 yield name, repr(value)
+        if isinstance(value, dict | list | tuple | set | frozenset):  # a rebuilt collection still shares its items
+            items = value.values() if isinstance(value, dict) else value
+            yield from ((name, id(item)) for item in items if _has_identity(item))
+
+
+def _has_identity(value: Any) -> bool:
+    """Returns whether decoding creates a separate Python object for a value."""
+    if type(value) is int:
+        return value not in _CACHED_INTEGERS
+    if type(value) in (str, bytes):
+        return len(value) > 1
+    return type(value) in (float, list, dict, set) or has_fields(type(value))
 
 
 def _has_own_value(origin: Origin, kept_traits: set[Hashable]) -> bool:
     """Returns whether an object has a string or number whose identity would reveal a copy."""
     for declared in origin.node.fields:
         value = member(origin.instance, declared.name)
-        if type(value) in _SHARED_BY_COPIES and (declared.name, id(value)) not in kept_traits:
-            is_small_integer = type(value) is int and value in _CACHED_INTEGERS
-            is_character = isinstance(value, str | bytes) and len(value) <= 1
-            if not is_small_integer and not is_character:
-                return True
+        if type(value) in _SHARED_BY_COPIES and _has_identity(value) and (declared.name, id(value)) not in kept_traits:
+            return True
     return False
 
 

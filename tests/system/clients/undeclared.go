@@ -104,7 +104,8 @@ func examples() {
 	expect(hand, `[{},{}]`, func(a, _ *player) { a.Hand = nil })
 	expect(hand, `null`, func(a, _ *player) { a.Hand = &item{N: 2} })
 	slots := `[{"slots":{"1":{"n":1,"x":1},"2":{"n":2,"x":2}}},{}]`
-	expect(slots, `[{"slots":{"1":{"n":5,"x":1}}},{}]`, func(a, _ *player) { a.Slots = map[int]item{1: {N: 5}} })
+	expect(slots, strings.Replace(slots, `"n":1`, `"n":5`, 1), func(a, _ *player) { s := a.Slots[1]; s.N = 5; a.Slots[1] = s })
+	expect(slots, `null`, func(a, _ *player) { a.Slots = map[int]item{1: {N: 5}} })
 	expect(slots, `null`, func(a, _ *player) { a.Slots[1], a.Slots[2] = a.Slots[2], a.Slots[1] })
 	bag := `[{"bag":[{"kind":"axe","x":1},{"kind":"cap","x":2}]},{}]`
 	expect(bag, strings.Replace(bag, `"x":2`, `"x":2,"n":1`, 1), func(a, _ *player) { a.Bag[1].N++ })
@@ -150,7 +151,35 @@ func replacedValues() {
 	expectOne(`{"1":{"X":4,"Y":3,"z":1},"2":{"X":7,"Y":3}}`, "", func(s map[int]*unit) map[int]*unit {
 		return map[int]*unit{2: s[2], 3: {X: 100, Y: s[1].Y}}
 	})
-	expect(`[{"M":{"kind":"duel","z":1}},{"M":{}}]`, `[{"M":{"kind":"raid","z":1}},{"M":{}}]`, func(a, _ *struct{ M item }) { a.M.Kind = "raid" })
+	expect(`[{"M":{"kind":"duel","z":1}},{"M":{}}]`, `null`, func(a, _ *struct{ M item }) { a.M = item{Kind: "raid"} })
+}
+
+func valuesWithoutIdentity() {
+	type seats = map[int]unit
+	type sides struct{ A, B unit }
+	overwrite := func(s seats) seats { s[1] = unit{X: 7, Y: 8}; return s }
+	stored := `{"1":{"X":10,"Y":1,"z":1},"2":{"X":20,"Y":2,"z":2}}`
+	expectOne(stored, "", overwrite)
+	expectOne(stored, "", func(s seats) seats {
+		return seats{1: {X: s[2].X + 1, Y: s[2].Y + 5}, 2: {X: s[1].X + 1, Y: s[1].Y + 5}}
+	})
+	expectOne(`{"1":{"X":1},"2":{"X":5,"z":2}}`, "", func(s seats) seats { return seats{1: {X: s[2].X + 1}} })
+	expectOne(`{"A":{"X":10,"z":1},"B":{"X":20,"z":2}}`, "", func(s *sides) *sides { s.A.X++; s.B.X++; s.A, s.B = s.B, s.A; return s })
+	expectOne(`[{"X":1,"z":1},{"X":2,"z":2}]`, "", func(s []unit) []unit { s[1] = unit{X: 9}; return s })
+
+	expectOne(stored, strings.ReplaceAll(stored, "0", "5"), func(s seats) seats { a, b := s[1], s[2]; a.X += 5; b.X += 5; return seats{1: a, 2: b} })
+	expectOne(`{"1":{"X":1},"2":{"X":2,"z":2}}`, `{"1":{"X":7,"Y":8},"2":{"X":2,"z":2}}`, overwrite)
+	expectOne(`{"A":{"z":1},"B":{"X":5}}`, `{"A":{"X":1,"Y":1,"z":1},"B":{"X":5}}`, func(s *sides) *sides { s.A.X++; s.A.Y++; return s })
+	expect(`[{"W":{"gold":5,"z":1}},{"W":{"gold":9,"z":2}}]`, `[{"W":{"gold":4,"z":1}},{"W":{"gold":10,"z":2}}]`,
+		func(a, b *struct{ W wallet }) { a.W.Gold--; b.W.Gold++ })
+	type match struct {
+		Phase string
+		Units []unit
+	}
+	for _, room := range []string{`[{"M":{"Phase":"open","Units":[{"Name":"a"}],"z":1}}`, `[{"M":{"Phase":"open","Units":[]},"z":1}`} {
+		rooms := room + `,{"M":{"Phase":"","Units":[]}}]`
+		expect(rooms, strings.Replace(rooms, "open", "over", 1), func(a, _ *struct{ M match }) { a.M.Phase = "over" })
+	}
 }
 
 func editedSlices() {
@@ -213,6 +242,7 @@ func randomChanges() {
 func main() {
 	examples()
 	replacedValues()
+	valuesWithoutIdentity()
 	editedSlices()
 	randomChanges()
 }

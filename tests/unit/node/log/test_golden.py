@@ -242,8 +242,10 @@ def test_a_delete_with_a_condition():
 
 def test_creating_transaction():
     operations = [CreatingTx("a:~", [(0, memoryview(b"x"))], Key("put 00", bytes(16)), size=1, if_empty=True)]
+    assert decode_command((GOLDEN / "command-creating.bin").read_bytes()).operations == operations
+    operations[0].if_note_crc = 7
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-creating.bin", raw)
+    golden("command-creating-note.bin", raw)
     assert decode_command(raw).operations == operations
 
 
