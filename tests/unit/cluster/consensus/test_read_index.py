@@ -239,6 +239,22 @@ def test_read_on_a_follower_times_out_even_if_heartbeats_arrive(has_index):
         assert read == expected
 
 
+@pytest.mark.parametrize("has_index", [False, True])
+def test_read_outlasts_a_leader_stall_that_the_election_timeout_tolerates(has_index):
+    follower = follower_of_b(election_min_s=4, election_max_s=5, fallback_s=8)
+    read = start_read(follower)
+    if has_index:
+        respond_with_index(follower, 4)
+    follower.tick(after=3)
+    assert read == []
+    if not has_index:
+        respond_with_index(follower, 4)
+    follower.append("b", 1, (3, 1), puts(4, 5), commit=4)
+    follower.sync()
+    follower.tick()
+    assert read == [4]
+
+
 def reads_waiting_for_an_entry(follower, count):
     reads = []
     for _ in range(count):
