@@ -6,7 +6,8 @@ import { activityTitle, ago, author, count, day, duration, many } from "./format
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
 import { Action, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
-import { TakeBack, UndoRepair, UndoSpace } from "./undo.js";
+import { UndoRepair } from "./repair.js";
+import { TakeBack, UndoSpace } from "./undo.js";
 
 const SHOWN = 50, MOST = 1000;
 const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
@@ -79,8 +80,11 @@ function reversalsOf(entry, entries) {
     return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: TakeBack, entry }] : [];
   }
   const name = repairName(entry);
-  if (name && entry.state === "done" && isNewest((other) => repairName(other) === name)) {
-    return [{ label: "Undo …", dialog: UndoRepair, name }];
+  if (name && isNewest((other) => repairName(other) === name && other.state === "done")) {
+    const runs = entries.filter((other) => repairName(other) === name);
+    const stillRepaired = runs.reduce((sum, { state, spaces }) => sum + (state === "done" ? spaces : -spaces), 0);
+    const isUndone = stillRepaired === 0 && runs[0] !== entry;
+    return isUndone ? [] : [{ label: "Undo …", dialog: UndoRepair, name }];
   }
   if (entry.kind !== "rollback" || !/ (was|were) rolled back$/.test(entry.what)) return [];
   const isInEffect = ({ space }) => isNewest(({ kind, named }) => kind === "rollback" && named.some((other) => other.space === space));

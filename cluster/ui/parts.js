@@ -56,8 +56,8 @@ export const Sure = ({ text, go, kind, busy, onNo, onGo }) => html`<span>${text}
   <button type="button" onClick=${onNo}>No</button>
   <${Action} kind=${kind} disabled=${busy} onClick=${onGo}>${go}<//>`;
 
-/** A window in front of the page. `onClose` also for Escape. */
-export function Dialog({ title, onClose, children }) {
+/** A window in front of the page. `onClose` also for Escape and, unless `isPersistent`, for a click outside. */
+export function Dialog({ title, onClose, isPersistent, children }) {
   const ref = useRef(null);
   const id = useId();
   useEffect(() => {
@@ -65,7 +65,7 @@ export function Dialog({ title, onClose, children }) {
     ref.current.showModal();
     return () => before?.focus();
   }, []);
-  const outside = (event) => event.target === ref.current && onClose();
+  const outside = (event) => event.target === ref.current && !isPersistent && onClose();
   return html`<dialog ref=${ref} aria-labelledby=${id} onClose=${onClose} onClick=${outside}>
     <div class="inside"><h2 id=${id}>${title}</h2>${children}</div>
   </dialog>`;

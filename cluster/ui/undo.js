@@ -1,4 +1,4 @@
-// The dialogs that reverse an entry of the history: an update, a rollback or a repair.
+// The dialogs that reverse an entry of the history: an update or a rollback.
 import { html, useState } from "./html.js";
 import { get, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
@@ -70,10 +70,3 @@ export function UndoSpace({ entry, space, back, onClose }) {
     <${Warnings} report=${result} />
   <//>`;
 }
-
-/** Repairs and their undos run in the client library, so the console can only provide the command. */
-export const UndoRepair = ({ name, onClose }) => html`<${Message} title=${`Undo the repair ${name}`} onClose=${onClose}>
-  <p>Repairs are undone from the command line. This command previews the undo; omit <code>--dry-run</code> to apply it:</p>
-  <p><code class="command">lastgood repair ${name} --undo --dry-run</code></p>
-  <p>It restores only the repaired fields. If repaired numbers have changed since, add <code>--add PATH</code>.</p>
-<//>`;

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 import lastgood
 import lastgood.sqlite
 from lastgood.memento.anything import pack_text
+from lastgood.states.migration_count import CROSSING_ADVICE
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.status import _warnings
 from lastgood_server.tools.local import LocalCluster
@@ -539,9 +540,100 @@ async def test_repairs_and_their_undos_are_listed(page, endpoint):
         await sign_in(page, endpoint, "write", "/#/happened")
         await page.until(shown("repair tenfold changed mended-1"))
         await press_button(page, "Undo …")
-        await page.until(in_dialog("lastgood repair tenfold --undo --dry-run"))
-        await store.undo_repair("tenfold")
+        await press_button(page, "Undo in 1 space")
         await page.until(shown("repair tenfold was undone in mended-1"))
+        assert await room.load() == {"gold": 170}
+        rows = "[...document.querySelectorAll('.happened')].filter(row => row.innerText.includes('repair tenfold'))"
+        assert await page.value(f"{rows}.map(row => !!row.querySelector('button'))") == [False, False]
+
+
+@pytest.mark.slow
+async def test_repair_is_undone_in_rooms_that_were_played_or_closed(page, tmp_path):
+    def room_state(gold, tick=0):
+        return {"players": {"ann": {"gold": gold}, MARKUP: {"gold": gold}}, "tick": tick}
+
+    with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
+        async with lastgood.connect(cluster.endpoints) as store:
+            rooms = await asyncio.gather(*(store.space(f"room-{number:03}", create=True) for number in range(300)))
+
+            async def load_open_rooms():
+                return await asyncio.gather(*(room.load() for room in rooms[2:]))
+
+            await asyncio.gather(*(room.save(room_state(170)) for room in rooms))
+            await store.repair("tenfold", lambda case: room_state(17), prefix="room-", since="lvc:0")
+            await asyncio.gather(rooms[0].delete(), rooms[1].delete(), load_open_rooms())
+            migrated = {"migrations_applied": 1}
+            played = [room_state(20, 1)] * 40 + [room_state(17, 1)] * 257 + [room_state(17) | migrated]
+            await asyncio.gather(*(room.save(state) for room, state in zip(rooms[2:], played, strict=True)))
+
+            await page.open(f"{cluster.endpoints[0]}/ui/")
+            await press_button(page, "Undo …")
+            for text in (
+                "would be undone in 258 of 300 spaces",
+                "42 spaces would be skipped",
+                "room-000: it was deleted",
+                "room-002: players/ann/gold has changed since the repair",
+                "crosses a migration in room-299",
+                f"players/{MARKUP}/gold: 17 → 170",
+            ):
+                await page.until(in_dialog(text))
+            assert await load_open_rooms() == played
+
+            # A load balancer loses the response for the second page.
+            await page.value("""{
+                const ask = fetch;
+                let pages = 0;
+                fetch = async (url, how) => {
+                    const response = await ask(url, how);
+                    return `${url}`.endsWith("/undo") && ++pages === 2 ? new Response("", { status: 502 }) : response;
+                };
+            }""")
+            await page.click("#go")
+            await page.until(in_dialog("The undo may be incomplete. It is confirmed for 158 spaces."))
+            await press_button(page, "Retry")
+            await page.until(f"{in_dialog('Partly undone')} && {in_dialog('already undone in 100 spaces')}")
+            undone = [room_state(170, 1)] * 257 + [room_state(170) | migrated]
+            assert await load_open_rooms() == played[:40] + undone
+            await press_button(page, "Close")
+            await page.until(f"{shown('repair tenfold was undone in 258 spaces')} && {shown('web console')}")
+
+            await press_button(page, "Undo …")
+            await page.until(in_dialog("would be undone in 0 of 300 spaces"))
+            await page.type("input[name=add]", "score, players/*/gold")
+            await page.click("input[name=ignore_deleted]")
+            await press_button(page, "Show what would change")
+            await press_button(page, "Undo in 40 spaces")
+            await page.until(in_dialog("The repair was undone in 40 of 300 spaces."))
+            assert await load_open_rooms() == [room_state(173, 1)] * 40 + undone
+            assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+            assert page.problems == []
+
+
+@pytest.mark.slow
+async def test_undo_of_a_repair_in_a_fleet_shows_the_command(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        await (await store.space("harbour", create=True)).save({"ships": 1})
+        await store.repair("ships", lambda case: {"ships": 2}, names=["harbour"], since="lvc:0")
+    await page.open(f"{endpoint}/ui/")
+    await page.type("input[name=token]", TOKENS["write"])
+    await intercept(page, "v1/spaces?limit=1&", "Response.json([], { headers: { 'Lastgood-Missing-Clusters': 'b' } })")
+    await page.click("form button")
+    await press_button(page, "Undo …")
+    await page.until(f"{in_dialog('several clusters')} && {in_dialog('lastgood repair ships --undo --dry-run')}")
+
+
+@pytest.mark.slow
+async def test_field_rollback_across_a_migration_has_a_warning(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("migrated", create=True)
+        await room.save({"gold": 5, "migrations_applied": 1})
+        await room.save({"gold": -500, "migrations_applied": 2})
+    await sign_in(page, endpoint, "write", "/#/spaces?text=migrated")
+    await press_button(page, "Roll back …")
+    await page.type("dialog[open] input[name=where]", "gold < 0")
+    await page.type("dialog[open] input[name=only]", "gold")
+    await press_button(page, "Show what would change")
+    await page.until(in_dialog(f"for example in migrated: {CROSSING_ADVICE}"))
 
 
 @pytest.mark.slow
@@ -1024,3 +1116,15 @@ async def test_field_without_a_condition_is_previewed_with_a_warning_and_stays_t
     await page.until(in_dialog(f"undamaged values of {MARKUP} would be rolled back too"))
     assert await page.value(f"{in_dialog(f'{MARKUP}: 6016 → 16')} && {in_dialog('Roll back in 12 spaces')}")
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+    saved_earlier = in_dialog("This version also saved before the examined period")
+    assert not await page.value(saved_earlier)
+
+    # A row for `*` previews a rollback of the whole state.
+    await press_button(page, "Cancel")
+    await press_button(page, "×")
+    edit = "body => Response.json({ ...body, saved_earlier: true, unusual: [{ ...body.unusual[0], path: '*' }] })"
+    await intercept(page, "v1/changes/fields?", f"(await ask(url, how)).json().then({edit})")
+    await page.click_in_row(program, "Find unusual changes")
+    await press_button(page, "Preview rollback …")
+    await page.until(f"{in_dialog('so undamaged values would be rolled back too')} && {saved_earlier}")
+    assert await page.value("document.querySelector('dialog input[name=only]').value") == ""

@@ -144,6 +144,7 @@ ROWS = [
     ("listHistory", "GET", "/v1/history?limit=5", None, 200),
     ("getChangedFields", "GET", "/v1/changes/fields?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
     ("getChanges", "GET", "/v1/changes?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
+    ("undoRepair", "POST", "/v1/repairs/unknown/undo", {"dry_run": True}, 404),
     ("listPrograms", "GET", "/v1/programs", None, 200),
     ("listSamples", "GET", "/v1/samples", None, 200),
     ("readContents", "GET", "/v1/contents?uids=1,2,3&label=v1&index=1", None, 200),

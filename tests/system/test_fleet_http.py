@@ -152,6 +152,7 @@ REFUSED = {
         "update open --prefix r --label v --deadline-s 9.5",
     ),
     "postRollbacks": ({"prefix": "room-", "where": "gold < 0"}, "rollback --prefix room- --where 'gold < 0'"),
+    "undoRepair": ({"dry_run": True}, "repair tenfold --undo"),
     "getChanges": ("prefix=room-&since=1m%20ago", "changed --prefix room- --since '1m ago'"),
 }
 # About the node or the cluster that was asked: the status is that of a cluster without a fleet.
@@ -179,6 +180,7 @@ def request_of(op: str, given: object, **values: object) -> tuple[str, str, obje
     operation = next(one for one in OPERATIONS if one.id == op)
     query, body = given if isinstance(given, tuple) else (given, None) if isinstance(given, str) else ("", given)
     values = {"snapshot": "@v1", "a": "@v1", "b": "live", "key": "motd", "service": "shop", "id": "none"} | values
+    values.setdefault("name", "tenfold")
 
     def filled(text: str) -> str:
         return re.sub(r"{(\w+)}", lambda found: str(values[found[1]]), text)

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from lastgood.answers import FieldChange
+from lastgood.answers import RepairedSpace as RepairedSpace
 from lastgood.errors import LastgoodError
 
 Progress: TypeAlias = Callable[[str, int, int], object]
@@ -34,18 +34,6 @@ class RepairFailed(LastgoodError):
     Traceback (most recent call last):
     lastgood.repair.outcome.RepairFailed: ...: the function returned None, not the repaired state
     """
-
-
-class RepairedSpace(Struct, frozen=True):
-    """A space that a repair or its undo has changed.
-
-    changes: The first fields that differ.
-    more: Whether more fields differ.
-    """
-
-    space: str
-    changes: list[FieldChange]
-    more: bool
 
 
 class Repaired(Struct, frozen=True):

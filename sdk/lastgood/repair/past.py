@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import IO, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 from msgspec import Raw, Struct
@@ -42,9 +42,9 @@ class Codec(Protocol):
 class Spool:
     """Temporary file of compressed pieces. Consecutive states are nearly equal, so they take little room."""
 
-    def __init__(self, codec: Codec = zlib) -> None:
+    def __init__(self, codec: Codec = zlib, file: IO[bytes] | None = None) -> None:
         self._codec = codec
-        self._file = TemporaryFile(prefix="lastgood-repair-")  # noqa: SIM115
+        self._file = file or TemporaryFile(prefix="lastgood-repair-")  # noqa: SIM115
 
     def put(self, piece: bytes | memoryview) -> Place:
         return self._file.seek(0, os.SEEK_END), self._file.write(self._codec.compress(piece, 1))

@@ -147,6 +147,21 @@ class Record:
     def exists(self) -> bool:
         return self._size > 0
 
+    @property
+    def spaces(self) -> list[str]:
+        """The sorted names of all spaces that the repair has changed or may have changed."""
+        return sorted({*self.repaired, *self.saving, *self.undone})
+
+    @property
+    def run_lvc(self) -> int | None:
+        """Identifies this run, once it has changed a space."""
+        return None if self._run is None else self._run.lvc
+
+    def continue_undo(self, run_lvc: int | None) -> None:
+        """Counts further changes as part of that undo, unless another run has followed it. Requires `load`."""
+        if self._earlier_runs and self._earlier_runs[-1].is_undo and self._earlier_runs[-1].lvc == run_lvc:
+            self._run = self._earlier_runs.pop()
+
     def now(self) -> datetime:
         """Returns the time of the cluster that stores the record. Requires `load`."""
         return datetime.fromtimestamp(asyncio.get_running_loop().time() + self._clock_offset_s, UTC)

@@ -1,0 +1,123 @@
+// Undoes a repair like `lastgood repair NAME --undo`. The nodes do the work, one page of spaces per request.
+import { html, useEffect, useState } from "./html.js";
+import { ask, session } from "./session.js";
+import { count, many } from "./format.js";
+import { Dialog, SpaceLinks } from "./parts.js";
+import { Fields } from "./state.js";
+
+const EXAMPLES_SHOWN = 20, SKIPPED_SHOWN = 1000;
+const EMPTY_REPORT = { seen: 0, total: 0, changed: 0, earlier: 0, skipped: [], examples: [], warnings: [], next: null };
+
+const withPage = (report, page) => ({
+  seen: report.seen + page.seen,
+  total: page.total,
+  changed: report.changed + page.changed.length,
+  earlier: report.earlier + page.earlier,
+  skipped: [...report.skipped, ...Object.entries(page.left)],
+  examples: [...report.examples, ...page.examples].slice(0, EXAMPLES_SHOWN),
+  warnings: [...report.warnings, ...page.warnings],
+  next: page.next,
+});
+
+const shellWord = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+
+function Command({ name, add = [], ignore_deleted: ignoresDeleted }) {
+  const options = [...add.map((path) => ` --add ${shellWord(path)}`), ignoresDeleted ? " --ignore-deleted" : ""].join("");
+  return html`<p>This command previews the undo; omit <code>--dry-run</code> to apply it:</p>
+    <p><code class="command">lastgood repair ${name} --undo${options} --dry-run</code></p>`;
+}
+
+/** Requests one page whenever `run` advances, until the last page or an error. Closing the dialog therefore stops it. */
+function useRun(name, options) {
+  const [run, setRun] = useState({ isPreview: true, report: EMPTY_REPORT });
+  const isBusy = !!run && !run.isComplete && !run.problem;
+  useEffect(() => {
+    if (!isBusy) return undefined;
+    let isCurrent = true;
+    const body = { ...options, dry_run: run.isPreview, cursor: run.report.next };
+    ask("POST", `v1/repairs/${encodeURIComponent(name)}/undo`, { body })
+      .then((page) => ({ report: withPage(run.report, page), isComplete: !page.next }))
+      .catch((problem) => ({ problem }))
+      .then((outcome) => isCurrent && setRun({ ...run, ...outcome }));
+    return () => { isCurrent = false; };
+  }, [run]);
+  return {
+    ...run,
+    isBusy,
+    start: ({ isPreview }) => setRun({ isPreview, report: EMPTY_REPORT }),
+    retry: () => setRun({ ...run, problem: null }),
+    discard: () => setRun(null),
+  };
+}
+
+function Report({ report: { total, changed, earlier, skipped, examples, warnings }, isPreview }) {
+  const verb = isPreview ? "The repair would be undone" : skipped.length && changed ? "Partly undone: the repair was undone" : "The repair was undone";
+  const unaffected = total - changed - earlier - skipped.length;
+  return html`<div id=${isPreview ? "dry-run" : "undone"}>
+    <p role="status" class=${isPreview ? "" : skipped.length ? "warning" : "good"}>
+      <b>${verb} in ${count(changed)} of ${many(total, "space")}.</b>
+      ${earlier > 0 && ` It was already undone in ${many(earlier, "space")}.`}
+      ${unaffected > 0 && ` Deleted or with nothing to undo: ${many(unaffected, "space")}.`}</p>
+    ${skipped.length + warnings.length > 0 && html`<ul class="warnings">
+      ${skipped.length > 0 && html`<li class="warning"><b>${many(skipped.length, "space")} ${isPreview && "would be "}skipped:</b>
+        <ul class="facts">
+          ${skipped.slice(0, SKIPPED_SHOWN).map(([space, reason]) => html`<li>${space}: ${reason}</li>`)}
+          ${skipped.length > SKIPPED_SHOWN && html`<li>and ${count(skipped.length - SKIPPED_SHOWN)} more</li>`}
+        </ul></li>`}
+      ${warnings.length > 0 && html`<li class="warning"><b>${many(warnings.length, "warning")}:</b>
+        <ul class="facts">${warnings.map((warning) => html`<li>${warning}</li>`)}</ul></li>`}
+    </ul>`}
+    ${changed > 0 && html`<ul class="mended">
+      ${examples.map((example) => html`<li key=${example.space}><${SpaceLinks} spaces=${[example]} /> <${Fields} ...${example} /></li>`)}
+      ${changed > examples.length && html`<li class="dim">and ${many(changed - examples.length, "more space")}</li>`}
+    </ul>`}
+  </div>`;
+}
+
+function UndoInCluster({ name, onClose }) {
+  const [options, setOptions] = useState({ add: [], ignore_deleted: false });
+  const { isPreview = true, isComplete, isBusy, report, problem, start, retry, discard } = useRun(name, options);
+  const edit = ({ currentTarget: { elements } }) => {
+    const add = elements.add.value.split(",").map((path) => path.trim()).filter(Boolean);
+    setOptions({ add, ignore_deleted: elements.ignore_deleted.checked });
+    discard();
+  };
+  const preview = (event) => {
+    event.preventDefault();
+    start({ isPreview: true });
+  };
+  const isUndoing = isBusy && !isPreview;
+  return html`<${Dialog} title=${`Undo the repair ${name}${isPreview ? "?" : ""}`} onClose=${onClose} isPersistent=${isUndoing}>
+    <form onSubmit=${preview} onInput=${edit}>
+      <fieldset hidden=${!isPreview} disabled=${isBusy}>
+        <p>Only the repaired fields are restored. Later changes are kept.</p>
+        <label><span>Counters, for which only the repair's delta is reversed (<code>--add</code>)</span>
+          <input name="add" autocomplete="off" spellcheck=${false} placeholder="for example: players/*/gold, score" /></label>
+        <div class="back"><label><input type="checkbox" name="ignore_deleted" /> Ignore deleted spaces (<code>--ignore-deleted</code>)</label></div>
+      </fieldset>
+      ${isBusy && html`<p class="dim" role="status">${isPreview ? "Loading preview …" : "Undoing; keep this page open …"}
+        ${report.seen > 0 && ` ${count(report.seen)} of ${many(report.total, "space")}`}</p>`}
+      ${isComplete && html`<${Report} report=${report} isPreview=${isPreview} />`}
+      ${problem && html`<p class="trouble" role="alert">${problem.message}</p>
+        <p>${isPreview ? "The preview failed, and nothing was changed." : html`<b>The undo may be incomplete.</b> It is confirmed for ${
+          many(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
+        <${Command} name=${name} ...${options} />`}
+      <footer>
+        <button type="button" onClick=${onClose}>${isPreview ? "Cancel" : isUndoing ? "Stop" : "Close"}</button>
+        ${!report && html`<button class="main">Show what would change</button>`}
+        ${problem && html`<button type="button" class="main" onClick=${retry}>Retry</button>`}
+        ${isComplete && isPreview && html`<button type="button" class="danger" id="go" key="go" disabled=${!report.changed}
+          onClick=${() => start({ isPreview: false })}>Undo in ${many(report.changed, "space")}</button>`}
+        ${isComplete && !isPreview && report.skipped.length > 0 && html`<button>Preview the rest</button>`}
+      </footer>
+    </form>
+  <//>`;
+}
+
+const UndoInFleet = ({ name, onClose }) => html`<${Dialog} title=${`Undo the repair ${name}`} onClose=${onClose}>
+  <p>A repair can span several clusters of the fleet, but the console reaches only its own.</p>
+  <${Command} name=${name} />
+  <footer><button type="button" onClick=${onClose}>Close</button></footer>
+<//>`;
+
+export const UndoRepair = (properties) => html`<${session.value.fleet ? UndoInFleet : UndoInCluster} ...${properties} />`;
