@@ -89,10 +89,10 @@ function UndoInCluster({ name, onClose }) {
   const isUndoing = isBusy && !isPreview;
   return html`<${Dialog} title=${`Undo the repair ${name}${isPreview ? "?" : ""}`} onClose=${onClose} isPersistent=${isUndoing}>
     <form onSubmit=${preview} onInput=${edit}>
-      <fieldset hidden=${!isPreview} disabled=${isBusy}>
+      <fieldset hidden=${!isPreview}>
         <p>Only the repaired fields are restored. Later changes are kept.</p>
         <label><span>Counters, for which only the repair's delta is reversed (<code>--add</code>)</span>
-          <input name="add" autocomplete="off" spellcheck=${false} placeholder="for example: players/*/gold, score" /></label>
+          <input name="add" autocomplete="off" spellcheck=${false} placeholder="e.g. players/*/gold, xp" /></label>
         <div class="back"><label><input type="checkbox" name="ignore_deleted" /> Ignore deleted spaces (<code>--ignore-deleted</code>)</label></div>
       </fieldset>
       ${isBusy && html`<p class="dim" role="status">${isPreview ? "Loading preview …" : "Undoing; keep this page open …"}
