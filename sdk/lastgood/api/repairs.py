@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from lastgood.api.operation import READ, Limit, Positive, Request, Role, operation
 from lastgood.api.states import FieldChange
@@ -82,7 +82,7 @@ class UndoRepair(Request, kw_only=True):
     """
 
     name: str
-    add: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=64)] = []
+    add: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=64)] = field(default_factory=list)
     ignore_deleted: bool = False
     dry_run: bool = False
     cursor: UndoCursor | None = None
