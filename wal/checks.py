@@ -1,7 +1,8 @@
-"""Checks of invariants, and the exceptions that stop a node or report damaged files.
+"""Invariant checks, and the exceptions that stop a node or report corrupt files.
 
-`invariant` finds mistakes in this program: the state can't be trusted after one, so the node halts. Bad input from the
-disk, the network or a user raises an ordinary error instead. `python -O` removes neither.
+`invariant` detects bugs in this program. The state cannot be trusted after one, so the node halts. Invalid input from
+the disk, the network or a user raises an ordinary error instead. Unlike `assert`, these checks also run under `python
+-O`.
 """
 
 from __future__ import annotations
@@ -22,11 +23,10 @@ class InvariantViolation(Exception):
 
 
 class FailStop(Exception):
-    """The process must stop now, because it could acknowledge what is not stored: after a failed fsync, or before a
-    truncation of committed entries.
+    """The process must stop immediately, because it could otherwise acknowledge data that is not stored.
 
-    Never retried: the node logs `facts` and exits. Durable data is safe; whether later writes reached the disk is
-    unknown.
+    Examples are a failed fsync and an attempt to truncate committed entries. The operation is never retried: the node
+    logs `facts` and exits. Durable data is safe, but it is unknown whether later writes reached the disk.
     """
 
     def __init__(self, reason: str, **facts: object) -> None:
@@ -36,8 +36,7 @@ class FailStop(Exception):
 
 
 class Corrupt(Exception):
-    """Stored bytes differ from what was written. Names the file, the offset in bytes, the expected and the found
-    value."""
+    """Stored bytes differ from those that were written. `offset` is the byte offset within `path`."""
 
     def __init__(self, path: str, offset: int, expected: object, found: object) -> None:
         self.path = path
@@ -48,6 +47,6 @@ class Corrupt(Exception):
 
 
 def invariant(cond: object, text: str, **facts: object) -> None:
-    """Raise InvariantViolation with `facts` unless `cond` is true."""
+    """Raises InvariantViolation unless `condition` is true. `facts` are diagnostic values for the log."""
     if not cond:
         raise InvariantViolation(text, **facts)

@@ -1,9 +1,11 @@
-"""Bytes of every record and segment header of the journal and the undo log (docs/format.md, "segment", "frame").
+"""The binary format of the records and segment headers of the journal and the undo log (see docs/format.md).
 
-A frame is a 32-byte header and a payload. The header's checksum is seeded with the salt of its segment, so that stale
-frames of a recycled file, or bytes of a client that look like a frame, are never taken for a frame of this segment.
-`synced` is the highest sequence number that was known to be durable when the frame was made. With it, recovery tells an
-unfinished write, which was never acknowledged, from damage to acknowledged records.
+A frame consists of a 32-byte header and a payload. The header's checksum is seeded with the salt of its segment, so
+neither stale frames in a recycled file nor client data that resembles a frame are mistaken for frames of this segment.
+
+In the journal, the `synced` field is the highest sequence number that was known to be durable when the frame was
+created. Recovery uses it to distinguish an incomplete write, which was never acknowledged, from the corruption of
+acknowledged records.
 """
 
 from __future__ import annotations
@@ -55,12 +57,14 @@ class RecordKind(IntEnum):
 
 
 class Purpose(IntEnum):
+    """The kind of log to which a segment belongs."""
+
     JOURNAL = 1
     UNDO = 2
 
 
 class LogFrameHead(NamedTuple):
-    """A frame's header. `seq` counts the frames of a log from 1 over its whole life."""
+    """A frame's header. The sequence number `seq` starts at 1 and continues across segments."""
 
     kind: int
     payload_bytes: int
@@ -70,11 +74,11 @@ class LogFrameHead(NamedTuple):
 
 
 class SegmentHead(NamedTuple):
-    """A segment's header, with the state of the log at its start. Undo segments leave the Raft fields 0.
+    """A segment's header, with the state of the log at its start. The Raft fields are 0 in undo segments.
 
-    `nbytes`: length of the file when it was made; a file of the journal never shrinks. `owner`: incarnation of the data
-    folder, so that a node refuses files of another node (zeros: unknown). `terms`: the newest terms, each with its
-    first entry, which may have been dropped.
+    `nbytes` is the length of the file at creation; a journal file never shrinks. `owner` is the incarnation of the data
+    directory (zeros if unknown), which lets a node reject another node's files. `terms` lists the newest terms as
+    (first index, term), even if those entries have been compacted.
     """
 
     purpose: int
@@ -94,39 +98,41 @@ class SegmentHead(NamedTuple):
 
 
 def pack_head(kind: int, payload_bytes: int, seq: int, synced: int, payload_crc: int, salt: int) -> bytes:
-    """The 32 bytes before a payload."""
+    """Encodes the 32-byte header of a frame."""
     head = HEAD.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, synced, payload_crc)
     return head + HEAD_CRC.pack(crc32(head, salt))
 
 
 def unpack_head(buffer: Buffer, offset: int, salt: int) -> LogFrameHead | None:
-    """The header at `offset` in `buffer`, or None if there is no whole and undamaged one of this segment."""
+    """Decodes the frame header at `offset`. Returns None if it is incomplete, corrupt or from another segment."""
     if offset + HEAD_BYTES > len(buffer):
         return None
     magic, version, kind, payload_bytes, seq, synced, payload_crc = HEAD.unpack_from(buffer, offset)
     if magic != MAGIC or version != FRAME_VERSION or payload_bytes > PAYLOAD_BYTES_MAX:
         return None
-    (stored,) = HEAD_CRC.unpack_from(buffer, offset + HEAD.size)
-    if stored != crc32(memoryview(buffer)[offset : offset + HEAD.size], salt):
+    (stored_crc,) = HEAD_CRC.unpack_from(buffer, offset + HEAD.size)
+    if stored_crc != crc32(memoryview(buffer)[offset : offset + HEAD.size], salt):
         return None
     return LogFrameHead(kind, payload_bytes, seq, synced, payload_crc)
 
 
 def read_payload(
-    buffer: Buffer, path: str, file_offset: int, salt: int, at: int = 0
+    buffer: Buffer, path: str, file_offset: int, salt: int, buffer_offset: int = 0
 ) -> tuple[LogFrameHead, memoryview]:
-    """Header and checked payload of the frame at `at` in `buffer`, which is at `file_offset` in `path`.
+    """Returns the header and verified payload of the frame at `buffer_offset`.
 
-    Raises Corrupt naming path and offset when the frame is not whole and undamaged.
+    Raises Corrupt if the frame is not intact. `path` and `file_offset` locate the frame in that error.
     """
-    head = unpack_head(buffer, at, salt)
+    head = unpack_head(buffer, buffer_offset, salt)
     if head is None:
-        raise Corrupt(path, file_offset, "a frame", bytes(buffer[at : at + HEAD_BYTES]).hex())
-    start = at + HEAD_BYTES
+        raise Corrupt(path, file_offset, "a frame", bytes(buffer[buffer_offset : buffer_offset + HEAD_BYTES]).hex())
+    start = buffer_offset + HEAD_BYTES
     payload = memoryview(buffer)[start : start + head.payload_bytes]
-    found = crc32(payload)
-    if len(payload) != head.payload_bytes or found != head.payload_crc:
-        raise Corrupt(path, file_offset, f"payload crc {head.payload_crc:08x}", f"{found:08x} of {len(payload)} bytes")
+    actual_crc = crc32(payload)
+    if len(payload) != head.payload_bytes or actual_crc != head.payload_crc:
+        raise Corrupt(
+            path, file_offset, f"payload crc {head.payload_crc:08x}", f"{actual_crc:08x} of {len(payload)} bytes"
+        )
     return head, payload
 
 
@@ -146,7 +152,7 @@ def whole_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, memoryv
 
 
 def pack_segment_head(head: SegmentHead) -> bytes:
-    """The first 4096 bytes of a segment file: fields, vote, zeros, and a CRC-32 in the last four bytes."""
+    """Encodes the first 4096 bytes of a segment: fixed fields, the vote, the terms, zero padding and a CRC-32."""
     vote = (head.vote or "").encode()
     raft = head[:10]  # the numbers before the vote
     fields = SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *raft, head.nbytes, head.owner, len(vote)) + vote
@@ -157,18 +163,20 @@ def pack_segment_head(head: SegmentHead) -> bytes:
 
 
 def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentHead:
-    """Inverse of `pack_segment_head`. Raises Corrupt: a segment gets its name only after its header is durable, so a
-    bad header is damage."""
+    """Decodes a segment header, or raises Corrupt.
+
+    An invalid header is not an incomplete write, because a segment's header is durable before anything refers to it.
+    """
     if len(buffer) < SEGMENT_HEADER_BYTES:
         raise Corrupt(path, 0, f"a segment header of {SEGMENT_HEADER_BYTES} bytes", f"{len(buffer)} bytes")
     view = memoryview(buffer)
     magic, version, *fields, nbytes, owner, vote_bytes = SEGMENT.unpack_from(view)
     if magic != SEGMENT_MAGIC or version != SEGMENT_VERSION:
         raise Corrupt(path, 0, f"{SEGMENT_MAGIC!r} version {SEGMENT_VERSION}", f"{magic!r} version {version}")
-    (stored,) = HEAD_CRC.unpack_from(view, SEGMENT_HEADER_BYTES - 4)
-    found = crc32(view[: SEGMENT_HEADER_BYTES - 4])
-    if stored != found:
-        raise Corrupt(path, 0, f"header crc {stored:08x}", f"{found:08x}")
+    (stored_crc,) = HEAD_CRC.unpack_from(view, SEGMENT_HEADER_BYTES - 4)
+    actual_crc = crc32(view[: SEGMENT_HEADER_BYTES - 4])
+    if stored_crc != actual_crc:
+        raise Corrupt(path, 0, f"header crc {stored_crc:08x}", f"{actual_crc:08x}")
     if fields[0] != purpose:
         raise Corrupt(path, 0, f"a segment of purpose {purpose.name}", fields[0])
     at = SEGMENT.size + vote_bytes

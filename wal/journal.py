@@ -1,11 +1,17 @@
 """The Raft log on disk: entries, term and vote as one sequence of CRC-framed records in preallocated segments.
 
-Two threads share it. The loop thread owns all state: it appends to memory and calls `flush`, which only swaps buffers
-and returns a `SyncMark`. A worker thread calls `sync(mark)`, which writes and fdatasyncs; then the loop thread calls
-`synced(mark)`. Marks are synced in the order in which they were made. A failed sync stops the process: a second
-fdatasync would report success for bytes that the kernel has dropped.
+The event loop owns all state in memory. A record passes through three states:
 
-Truncation, compaction and reset are records too, so that recovery understands the log after a crash at any point.
+1. Pending: `append` or another method has added it to a buffer.
+2. Flushed: `flush` has moved the buffer into a `SyncMark`, which a worker thread passes to `sync`.
+3. Durable: the sync has completed, and the event loop has called `synced`.
+
+Marks are synced in the order of their creation. A failed sync stops the process, because a second fdatasync would
+report success for bytes that the kernel has discarded. Truncations, compactions and resets are records too, so the log
+can be recovered after a crash at any point.
+
+Three counters are involved. The *index* is the Raft index of an entry. The *LSN* counts records since the journal was
+opened, and lets callers wait for durability. The sequence number *seq* is stored in each frame and survives restarts.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ READ_BYTES_MAX: Final = 1 << 20  # one read of old entries from a segment
 
 @dataclass(frozen=True)
 class Recovered:
-    """Result of opening the journal: what was read, and the torn tail (unfinished write) that was cut off, if any."""
+    """Counts what was read when the journal was opened. `torn` is the incomplete write that was discarded, if any."""
 
     segments: int
     records: int
@@ -57,7 +63,7 @@ class Recovered:
 
 
 class RaftJournal:
-    """Raft log of one node. It has the entries `first_index` … `last_index`; none if `last_index` is lower."""
+    """Stores a node's Raft log, from `first_index` to `last_index`. It is empty if `last_index` is the lower one."""
 
     def __init__(self, folder: SegmentFolder, config: JournalConfig) -> None:
         """Makes an empty journal. Use `open` instead."""
@@ -92,30 +98,30 @@ class RaftJournal:
 
     @classmethod
     def open(cls, disk: Disk, folder: str, config: JournalConfig, owner: bytes = NO_OWNER) -> RaftJournal:
-        """Opens or makes the journal in `folder`. Cuts off a torn tail, and makes all other records durable.
+        """Opens or creates the journal, discards a torn tail, and makes all other records durable.
 
-        `owner`: incarnation of the data folder; segments of another one are refused. Raises Corrupt, which names
-        segment and offset, if durable records are damaged.
+        `owner` is the incarnation of the data directory. Raises Corrupt if a segment belongs to another incarnation or
+        a durable record is invalid.
         """
-        segments = SegmentFolder(disk, folder, Purpose.JOURNAL, config.segment_size, owner)
-        journal = load(lambda: cls(segments, config), segments)
+        segment_directory = SegmentFolder(disk, folder, Purpose.JOURNAL, config.segment_size, owner)
+        journal = load(lambda: cls(segment_directory, config), segment_directory)
         if not journal.segments:
-            segments.prepare_spare(config.segment_size)
+            segment_directory.prepare_spare(config.segment_size)
             journal._create_first_segment()
         journal._open_write(journal.segments[-1], None)
-        segments.prepare_spare(config.segment_size)
+        segment_directory.prepare_spare(config.segment_size)
         return journal
 
     # ------------------------------------------------------------------ reading
 
     @property
     def bytes_kept(self) -> int:
-        """Bytes of records in the kept segments."""
+        """The number of bytes in use in the retained segments."""
         return sum(segment.end for segment in self.segments)
 
     @property
     def bytes_allocated(self) -> int:
-        """Bytes on disk of the kept segments."""
+        """The disk space allocated to the retained segments."""
         return sum(segment.capacity for segment in self.segments)
 
     @property
@@ -138,40 +144,38 @@ class RaftJournal:
         return self._reread
 
     def entries(self, start: int, stop: int, bytes_max: int | None = None) -> list[Entry]:
-        """Returns the kept entries from `start` to before `stop`; at most `bytes_max` bytes of them, but at least one
-        entry."""
+        """Returns the retained entries in [start, stop), up to `bytes_max`. The first entry may exceed that limit."""
         if stop == start + 1 and start in self.recent.entries:
             return [self.recent.entries[start]]
         start, stop = max(start, self.first_index), min(stop, self.last_index + 1)
-        found: list[Entry] = []
-        left = bytes_max if bytes_max is not None else 1 << 62
+        entries: list[Entry] = []
+        remaining_bytes = bytes_max if bytes_max is not None else 1 << 62
         index = start
         while index < stop:
-            recent = self.recent.entries.get(index)
-            if recent is not None:
-                batch = [recent]
+            cached_entry = self.recent.entries.get(index)
+            if cached_entry is not None:
+                batch = [cached_entry]
             else:
                 segment = self._segment_of(index)
                 # Entries in memory may not be written yet.
-                on_disk = min(stop, segment.stop_index, self.recent.first if self.recent.entries else stop)
-                batch = self._read(segment, index, on_disk, left)
+                disk_stop = min(stop, segment.stop_index, self.recent.first if self.recent.entries else stop)
+                batch = self._read(segment, index, disk_stop, remaining_bytes)
             for entry in batch:
-                left -= len(entry[0])
-                if left < 0 and found:
-                    return found
-                found.append(entry)
+                remaining_bytes -= len(entry[0])
+                if remaining_bytes < 0 and entries:
+                    return entries
+                entries.append(entry)
             index += len(batch)
-        return found
+        return entries
 
     @property
     def knows_last_dropped(self) -> bool:
-        """True if the term of the last dropped entry is known. Then the log can continue a state that ends with that
-        entry."""
+        """Whether the term of the entry before `first_index` is known, so the log can continue a state ending there."""
         firsts = self.terms.firsts
         return bool(firsts) and firsts[0] < self.first_index
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of an entry, also of the last dropped one if it is known. None outside the log."""
+        """Returns the term of an entry, or None outside the log. The last dropped entry is included if it is known."""
         terms = self.terms
         if self.first_index <= index <= self.last_index and terms.firsts[-1] <= index:
             return terms.values[-1]
@@ -180,8 +184,7 @@ class RaftJournal:
         return terms.at(index)
 
     def lsn_of(self, index: int) -> int:
-        """Returns the number of the entry's record in this run, 0 if the entry was there when the journal was
-        opened."""
+        """Returns the LSN of an entry, or 0 if the entry has not been appended since the journal was opened."""
         deltas = self._lsn_deltas
         if not deltas.firsts or index < deltas.firsts[0] or index > self.last_index:
             return 0
@@ -194,36 +197,38 @@ class RaftJournal:
         raise IndexError(f"index {index} is not in {self.first_index} … {self.last_index}")
 
     def _read(self, segment: Segment, start: int, stop: int, bytes_max: int = READ_BYTES_MAX) -> list[Entry]:
-        """Reads entries of one segment with one pread of at most about `bytes_max`, at least one entry."""
+        """Reads at least one entry from a segment, with a single pread of at most about `bytes_max`."""
         invariant(segment.file is not None, "an entry that is not written is in memory", index=start)
-        low = start - segment.first_index
-        begin = finish = segment.offsets[low]
-        high = low
-        limit = begin + min(bytes_max, READ_BYTES_MAX)
-        while high < stop - segment.first_index and (high == low or segment.offsets[high] < limit):
-            finish = segment.offsets[high] + segment.sizes[high]
-            high += 1
+        first_row = start - segment.first_index
+        start_offset = end_offset = segment.offsets[first_row]
+        stop_row = first_row
+        offset_limit = start_offset + min(bytes_max, READ_BYTES_MAX)
+        while stop_row < stop - segment.first_index and (
+            stop_row == first_row or segment.offsets[stop_row] < offset_limit
+        ):
+            end_offset = segment.offsets[stop_row] + segment.sizes[stop_row]
+            stop_row += 1
         file = segment.file
-        raw = memoryview(file.pread(finish - begin, begin)) if file is not None else memoryview(b"")
-        found: list[Entry] = []
-        for at in range(low, high):
-            offset = segment.offsets[at]
-            _, payload = read_payload(raw, segment.path, offset, segment.salt, offset - begin)
+        raw = memoryview(file.pread(end_offset - start_offset, start_offset)) if file is not None else memoryview(b"")
+        entries: list[Entry] = []
+        for row in range(first_row, stop_row):
+            offset = segment.offsets[row]
+            _, payload = read_payload(raw, segment.path, offset, segment.salt, offset - start_offset)
             index, term = INDEX_TERM.unpack_from(payload)
-            invariant(index == segment.first_index + at, "an entry lies where it was put", index=index)
-            found.append((bytes(payload[INDEX_TERM.size :]), index, term))
-        return found
+            invariant(index == segment.first_index + row, "an entry lies where it was put", index=index)
+            entries.append((bytes(payload[INDEX_TERM.size :]), index, term))
+        return entries
 
     # ------------------------------------------------------------------ appending
 
     def append(self, command: bytes, index: int, term: int) -> None:
         """Adds an entry in memory. It is durable once `durable_lsn` reaches the `lsn` that this sets."""
-        last = self.last_index
-        if last < self.first_index:
+        last_index = self.last_index
+        if last_index < self.first_index:
             self.first_index = index
-        elif index != last + 1 or term < self.last_term:
-            place = {"index": index, "last": last, "term": term, "last_term": self.last_term}
-            raise InvariantViolation("the log has no gap, and terms do not go back", **place)
+        elif index != last_index + 1 or term < self.last_term:
+            details = {"index": index, "last": last_index, "term": term, "last_term": self.last_term}
+            raise InvariantViolation("the log has no gap, and terms do not go back", **details)
         nbytes = ENTRY_FRAME_BYTES + len(command)
         active = self.segments[-1]
         if active.end + nbytes > active.capacity:
@@ -249,31 +254,35 @@ class RaftJournal:
         self.recent.add((command, index, term))
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Records term and vote. FailStop if the term goes back or a second vote is given in one term."""
+        """Records the term and vote. Raises FailStop if the term would decrease or a vote would change within
+        a term.
+        """
         if term < self.term or (term == self.term and self.vote is not None and vote != self.vote):
             raise FailStop("term or vote would go back", term=term, vote=vote, had_term=self.term, had_vote=self.vote)
         self._record(RecordKind.VOTE, INDEX.pack(term) + (vote or "").encode())
         self.term, self.vote = term, vote
 
     def set_committed(self, index: int) -> None:
-        """Marks entries up to `index` as committed: `truncate_from` refuses to remove them. That also holds after a
-        restart, once a record of it is durable, which `record_commit` or the next `flush` of anything new makes."""
+        """Advances the commit index, which protects the entries up to `index` from truncation.
+
+        The index survives a restart once its record is durable. `record_commit` appends that record, as does the next
+        `flush` that has other records to write.
+        """
         self.committed = max(self.committed, index)
 
     @property
     def has_unrecorded_commit(self) -> bool:
-        """True if entries have been committed since the last record of that."""
+        """Whether the commit index has advanced since it was last recorded."""
         return self.committed > self._committed_recorded
 
     def record_commit(self) -> None:
-        """Records the index up to which entries are committed. Gets no LSN, because no caller waits for it, and is left
-        out at the end of a segment."""
+        """Records the commit index, unless the segment is full. The record has no LSN, because nobody waits for it."""
         if self.segments[-1].end + HEAD_BYTES + INDEX.size <= self.segments[-1].capacity:
             self._frame(RecordKind.MARK, INDEX.pack(self.committed))
             self._committed_recorded = self.committed
 
     def truncate_from(self, index: int) -> None:
-        """Removes entries from `index` on. FailStop if one of them is committed or covered by a checkpoint."""
+        """Deletes the entries from `index` on. Raises FailStop if any is committed or covered by a checkpoint."""
         if index > self.last_index:
             return
         if index <= max(self.committed, self.base):
@@ -307,41 +316,39 @@ class RaftJournal:
         self._drop(self._choose_drops(0))
 
     def keep_from(self, index: int | None) -> None:
-        """Keeps the entries from `index` on even beyond `bytes_max`, until the next call. None: keeps no such
-        entries."""
+        """Retains the entries from `index` on, even beyond `bytes_max`, until the next call. None cancels this."""
         before, self._kept_from = self._kept_from, index
         if before not in (None, index) and self._choose_drops(0):
             self._make_room(HEAD_BYTES + INDEX_TERM.size)
             self._drop(self._choose_drops(0))
 
-    def _drop(self, oldest: list[Segment]) -> None:
-        self._record(RecordKind.COMPACT, INDEX_TERM.pack(self.base, self.segments[len(oldest)].segment_id))
-        self._forget_segments(oldest)
+    def _drop(self, dropped_segments: list[Segment]) -> None:
+        self._record(RecordKind.COMPACT, INDEX_TERM.pack(self.base, self.segments[len(dropped_segments)].segment_id))
+        self._forget_segments(dropped_segments)
 
     def drop_through(self, segment_id: int) -> bool:
-        """Drops a damaged segment and those before it. Returns True once it is no longer kept.
+        """Drops a corrupt segment and all earlier ones. Returns whether the segment is no longer in the log.
 
-        Returns False while it is the last segment or has entries that no durable checkpoint covers.
+        It cannot be dropped while it is the last segment or has entries that no durable checkpoint covers.
         """
         if all(segment.segment_id != segment_id for segment in self.segments):
             return True
         self._make_room(HEAD_BYTES + INDEX_TERM.size)
-        gone = [segment for segment in self.segments[:-1] if segment.segment_id <= segment_id]
-        covered = all(not segment.offsets or segment.stop_index <= self.base for segment in gone)
-        if not gone or gone[-1].segment_id < segment_id or not covered:
+        candidates = [segment for segment in self.segments[:-1] if segment.segment_id <= segment_id]
+        all_checkpointed = all(not segment.offsets or segment.stop_index <= self.base for segment in candidates)
+        if not candidates or candidates[-1].segment_id < segment_id or not all_checkpointed:
             return False
-        self._drop(gone)
+        self._drop(candidates)
         return True
 
     def reset(self, entries: list[Entry]) -> None:
-        """Replaces all entries by `entries`, which an installed checkpoint covers. After a power cut the log has all of
-        them, or is as before.
+        """Atomically replaces the log with `entries`, which the checkpoint from a snapshot transfer covers.
 
-        FailStop if the new log would end before the last committed entry.
+        Raises FailStop if the new log would end before the last committed entry.
         """
-        last = entries[-1][1] if entries else 0
-        if last < self.committed:
-            raise FailStop("a reset would lose committed entries", last=last, committed=self.committed)
+        last_index = entries[-1][1] if entries else 0
+        if last_index < self.committed:
+            raise FailStop("a reset would lose committed entries", last=last_index, committed=self.committed)
         nbytes = HEAD_BYTES + COUNT.size + sum(ENTRY_FRAME_BYTES + len(command) for command, _, _ in entries)
         self._make_room(nbytes)  # in one segment, so that recovery sees all of it or can cut it
         self._record(RecordKind.RESET, COUNT.pack(len(entries)))
@@ -375,7 +382,7 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ segments
 
-    def _head_of_next(self, segment_id: int, oldest: int) -> SegmentHead:
+    def _head_of_next(self, segment_id: int, oldest_segment_id: int) -> SegmentHead:
         salt = int.from_bytes(self._folder.disk.entropy(4), "big")
         return SegmentHead(
             purpose=Purpose.JOURNAL,
@@ -383,7 +390,7 @@ class RaftJournal:
             segment_id=segment_id,
             salt=salt,
             first_seq=self.seq + 1,
-            oldest_segment=oldest,
+            oldest_segment=oldest_segment_id,
             term=self.term,
             base=self.base,
             last_index=self.last_index,
@@ -404,41 +411,44 @@ class RaftJournal:
         return active if active.end + nbytes <= active.capacity else self._rotate(nbytes)
 
     def _rotate(self, frame_bytes: int) -> Segment:
-        """Begins a new last segment with room for a frame of `frame_bytes`. The next sync makes its file."""
+        """Starts a new active segment that can hold a frame of `frame_bytes`. The next sync creates its file."""
         capacity = max(self._folder.segment_bytes, SEGMENT_HEADER_BYTES + frame_bytes)
-        dropped = self._choose_drops(capacity)
+        dropped_segments = self._choose_drops(capacity)
         segment_id = self.segments[-1].segment_id + 1
-        remaining = self.segments[len(dropped) :]
-        head = self._head_of_next(segment_id, remaining[0].segment_id if remaining else segment_id)
+        retained_segments = self.segments[len(dropped_segments) :]
+        head = self._head_of_next(segment_id, retained_segments[0].segment_id if retained_segments else segment_id)
         segment = Segment(segment_id, head.salt, self._folder.path(segment_id), capacity, SEGMENT_HEADER_BYTES)
-        self._forget_segments(dropped)
+        self._forget_segments(dropped_segments)
         self.segments.append(segment)
         self._creates_queued += 1
         self._open_write(segment, head)
         return segment
 
     def _choose_drops(self, new_bytes: int) -> list[Segment]:
-        """Returns the oldest segments that can be dropped: those without entries, and covered ones beyond
-        `bytes_max`."""
-        allocated = self.bytes_allocated + new_bytes
-        dropped: list[Segment] = []
-        needed = self.base if self._kept_from is None else min(self.base, self._kept_from)
-        for segment in self.segments[:-1]:
-            covered = segment.stop_index <= needed and allocated > self.config.bytes_max
-            if segment.offsets and not covered:
-                break
-            dropped.append(segment)
-            allocated -= segment.capacity
-        return dropped
+        """Returns the oldest segments that can be dropped if the log grows by `new_bytes`.
 
-    def _forget_segments(self, dropped: list[Segment]) -> None:
-        if not dropped:
+        A segment qualifies if it has no entries, or if its entries are no longer needed and the log exceeds
+        `bytes_max`.
+        """
+        allocated_bytes = self.bytes_allocated + new_bytes
+        segments: list[Segment] = []
+        first_needed_index = self.base if self._kept_from is None else min(self.base, self._kept_from)
+        for segment in self.segments[:-1]:
+            is_expendable = segment.stop_index <= first_needed_index and allocated_bytes > self.config.bytes_max
+            if segment.offsets and not is_expendable:
+                break
+            segments.append(segment)
+            allocated_bytes -= segment.capacity
+        return segments
+
+    def _forget_segments(self, dropped_segments: list[Segment]) -> None:
+        if not dropped_segments:
             return
-        del self.segments[: len(dropped)]
-        self._dropped += dropped
-        first_used = next((segment for segment in self.segments if segment.offsets), None)
-        if first_used is not None:
-            self.first_index = first_used.first_index
+        del self.segments[: len(dropped_segments)]
+        self._dropped += dropped_segments
+        first_nonempty = next((segment for segment in self.segments if segment.offsets), None)
+        if first_nonempty is not None:
+            self.first_index = first_nonempty.first_index
             self.recent.forget_below(self.first_index)
             self.terms.forget_below(self.first_index - 1)
             self._lsn_deltas.forget_below(self.first_index)
@@ -446,12 +456,12 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ making durable
 
-    def _open_write(self, segment: Segment, create: SegmentHead | None) -> None:
+    def _open_write(self, segment: Segment, new_segment_head: SegmentHead | None) -> None:
         self._parts = []
-        self._writes.append(SegmentWrite(segment, segment.end, self._parts, create))
+        self._writes.append(SegmentWrite(segment, segment.end, self._parts, new_segment_head))
 
     def flush(self) -> SyncMark | None:
-        """Returns the new records, for `sync`; None if there are none. Loop thread; copies nothing."""
+        """Hands over the pending records for `sync`, without copying them. Returns None if there are none."""
         if not self._pending_bytes:
             return None
         if self.committed > self._committed_recorded:
@@ -464,36 +474,36 @@ class RaftJournal:
         return mark
 
     def on_disk_full(self, free_disk: Callable[[int], bool]) -> None:
-        """Sets the function that frees disk space for a segment if the disk is full. Runs in the thread that syncs."""
+        """Sets the callback that frees space for a segment when the disk is full. It runs on the sync thread."""
         self._folder.free_disk = free_disk
 
     def sync(self, mark: SyncMark) -> None:
-        """Writes and fdatasyncs `mark`. Worker thread, one at a time, in order. FailStop if the disk fails."""
+        """Writes and syncs `mark` on a worker thread, one mark at a time. Raises FailStop if the disk fails."""
         self._group.sync(mark)
 
     def write(self, mark: SyncMark) -> File | None:
-        """Does `sync` without its fdatasync, in the loop thread. Returns the file to sync; None if the mark needs more
-        than that, and nothing was written. FailStop if the disk fails."""
+        """Tries to write `mark` on the event loop, and returns the file that the caller must then fdatasync.
+
+        Returns None, without writing, if the mark requires `sync` instead. Raises FailStop if the disk fails.
+        """
         return self._group.write(mark)
 
     def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
-        """Ends what `write` began. `fdatasync` returns or raises the result of the file's fdatasync. FailStop if that
-        failed."""
+        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
         self._group.written(mark, fdatasync)
 
     def synced(self, mark: SyncMark) -> None:
-        """Counts all records up to `mark` as durable. Loop thread, after `sync(mark)` or `written(mark, …)` has
-        returned."""
+        """Marks the records up to `mark` as durable. Call this on the event loop after `sync` or `written`."""
         if mark.number > self._group.marks_synced:
             raise InvariantViolation("only what was synced is durable", number=mark.number)
         self.durable_lsn, self.durable_seq = mark.lsn, mark.seq
         self._creates_queued -= len(mark.writes) - 1  # each but the first is for a new segment
         recent = self.recent
         if recent.nbytes > recent.bytes_max:
-            stop = self.last_index + 1
-            while stop > recent.first and self.lsn_of(stop - 1) > self.durable_lsn:
-                stop -= 1
-            recent.evict(stop)
+            first_unsynced_index = self.last_index + 1
+            while first_unsynced_index > recent.first and self.lsn_of(first_unsynced_index - 1) > self.durable_lsn:
+                first_unsynced_index -= 1
+            recent.evict(first_unsynced_index)
 
     def sync_now(self) -> None:
         """Calls `flush`, `sync` and `synced`, for callers that may block."""
@@ -503,10 +513,10 @@ class RaftJournal:
             self.synced(mark)
 
     def close(self) -> None:
-        """Makes everything durable, adds a last record that says so, and closes. With that record, later damage to the
-        end is not taken for a torn tail.
+        """Syncs all records and closes the files.
 
-        FailStop if the disk fails. The files are closed then too, and what was durable before still is.
+        A final record proves that the earlier ones are durable, so that later corruption of them is not mistaken for a
+        torn tail. If the disk fails, this still closes the files, and raises FailStop.
         """
         try:
             if self._group.failed is None:
@@ -530,9 +540,9 @@ SEGMENT_BYTES_MIN: Final = 2 * SEGMENT_HEADER_BYTES
 
 @dataclass(frozen=True)
 class JournalConfig:
-    """Sizes in bytes. `segment_bytes` None means 64 MiB, but at most a quarter of `bytes_max`.
+    """The size limits of the journal. `segment_bytes` defaults to 64 MiB, but at most a quarter of `bytes_max`.
 
-    Segments of up to `bytes_max` are kept for followers. Entries that no checkpoint covers are kept even beyond that.
+    Up to `bytes_max` of segments are retained for followers. Entries that no checkpoint covers are always retained.
     """
 
     bytes_max: int = 64 << 20
@@ -559,7 +569,7 @@ class JournalConfig:
 
 
 class SegmentWrite(msgspec.Struct):
-    """Bytes to write to one segment, from `offset` on. `create`: header of a segment that is still to be made."""
+    """Buffers to be written to one segment at `offset`."""
 
     segment: Segment
     offset: int
@@ -568,8 +578,7 @@ class SegmentWrite(msgspec.Struct):
 
 
 class SyncMark(msgspec.Struct):
-    """Everything that one `sync` makes durable: all records up to `lsn`. After that it removes the segments in
-    `dropped`."""
+    """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped` segments."""
 
     number: int
     lsn: int
@@ -584,7 +593,7 @@ WRITE_BYTES_MAX: Final = 256 * 1024
 
 
 class GroupSync:
-    """Makes marks durable in their order. One thread at a time. After a failure every call fails."""
+    """Makes batches of records durable, in order. Only one thread may use it at a time."""
 
     def __init__(self, folder: SegmentFolder) -> None:
         self.folder = folder
@@ -592,7 +601,7 @@ class GroupSync:
         self.failed: str | None = None
 
     def sync(self, mark: SyncMark) -> None:
-        """Writes and fdatasyncs `mark`, then drops its `dropped` segments. FailStop if the disk fails."""
+        """Writes and syncs `mark`, and then removes its dropped segments. Raises FailStop if the disk fails."""
         self._begin(mark)
         try:
             self._write_out(mark.writes)
@@ -604,16 +613,15 @@ class GroupSync:
         self.marks_synced = mark.number
 
     def write(self, mark: SyncMark) -> File | None:
-        """Writes `mark` if all that is missing then is one fdatasync. Returns the file for it; the caller passes its
-        result to `written`.
+        """Writes a small mark that needs just one fdatasync, and returns the file to sync before calling `written`.
 
-        Returns None if `sync` has to do the work, also for files that are not the operating system's. FailStop if the
-        disk fails.
+        Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
+        fails.
         """
         write = mark.writes[0]
         file = write.segment.file
-        small = len(mark.writes) == 1 and not mark.dropped and mark.nbytes <= WRITE_BYTES_MAX
-        if not small or file is None or file.fileno() < 0 or not self.folder.spare_done:
+        is_small_append = len(mark.writes) == 1 and not mark.dropped and mark.nbytes <= WRITE_BYTES_MAX
+        if not is_small_append or file is None or file.fileno() < 0 or not self.folder.spare_done:
             return None
         self._begin(mark)
         try:
@@ -623,8 +631,7 @@ class GroupSync:
         return file
 
     def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
-        """Ends what `write` began. `fdatasync` returns, or raises, the result of the file's fdatasync. FailStop if it
-        failed."""
+        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
         try:
             fdatasync()
         except OSError as error:
@@ -643,18 +650,18 @@ class GroupSync:
         return FailStop("the journal cannot be made durable", error=str(error), lsn=mark.lsn)
 
     def _write_out(self, writes: list[SegmentWrite]) -> None:
-        dirty: File | None = None
+        dirty_file: File | None = None
         for write in writes:
             segment = write.segment
             if write.create is not None:
-                if dirty is not None:
-                    dirty.fdatasync()  # a segment is whole before the next one exists
+                if dirty_file is not None:
+                    dirty_file.fdatasync()  # a segment is whole before the next one exists
                 segment.file = self.folder.create(write.create, segment.capacity)
             if write.parts and segment.file is not None:
-                dirty = segment.file
-                dirty.pwritev(write.parts, write.offset)
-        if dirty is not None:
-            dirty.fdatasync()
+                dirty_file = segment.file
+                dirty_file.pwritev(write.parts, write.offset)
+        if dirty_file is not None:
+            dirty_file.fdatasync()
 
 
 # ------------------------------------------------------------------
@@ -726,15 +733,14 @@ class _Replay:
         self._finish_reset(segment)
 
     def _finish_reset(self, segment: Segment) -> None:
-        """Applies the reset if all its entries are there."""
         if self._reset_missing:
             return
         journal = self.journal
         journal.clear_entries()
         journal.base = journal.committed = 0
-        for at, frame in enumerate(self._reset_entries):
+        for position, frame in enumerate(self._reset_entries):
             self._entry(segment, frame)
-            if at == 0:
+            if position == 0:
                 journal.base = journal.committed = journal.first_index
         self._reset_at = None
 
@@ -753,8 +759,8 @@ class _Replay:
                 journal.forget_from(index)
                 journal.committed = min(journal.committed, index - 1)  # a release before 0.4 may have cut off more
             case RecordKind.COMPACT:
-                journal.base, oldest = INDEX_TERM.unpack(payload)
-                self.oldest_segment = max(self.oldest_segment, oldest)
+                journal.base, oldest_segment_id = INDEX_TERM.unpack(payload)
+                self.oldest_segment = max(self.oldest_segment, oldest_segment_id)
             case RecordKind.MARK if payload:
                 (journal.committed,) = INDEX.unpack(payload)
                 if journal.committed > journal.last_index:
@@ -762,8 +768,8 @@ class _Replay:
                     raise Corrupt(segment.path, frame.offset, expected, f"entry {journal.committed} as committed")
             case RecordKind.MARK:  # of a release before 0.4
                 pass
-            case other:
-                raise Corrupt(segment.path, frame.offset, "a record of the journal", f"kind {other}")
+            case unknown_kind:
+                raise Corrupt(segment.path, frame.offset, "a record of the journal", f"kind {unknown_kind}")
 
     def _entry(self, segment: Segment, frame: FrameAt) -> None:
         journal = self.journal
@@ -782,18 +788,17 @@ class _Replay:
         journal.recent.evict(index)
 
 
-def load(empty: Callable[[], RaftJournal], folder: SegmentFolder) -> RaftJournal:
-    """Returns a journal with the records of the segments in `folder`. `empty` makes an empty one. Raises Corrupt or
-    FailStop."""
-    journal = empty()
+def load(create_empty: Callable[[], RaftJournal], folder: SegmentFolder) -> RaftJournal:
+    """Rebuilds a journal from the segments in `directory`. Raises Corrupt or FailStop."""
+    journal = create_empty()
     try:
         replay(journal, folder)
     except Corrupt:
-        oldest = oldest_kept(folder)
-        if oldest <= folder.ids()[0]:
+        oldest_id = oldest_kept(folder)
+        if oldest_id <= folder.ids()[0]:
             raise
-        journal = empty()
-        replay(journal, folder, oldest)
+        journal = create_empty()
+        replay(journal, folder, oldest_id)
     return journal
 
 
@@ -834,10 +839,9 @@ def replay(journal: RaftJournal, folder: SegmentFolder, oldest: int = 0) -> None
 
 
 def oldest_kept(folder: SegmentFolder) -> int:
-    """Returns the id of the first segment that is still needed, according to the last segment.
+    """Returns the id of the oldest segment that is still needed, according to the last segment.
 
-    `drop_through` drops damaged segments, whose files remain if the power fails meanwhile:
-    tests/unit/wal/test_journal_power.py
+    Older files can exist and be corrupt, if the power failed after `RaftJournal.drop_through` but before their removal.
     """
     file, head = folder.open(folder.ids()[-1])
     compactions = [frame.payload for frame in SegmentScan(file, head) if frame.head.kind == RecordKind.COMPACT]
@@ -847,64 +851,68 @@ def oldest_kept(folder: SegmentFolder) -> int:
 
 
 def _require_consecutive(folder: SegmentFolder, ids: list[int]) -> None:
-    for before, segment_id in pairwise(ids):
-        if segment_id != before + 1:
-            raise Corrupt(folder.path(before + 1), 0, "a segment", "no file")
+    for previous_id, segment_id in pairwise(ids):
+        if segment_id != previous_id + 1:
+            raise Corrupt(folder.path(previous_id + 1), 0, "a segment", "no file")
 
 
-def _replay_segment(state: _Replay, file: File, head: SegmentHead, following: SegmentHead | None) -> TornTail | None:
-    journal = state.journal
+def _replay_segment(replayer: _Replay, file: File, head: SegmentHead, next_head: SegmentHead | None) -> TornTail | None:
+    """Replays one segment. For the last one, which has no `next_head`, also syncs it and erases any torn tail."""
+    journal = replayer.journal
     scan = SegmentScan(file, head)
     segment = Segment(head.segment_id, head.salt, file.path, file.size(), scan.end)
     segment.file = file
     journal.segments.append(segment)
     offsets: list[int] = []
-    synced = 0
+    durable_seq = 0
     for frame in scan:
-        state.apply(segment, frame)
+        replayer.apply(segment, frame)
         offsets.append(frame.offset)
-        synced = frame.head.synced
+        durable_seq = frame.head.synced
     journal.seq = scan.next_seq - 1
     segment.end = scan.end
-    reset = state.unfinished_reset
-    if following is not None:
-        if scan.next_seq != following.first_seq or reset is not None:
-            expected = f"frame {scan.next_seq} (durable, the next segment begins with {following.first_seq})"
+    unfinished_reset = replayer.unfinished_reset
+    if next_head is not None:
+        if scan.next_seq != next_head.first_seq or unfinished_reset is not None:
+            expected = f"frame {scan.next_seq} (durable, the next segment begins with {next_head.first_seq})"
             raise Corrupt(file.path, scan.end, expected, "none")
         return None
-    torn = scan.check_end() if reset is None else scan.check_end(reset.offset, reset.head.seq)
-    if reset is not None:
-        journal.seq, segment.end = reset.head.seq - 1, reset.offset
-    unproved = max(0, synced + 1 - head.first_seq)  # position of the first frame not known to be synced
+    torn_tail = (
+        scan.check_end()
+        if unfinished_reset is None
+        else scan.check_end(unfinished_reset.offset, unfinished_reset.head.seq)
+    )
+    if unfinished_reset is not None:
+        journal.seq, segment.end = unfinished_reset.head.seq - 1, unfinished_reset.offset
+    unproved = max(0, durable_seq + 1 - head.first_seq)  # position of the first frame not known to be synced
     try:
         # A killed process can leave bytes that are only in the page cache, and after a failed fdatasync the cache marks
         # them clean. So they are rewritten and synced before they count: tests/unit/wal/test_journal_faults.py
         if unproved < len(offsets) and offsets[unproved] < segment.end:
             file.pwrite(scan.bytes[offsets[unproved] : segment.end], offsets[unproved])
-        if torn is not None:
-            wipe(file, torn.offset)
+        if torn_tail is not None:
+            wipe(file, torn_tail.offset)
         else:
             file.fdatasync()
     except OSError as error:
         raise FailStop("the journal cannot be made durable", path=file.path, error=str(error)) from error
-    return torn
+    return torn_tail
 
 
-def _drop_below(journal: RaftJournal, oldest: int) -> list[int]:
-    """Drops segments before `oldest`: a durable record says that they are dropped, but a crash has left their files.
-    Returns their ids."""
-    gone = [segment for segment in journal.segments if segment.segment_id < oldest]
-    for segment in gone:
+def _drop_below(journal: RaftJournal, oldest_id: int) -> list[int]:
+    """Forgets the segments before `oldest_id`, whose removal a crash has interrupted, and returns their ids."""
+    dropped_segments = [segment for segment in journal.segments if segment.segment_id < oldest_id]
+    for segment in dropped_segments:
         invariant(segment.stop_index <= journal.base or not segment.offsets, "only covered entries are dropped")
         if segment.file is not None:
             segment.file.close()
-    del journal.segments[: len(gone)]
-    first_used = next((segment for segment in journal.segments if segment.offsets), None)
-    if gone and first_used is not None:
-        journal.first_index = first_used.first_index
+    del journal.segments[: len(dropped_segments)]
+    first_nonempty = next((segment for segment in journal.segments if segment.offsets), None)
+    if dropped_segments and first_nonempty is not None:
+        journal.first_index = first_nonempty.first_index
         journal.recent.forget_below(journal.first_index)
         journal.terms.forget_below(journal.first_index - 1)
-    return [segment.segment_id for segment in gone]
+    return [segment.segment_id for segment in dropped_segments]
 
 
 # ------------------------------------------------------------------ Index of the entries in memory: segment, offset,
@@ -917,7 +925,7 @@ ENTRY_OVERHEAD_BYTES: Final = 128  # of Python's objects around a command in mem
 
 
 class Segment:
-    """A segment as the appending thread sees it. It has the entries from `first_index` to before `stop_index`."""
+    """Locates the entries [first_index, stop_index) within one segment file."""
 
     __slots__ = ("capacity", "end", "file", "first_index", "offsets", "path", "salt", "segment_id", "sizes")
 
@@ -944,9 +952,9 @@ class Segment:
 
     def cut_from(self, index: int) -> None:
         """Removes entries from `index` on."""
-        keep = max(0, index - self.first_index)
-        del self.offsets[keep:]
-        del self.sizes[keep:]
+        retained_count = max(0, index - self.first_index)
+        del self.offsets[retained_count:]
+        del self.sizes[retained_count:]
 
 
 class Runs:
@@ -961,13 +969,13 @@ class Runs:
         self.values: list[int] = []
 
     def set_from(self, index: int, value: int) -> None:
-        """Sets the value from `index` on. Indices must ascend, except after `cut_from`."""
+        """Starts a new run at `index`, which must be after the start of the last run."""
         invariant(not self.firsts or index > self.firsts[-1], "runs ascend", index=index)
         self.firsts.append(index)
         self.values.append(value)
 
     def at(self, index: int) -> int:
-        """Returns the value at `index`, which must not lie below the first step."""
+        """Returns the value at `index`, which must not precede the first run."""
         return self.values[bisect_right(self.firsts, index) - 1]
 
     def cut_from(self, index: int) -> None:
@@ -977,18 +985,18 @@ class Runs:
 
     def forget_below(self, index: int) -> None:
         """Drops steps that only lower indices need."""
-        gone = bisect_right(self.firsts, index) - 1 - self.kept
-        if gone > 0:
-            del self.firsts[:gone]
-            del self.values[:gone]
+        drop_count = bisect_right(self.firsts, index) - 1 - self.kept
+        if drop_count > 0:
+            del self.firsts[:drop_count]
+            del self.values[:drop_count]
 
     def newest(self, count: int) -> tuple[tuple[int, int], ...]:
-        """Returns the last steps as (index, value)."""
+        """Returns the last `count` runs as (start index, value)."""
         return tuple(zip(self.firsts[-count:], self.values[-count:], strict=True))
 
 
 class RecentEntries:
-    """The newest entries in memory, a contiguous run of indices ending with the last; older ones go first."""
+    """Caches a contiguous range of entries at the end of the log. The oldest entries are evicted first."""
 
     __slots__ = ("bytes_max", "entries", "first", "nbytes")
 
@@ -1005,11 +1013,11 @@ class RecentEntries:
         self.nbytes += len(entry[0]) + ENTRY_OVERHEAD_BYTES
 
     def cut_from(self, index: int, last_index: int) -> None:
-        for gone in range(max(index, self.first), last_index + 1):
-            self._remove(gone)
+        for truncated_index in range(max(index, self.first), last_index + 1):
+            self._remove(truncated_index)
 
     def evict(self, stop: int) -> None:
-        """Drops the oldest entries below `stop` while there are more bytes than `bytes_max`; the last one stays."""
+        """Evicts entries below the index `stop` until the cache fits in `bytes_max`. The last entry always stays."""
         while self.nbytes > self.bytes_max and self.first < stop and len(self.entries) > 1:
             self._remove(self.first)
             self.first += 1

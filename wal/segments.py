@@ -1,8 +1,9 @@
-"""Segment files of one log: created whole, preallocated, recycled, and read frame by frame.
+"""Creates, preallocates, recycles and reads the segment files of a log.
 
-A segment is made under the name `spare`; it gets its own name only after its header is durable. So a file
-`0000000000000007.seg` without a valid header is damage, never a half-made segment. Dropped segments become the next
-spare: their blocks are written already, which makes an fdatasync of them a third cheaper than of fresh ones.
+A file starts under the name `spare`, and is renamed to a name such as `0000000000000007.seg` once it has a header. In
+the journal the header is synced first, so a segment without a valid header is corrupt, and never merely incomplete. A
+dropped segment becomes the next spare. Its blocks have already been written, which makes fdatasync a third cheaper than
+on a new file.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ ZEROS: Final = memoryview(bytes(ZERO_STEP_BYTES))  # takes no memory as long as 
 
 
 class SegmentFolder:
-    """The segment files of one log in one folder. Not thread-safe: the thread that syncs owns it."""
+    """Manages the segment files of one log. It is not thread-safe."""
 
     def __init__(self, disk: Disk, folder: str, purpose: Purpose, segment_bytes: int, owner: bytes = NO_OWNER) -> None:
-        """`owner`: the data folder's incarnation, written into each header and compared at opening."""
+        """`owner` is the incarnation of the data directory. It is stored in each header and checked by `open`."""
         self.disk = disk
         self.folder = folder
         self.purpose = purpose
@@ -60,7 +61,7 @@ class SegmentFolder:
         return f"{self.folder}/{segment_id:016x}{SUFFIX}"
 
     def ids(self) -> list[int]:
-        """Ids of the segments that have a name, ascending."""
+        """Returns the ids of the segment files in ascending order."""
         names = [name for name in self.disk.listdir(self.folder) if name.endswith(SUFFIX)]
         return sorted(int(name[: -len(SUFFIX)], 16) for name in names)
 
@@ -80,21 +81,20 @@ class SegmentFolder:
         return file, head
 
     def create(self, head: SegmentHead, nbytes: int, *, durable: bool = True, least: int | None = None) -> File:
-        """Makes a segment of at least `nbytes` with this header, durably. Raises OSError (ENOSPC).
+        """Creates a segment of at least `nbytes`, or of `bytes_min` if the disk is full. Raises OSError (ENOSPC).
 
-        Without `durable` the caller has to sync file and folder before anything refers to the segment. `least`: the
-        size that is enough if the disk is full.
+        Unless `durable` is set, the caller must sync the file and the directory before anything refers to the segment.
         """
-        usual = max(nbytes, self.segment_bytes)
+        preferred_bytes = max(nbytes, self.segment_bytes)
         try:
-            spare = self._allocate(usual)
+            spare = self._allocate(preferred_bytes)
         except OSError as error:
             if not is_disk_full(error):
                 raise
-            spare = self._allocate_relieved(usual if least is None else least)
+            spare = self._allocate_relieved(preferred_bytes if least is None else least)
         flags = head.flags | (RECYCLED if self._spare_recycled else 0)
-        made = head._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
-        spare.pwrite(pack_segment_head(made), 0)
+        final_head = head._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
+        spare.pwrite(pack_segment_head(final_head), 0)
         path = self.path(head.segment_id)
         if durable:
             spare.fdatasync()
@@ -112,9 +112,9 @@ class SegmentFolder:
         return self._spare
 
     def _allocate_relieved(self, nbytes: int) -> File:
-        """Allocates `nbytes` on a full disk: from the space that is left, or after `free_disk`.
+        """Allocates `nbytes` from the remaining disk space, and calls `free_disk` if that is not enough.
 
-        The log has accepted its entries when there was space, which other programs may have taken since.
+        There was enough space when the entries were accepted, but other programs may have used it since.
         """
         try:
             return self._allocate(nbytes)
@@ -124,18 +124,18 @@ class SegmentFolder:
         return self._allocate(nbytes)
 
     def sync_names(self) -> None:
-        """Makes created and dropped names durable."""
+        """Makes the creation and deletion of segments durable."""
         self.disk.fsync_dir(self.folder)
 
     def drop(self, segment_id: int, *, durable: bool = True) -> None:
         """Drops a segment: its file becomes the spare or is removed. Durable on return, unless `durable` is false."""
         path = self.path(segment_id)
-        spare = f"{self.folder}/{SPARE}"
-        if self._spare is None and not self.disk.exists(spare):
+        spare_path = f"{self.folder}/{SPARE}"
+        if self._spare is None and not self.disk.exists(spare_path):
             # In the journal the rename must be durable before a new header is written. Otherwise a power cut could
             # leave the new header under the old name: tests/unit/wal/test_journal_power.py. In the undo log a dropped
             # segment may reappear with any content.
-            self.disk.rename(path, spare)
+            self.disk.rename(path, spare_path)
             self._spare_found = False
         else:
             self.disk.unlink(path)
@@ -148,10 +148,9 @@ class SegmentFolder:
         return self.spare_ready and (self._spare_recycled or self._spare_zeroed >= self.segment_bytes)
 
     def prepare_spare(self, step_bytes: int = ZERO_STEP_BYTES) -> None:
-        """Prepares the spare a step at a time: allocates it, then writes at most `step_bytes` of zeros into a fresh
-        one.
+        """Allocates the spare file and, unless it is recycled, fills its next `step_bytes` with zeros.
 
-        A full disk leaves `spare_ready` False and is tried again at the next call; other errors are raised.
+        On a full disk, `spare_ready` stays False and the next call retries. Other errors are raised.
         """
         try:
             spare = self._spare or self._open_spare(self.segment_bytes)
@@ -195,19 +194,19 @@ class SegmentFolder:
 
 
 def require_owner(path: str, head: SegmentHead, owner: bytes) -> None:
-    """Raises Corrupt for a segment of another data folder."""
+    """Raises Corrupt if the segment belongs to another data directory."""
     if NO_OWNER not in (owner, head.owner) and head.owner != owner:
         raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {head.owner.hex()}")
 
 
 def require_whole(file: File, head: SegmentHead) -> None:
-    """Raises Corrupt for a journal segment that is shorter than it was made: its end is lost, not torn."""
+    """Raises Corrupt if a journal segment has shrunk, because the missing end may have held acknowledged records."""
     if file.size() < head.nbytes:
         raise Corrupt(file.path, file.size(), f"a file of {head.nbytes} bytes", f"its end at {file.size()}")
 
 
 class FrameAt(NamedTuple):
-    """A whole frame: its offset in the segment and a view of its checked payload."""
+    """An intact frame, with its offset in the segment and its verified payload."""
 
     offset: int
     head: LogFrameHead
@@ -215,7 +214,7 @@ class FrameAt(NamedTuple):
 
 
 class TornTail(NamedTuple):
-    """Unfinished write at the end of a log, after a power cut. It was never acknowledged, so recovery cuts it off."""
+    """An incomplete write at the end of a log. It was never acknowledged, so recovery discards it."""
 
     path: str
     offset: int
@@ -223,9 +222,10 @@ class TornTail(NamedTuple):
 
 
 class SegmentScan:
-    """Reads the frames of one segment in order, and finds out whether it ends as it should.
+    """Iterates over the frames of one segment, and checks whether the segment ends cleanly.
 
-    Iterate first; then `end` is the offset after the last whole frame and `next_seq` the number expected there.
+    After the iteration, `end` is the offset after the last intact frame, and `next_seq` is the sequence number expected
+    there.
     """
 
     def __init__(self, file: File, head: SegmentHead) -> None:
@@ -271,14 +271,14 @@ class SegmentScan:
         return TornTail(self.path, start, len(self.bytes) - start)
 
     def heads_from(self, start: int) -> Iterator[tuple[int, LogFrameHead]]:
-        """Offsets and headers of all undamaged headers of this segment from `start` on, wherever they stand."""
+        """Searches for intact frame headers at every offset from `start` on, and yields (offset, header) for each."""
         raw = bytes(self.bytes[start:])
-        at = raw.find(MAGIC)
-        while at >= 0:
-            head = unpack_head(raw, at, self.head.salt)
+        magic_offset = raw.find(MAGIC)
+        while magic_offset >= 0:
+            head = unpack_head(raw, magic_offset, self.head.salt)
             if head is not None:
-                yield start + at, head
-            at = raw.find(MAGIC, at + 1)
+                yield start + magic_offset, head
+            magic_offset = raw.find(MAGIC, magic_offset + 1)
 
 
 def wipe(file: File, start: int) -> None:

@@ -1,16 +1,18 @@
-"""The undo log on disk: records with earlier bytes of spaces (before-images), in the order in which they were made, in
-segments of CRC-framed records.
+"""The undo log on disk, which stores before-images as CRC-framed records in segment files.
 
-`append` buffers a record and returns its position, `flush` writes, and `sync`, in the checkpoint thread, makes durable.
-The caller releases records that are no longer needed; the others are live. A segment without live records is dead, and
-is dropped once a checkpoint without it is durable. From a thin segment, which has few, the caller copies them forward.
+`append` buffers a record and returns its position, `flush` writes it, and `sync` makes it durable on the checkpoint
+thread. A record is *live* until the caller releases it. Each segment is in one of these states:
 
-The appending thread never waits for the disk: names of new and dropped segments become durable in `sync` too. So after
-a crash, segments behind the position that the checkpoint names may have any content. The caller truncates the log to
-that position and says which records are live. A damaged segment is reported when something in it is read.
+- Active: records are being appended to it.
+- Closed: it has live records. If it has few, it is *thin*, and the caller copies them to the active segment.
+- Dead: it has no live records. It is dropped once a checkpoint that does not refer to it is durable.
 
-A follower reads all records in their order, live or not, on a thread of its own. No segment from its position on is
-dropped.
+The appending thread never waits for a sync. Even the creation and deletion of segments become durable only in `sync`.
+After a crash, segments beyond the checkpoint's position may therefore contain anything. The caller truncates the log to
+that position and declares which records are live. A corrupt segment is reported when it is read.
+
+A sequential reader, such as the archive, reads both live and dead records on its own thread. It holds a cursor (see
+`UndoLog.follow`), and no segment at or after the cursor is dropped.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ SHORT_BYTES: Final = 256 << 10  # of a segment on a full disk
 
 @dataclass(frozen=True)
 class UndoConfig:
-    """Sizes in bytes of a segment, and of the records that wait in memory before they are written."""
+    """The sizes of a segment and of the write buffer."""
 
     segment_bytes: int = 64 << 20
     buffer_bytes: int = 256 << 10
@@ -87,20 +89,20 @@ class UndoMark:
 
 @dataclass(frozen=True, eq=False)
 class UndoHold:
-    """Segments that an older state refers to. They are not dropped as long as this object lives."""
+    """Prevents the segments that an older state refers to from being dropped while this object exists."""
 
     segment_ids: frozenset[int]
 
 
 @dataclass(eq=False)
 class UndoFollower:
-    """Keeps all segments from `position` on, as long as this object lives."""
+    """The cursor of a sequential reader. All segments from `position` on are retained while it exists."""
 
     position: int
 
 
 class Extent(NamedTuple):
-    """Records of one segment, from `position` to at most the offset `stop`, for a follower."""
+    """A range of records in one segment, from the log position `position` to at most the file offset `stop`."""
 
     file: File
     salt: int
@@ -126,7 +128,7 @@ class Extent(NamedTuple):
 
 
 class UndoLog:
-    """Undo log of one node. All calls on the loop thread, except `sync`."""
+    """Stores the before-images of one node. All methods except `sync` must be called on the event loop."""
 
     def __init__(self, folder: SegmentFolder, config: UndoConfig) -> None:
         """Makes an empty log. Use `open` instead."""
@@ -147,7 +149,7 @@ class UndoLog:
 
     @classmethod
     def open(cls, disk: Disk, folder: str, config: UndoConfig, owner: bytes = NO_OWNER) -> UndoLog:
-        """Opens or makes the log. Reads only headers: `truncate_to` sets the end."""
+        """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`."""
         log = cls(SegmentFolder(disk, folder, Purpose.UNDO, config.segment_bytes, owner), config)
         for segment_id in log._folder.ids():
             file = disk.open(log._folder.path(segment_id))
@@ -161,14 +163,13 @@ class UndoLog:
 
     @property
     def tail(self) -> int:
-        """Position after the last record. The next one may begin a new segment instead."""
+        """The position after the last record. The next record is placed there unless it starts a new segment."""
         if self._active is not None:
             return self._active.segment_id << OFFSET_BITS | self._active.end
         return (max(self._segments, default=0) + 1) << OFFSET_BITS
 
     def append(self, record: Buffer, content: Content = Content.COPY) -> int:
-        """Appends a live record and returns its position. Not durable before `sync`. FailStop if it can't be
-        written."""
+        """Appends a live record, without syncing it, and returns its position. Raises FailStop if a write fails."""
         nbytes = HEAD_BYTES + len(record)
         active = self._active
         if active is None or active.end + nbytes > active.capacity:
@@ -188,8 +189,10 @@ class UndoLog:
         self._folder.free_disk = free_disk
 
     def make_room(self, nbytes: int) -> bool:
-        """Allocates the next segment if necessary. Returns True if records of so many bytes, headers included, can
-        certainly be appended; False on a full disk, and for more than a segment. FailStop if the disk fails."""
+        """Allocates the next segment if necessary, and returns whether `nbytes` (including headers) will fit.
+
+        Returns False if the disk is full or `nbytes` exceeds a segment. Raises FailStop if the disk fails.
+        """
         active = self._active
         if active is not None and active.end + nbytes <= active.capacity:
             return True
@@ -202,21 +205,23 @@ class UndoLog:
 
     @property
     def path(self) -> str:
-        """The log's folder."""
+        """The path of the log's directory."""
         return self._folder.folder
 
     def holds(self, path: str) -> bool:
-        """True if that file is in the log's folder."""
+        """Returns whether the file `path` is in the log's directory."""
         return path.startswith(f"{self._folder.folder}/")
 
     def room_bytes(self) -> int:
-        """Returns the bytes that can certainly be appended without new disk space (less 32 for each record)."""
+        """Returns how many bytes, including frame headers, can be appended without allocating disk space."""
         active = self._active
-        rest = active.capacity - active.end if active is not None else 0
-        return rest + (self._folder.segment_bytes - SEGMENT_HEADER_BYTES if self._folder.spare_ready else 0)
+        active_free_bytes = active.capacity - active.end if active is not None else 0
+        return active_free_bytes + (
+            self._folder.segment_bytes - SEGMENT_HEADER_BYTES if self._folder.spare_ready else 0
+        )
 
     def flush(self) -> None:
-        """Writes buffered records to the page cache. FailStop if the disk refuses."""
+        """Writes the buffered records to the page cache. Raises FailStop if the write fails."""
         active = self._active
         if active is None or not self._parts:
             return
@@ -236,15 +241,15 @@ class UndoLog:
         segment_id = max(self._segments, default=0) + 1
         least = SEGMENT_HEADER_BYTES + nbytes
         capacity = max(self.config.segment_bytes, least)
-        short = max(least, min(SHORT_BYTES, self.config.segment_bytes))
+        reduced_capacity = max(least, min(SHORT_BYTES, self.config.segment_bytes))
         invariant(capacity <= OFFSET_MASK, "an offset has 32 bits", capacity=capacity)
         salt = int.from_bytes(self._folder.disk.entropy(4), "big")
         head = SegmentHead(Purpose.UNDO, 0, segment_id, salt, self._seq + 1, 0, 0, 0, 0, 0, None)
         try:
-            file = self._folder.create(head, capacity, durable=False, least=short)
+            file = self._folder.create(head, capacity, durable=False, least=reduced_capacity)
         except OSError as error:
             self.failed = str(error)
-            raise FailStop("the undo log cannot grow", error=str(error), nbytes=short) from error
+            raise FailStop("the undo log cannot grow", error=str(error), nbytes=reduced_capacity) from error
         active = _Segment(segment_id, salt, file, file.size(), SEGMENT_HEADER_BYTES)
         self._segments[segment_id] = self._active = active
         self._salt = salt
@@ -256,7 +261,7 @@ class UndoLog:
     # ------------------------------------------------------------------ durability
 
     def mark(self) -> UndoMark:
-        """Writes buffered records and returns all that is not durable yet, for `sync` in a thread."""
+        """Flushes the buffer, and returns the work that `sync` must do to make all records so far durable."""
         self.flush()
         files = tuple(self._unsynced.values())
         names, self._names_changed = self._names_changed, False
@@ -264,7 +269,10 @@ class UndoLog:
         return UndoMark(self.tail, files, names)
 
     def sync(self, mark: UndoMark | None = None) -> None:
-        """Makes everything before `mark.tail` durable. Any thread. FailStop if the disk fails; never tried again."""
+        """Makes all records before `mark.tail` durable. If `mark` is given, this may run on any thread.
+
+        Raises FailStop if the disk fails, and on every later call.
+        """
         if self.failed is not None:
             raise FailStop("the undo log has failed before", first=self.failed)
         mark = mark if mark is not None else self.mark()
@@ -278,14 +286,13 @@ class UndoLog:
             raise FailStop("the undo log cannot be made durable", error=str(error)) from error
 
     def prepare_spare(self) -> None:
-        """Allocates the next segment in advance, if there is room. Takes a few milliseconds."""
+        """Preallocates the next segment if there is disk space. This takes a few milliseconds."""
         self._folder.prepare_spare(0)
 
     # ------------------------------------------------------------------ reading
 
     def read(self, position: int) -> bytes:
-        """Returns the record at `position`. Raises Corrupt, which names file and offset, if it is damaged or
-        missing."""
+        """Returns the record at `position`. Raises Corrupt if it is invalid or missing."""
         segment_id, offset = position >> OFFSET_BITS, position & OFFSET_MASK
         segment = self._segments.get(segment_id)
         if segment is None:
@@ -296,22 +303,21 @@ class UndoLog:
         if segment.salt is None:
             raise Corrupt(path, 0, "a segment header", "damaged")
         raw = read_or_nothing(segment.file, READ_AHEAD_BYTES, offset) if offset < segment.end else b""
-        size = HEAD_BYTES + _payload_bytes(raw)
-        if size > len(raw) and len(raw) >= HEAD_BYTES:
-            raw = read_or_nothing(segment.file, min(size, segment.end - offset), offset)
+        frame_bytes = HEAD_BYTES + _payload_bytes(raw)
+        if frame_bytes > len(raw) and len(raw) >= HEAD_BYTES:
+            raw = read_or_nothing(segment.file, min(frame_bytes, segment.end - offset), offset)
         head, payload = read_payload(raw, path, offset, segment.salt)
         if head.kind != RecordKind.UNDO:
             raise Corrupt(path, offset, "an undo record", f"kind {head.kind}")
         return bytes(payload)
 
     def read_part(self, position: int, start: int, nbytes: int) -> bytes:
-        """Returns `nbytes` of the record at `position`, from its byte `start` on; fewer if they are missing. Not
-        verified: the caller has to know their digest."""
+        """Reads up to `nbytes` at offset `start` within a record. The caller must verify them against a digest."""
         found = self.place(position)
         return b"" if found is None else read_or_nothing(found[0], nbytes, found[1] + HEAD_BYTES + start)
 
     def place(self, position: int) -> tuple[File, int, int] | None:
-        """Returns (file, offset, salt) of a record, for a thread that checks it; None if `read` would report damage."""
+        """Returns the (file, offset, salt) of a record, or None if its segment is missing or has a corrupt header."""
         segment = self._segments.get(position >> OFFSET_BITS)
         if segment is None or segment.salt is None:
             return None
@@ -330,7 +336,7 @@ class UndoLog:
     # ------------------------------------------------------------------ following
 
     def follow(self, position: int) -> UndoFollower:
-        """Keeps all records from that position on readable."""
+        """Returns a cursor that keeps all records from `position` on readable."""
         follower = UndoFollower(position)
         self._followers.add(follower)
         return follower
@@ -340,26 +346,26 @@ class UndoLog:
         return bool(self._followers)
 
     def extents(self, position: int) -> list[Extent]:
-        """Returns the records from that position to the tail, without segments whose header is damaged."""
+        """Returns one extent per segment from `position` to the tail, skipping segments with a corrupt header."""
         self.flush()
-        found = []
+        extents = []
         for key, segment in self._segments.items():
             start = max(position, key << OFFSET_BITS | SEGMENT_HEADER_BYTES)
             if segment.salt is not None and start < (key << OFFSET_BITS | segment.end):
-                found.append(Extent(segment.file, segment.salt, start, segment.end))
-        return found
+                extents.append(Extent(segment.file, segment.salt, start, segment.end))
+        return extents
 
     def bytes_since(self, position: int) -> int:
-        """Returns the bytes from that position to the tail."""
-        ends = ((key << OFFSET_BITS, segment.end) for key, segment in self._segments.items())
-        return sum(min(end, max(0, first + end - position)) for first, end in ends)
+        """Returns the number of bytes between `position` and the tail."""
+        segment_ranges = ((key << OFFSET_BITS, segment.end) for key, segment in self._segments.items())
+        return sum(min(length, max(0, segment_start + length - position)) for segment_start, length in segment_ranges)
 
     # ------------------------------------------------------------------ recovery and accounting
 
     def truncate_to(self, tail: int) -> None:
-        """Removes everything from `tail` on, at recovery. A record is live only after `retain` was called for it.
+        """Deletes everything from `tail` on during recovery. Earlier records are dead until `retain` is called.
 
-        The next append begins a new segment, so that no stale frame can be taken for a new one.
+        The next append starts a new segment, so that a stale frame cannot be mistaken for a new one.
         """
         invariant(self._active is None, "truncation is for recovery only", tail=tail)
         self.durable_tail = tail
@@ -381,16 +387,15 @@ class UndoLog:
             raise Corrupt(path, position & OFFSET_MASK, "an undo record", "the end of the log")
         segment.live_bytes += HEAD_BYTES + nbytes
 
-    def recount(self, live: Iterable[tuple[int, int]]) -> None:
-        """Replaces the live records by `live`, (position, nbytes) of each, after a recovery or an install. Raises
-        Corrupt."""
+    def recount(self, live_records: Iterable[tuple[int, int]]) -> None:
+        """Sets the live records, each (position, nbytes), after recovery or a snapshot transfer. Raises Corrupt."""
         for segment in self._segments.values():
             segment.live_bytes = 0
-        for position, nbytes in live:
+        for position, nbytes in live_records:
             self.retain(position, nbytes)
 
     def require_headers(self) -> None:
-        """Raises Corrupt if the header of a segment with live records is damaged: none of them can be read."""
+        """Raises Corrupt if a segment with live records has an invalid header, which makes them all unreadable."""
         for segment in self._segments.values():
             if segment.salt is None and segment.live_bytes:
                 raise Corrupt(segment.file.path, 0, "a segment header of this node", "another one, or a damaged one")
@@ -402,7 +407,7 @@ class UndoLog:
         invariant(segment.live_bytes >= 0, "a record dies once", position=position, live_bytes=segment.live_bytes)
 
     def hold(self) -> UndoHold:
-        """Keeps the records that are live now readable. Later segments are dropped as ever."""
+        """Returns a hold that keeps the currently live records readable. It does not affect later segments."""
         hold = UndoHold(frozenset(key for key, segment in self._segments.items() if segment.live_bytes))
         self._holds.add(hold)
         return hold
@@ -424,12 +429,15 @@ class UndoLog:
             key for key, segment in self._segments.items() if segment.live_bytes == 0 and segment is not self._active
         ]
 
-    def thin_segments(self, live_ratio_max: float, unneeded: Mapping[int, int] | None = None) -> list[int]:
-        """Returns segments with at most this ratio of live bytes, thinnest first. To copy their live records forward
-        frees much space for little work. `unneeded`: bytes within live records that need no copy, by segment."""
-        unneeded = unneeded or {}
+    def thin_segments(self, live_ratio_max: float, evicted_bytes: Mapping[int, int] | None = None) -> list[int]:
+        """Returns the closed segments whose fraction of live bytes is at most `live_ratio_max`, lowest first.
+
+        Compacting these frees the most disk space for the least work. `evicted_bytes` maps segment ids to the number of
+        bytes within live records that no longer need to be copied.
+        """
+        evicted_bytes = evicted_bytes or {}
         ratios = [
-            ((segment.live_bytes - unneeded.get(key, 0)) / (segment.end - SEGMENT_HEADER_BYTES), key)
+            ((segment.live_bytes - evicted_bytes.get(key, 0)) / (segment.end - SEGMENT_HEADER_BYTES), key)
             for key, segment in self._segments.items()
             if segment is not self._active and segment.live_bytes
         ]
@@ -476,7 +484,7 @@ class UndoLog:
 
 
 def _head_of(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
-    """Returns the header of a segment; None if it is damaged, or belongs to another segment or data folder."""
+    """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
         head = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
         require_owner(file.path, head, owner)
@@ -486,5 +494,5 @@ def _head_of(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
 
 
 def _payload_bytes(raw: bytes) -> int:
-    """Length of a payload, from the frame header in `raw`, before that is verified. 0 if `raw` is too short."""
+    """Returns the unverified payload length from a frame header, or 0 if `raw` is too short."""
     return int.from_bytes(raw[4:8], "big") if len(raw) >= HEAD_BYTES else 0
