@@ -1,5 +1,7 @@
-"""Errors about damaged bytes on this node only. Apply never answers with one: the host repairs the bytes or stops the
-node."""
+"""Exceptions for corruption that affects only this node.
+
+They never become the result of a log entry. Instead, the node repairs the data or stops.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +9,22 @@ from abc import abstractmethod
 
 
 class Repairable(Exception):
-    """Stored bytes are damaged, and another node has the right ones. The step that failed can be repeated once
-    `settled`."""
+    """Stored data is corrupt, but can be fetched from another node."""
 
     @property
     @abstractmethod
     def settled(self) -> bool:
-        """Whether the step may be repeated: the bytes were repaired, or nothing refers to them any more."""
+        """Whether the failed step can be retried, because the data has been repaired or is no longer referenced."""
 
 
 class LocalCorruption(Exception):
-    """Bytes of this node differ from what the log wrote. Apply can't continue here; other nodes are not affected."""
+    """This node's data differs from what the log wrote, so it cannot continue to apply. Other nodes are unaffected."""
 
 
 class RottenPage(Exception):
-    """The stored bytes of a page don't match its digest. Raised by reads, which can wait for the repair.
+    """A page is corrupt: its bytes do not match its digest. This is raised by reads, which can wait for the repair.
 
-    `cause`: the damage of the slot; None if the slot is not known.
+    `cause` identifies the corrupt slot, if it is known.
     """
 
     def __init__(self, space: str, page: int, detail: str, cause: Repairable | None = None) -> None:

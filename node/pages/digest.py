@@ -1,7 +1,7 @@
-"""Digests of pages, leaves and roots: 16 bytes of BLAKE3, domain-separated, without a key (docs/format.md, "digests").
+"""Digests of pages, page table leaves and roots: 16 bytes of unkeyed, domain-separated BLAKE3 (see docs/format.md).
 
-A root is a function of the content alone: page_size, size and bytes. Whether a page of zeros was written or never
-written makes no difference, nor does the history.
+A root is the digest of an entire state. It depends only on the page size, the size and the content. In particular, a
+page that was filled with zeros and a page that was never written (an *absent* page) give the same root.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
 
 
 def domain(context: str) -> Callable[[Iterable[Buffer]], bytes]:
-    """Returns a digest function of a domain: equal bytes in two domains have unrelated digests."""
+    """Returns a hash function for `context`. Equal bytes have unrelated digests in different contexts."""
     return partial(_digest, blake3(derive_key_context=context))
 
 
-def _digest(base: blake3, parts: Iterable[Buffer]) -> bytes:
-    hasher = base.copy()
+def _digest(initial_hasher: blake3, parts: Iterable[Buffer]) -> bytes:
+    hasher = initial_hasher.copy()
     for part in parts:
         # Given several chunks, BLAKE3 releases the GIL, and a thread then waits for it far longer than it has hashed.
         # It also takes AVX-512, after which a Skylake runs all code a third slower.
         if 2 * CHUNK_BYTES <= len(part) <= BY_CHUNKS_BYTES_MAX:
-            for at in range(0, len(part), CHUNK_BYTES):
-                hasher.update(part[at : at + CHUNK_BYTES])
+            for offset in range(0, len(part), CHUNK_BYTES):
+                hasher.update(part[offset : offset + CHUNK_BYTES])
         else:
             hasher.update(part)
     return hasher.digest(length=DIGEST_BYTES)
@@ -57,19 +57,19 @@ def page_digest(page: Buffer) -> bytes:
 
 
 def page_digests(pages: Buffer, page_size: int) -> bytes:
-    """Returns the digests of consecutive pages, one after the other."""
+    """Splits `pages` into pages and returns their concatenated digests."""
     view = memoryview(pages)
-    return digests_of(view[at : at + page_size] for at in range(0, len(view), page_size))
+    return digests_of(view[offset : offset + page_size] for offset in range(0, len(view), page_size))
 
 
 def digests_of(pages: Iterable[Buffer]) -> bytes:
-    """Returns the digests of pages, one after the other. For many, this is faster than `page_digest`."""
-    hasher, found = _PAGE.copy(), []
+    """Returns the concatenated digests of `pages`. For many pages, this is faster than calling `page_digest`."""
+    hasher, digests = _PAGE.copy(), []
     for page in pages:
         hasher.reset()
         hasher.update(page)
-        found.append(hasher.digest(length=DIGEST_BYTES))
-    return b"".join(found)
+        digests.append(hasher.digest(length=DIGEST_BYTES))
+    return b"".join(digests)
 
 
 def leaf_digest(page_digests: Buffer) -> bytes:
@@ -79,30 +79,30 @@ def leaf_digest(page_digests: Buffer) -> bytes:
 
 def zero_page_digest(page_size: int) -> bytes:
     """Returns the digest of an absent page, which is that of a page of zeros."""
-    found = _zero_pages.get(page_size)
-    if found is None:
-        found = _zero_pages[page_size] = page_digest(bytes(page_size))
-    return found
+    digest = _zero_pages.get(page_size)
+    if digest is None:
+        digest = _zero_pages[page_size] = page_digest(bytes(page_size))
+    return digest
 
 
 def absent_digests(page_size: int) -> bytes:
-    """Returns the digests of as many absent pages as a leaf has."""
-    found = _absent.get(page_size)
-    if found is None:
-        found = _absent[page_size] = zero_page_digest(page_size) * LEAF_PAGES
-    return found
+    """Returns the concatenated page digests of a leaf whose pages are all absent."""
+    digests = _absent.get(page_size)
+    if digests is None:
+        digests = _absent[page_size] = zero_page_digest(page_size) * LEAF_PAGES
+    return digests
 
 
 def zero_leaf_digest(page_size: int) -> bytes:
-    """Returns the digest of a leaf without a present page."""
-    found = _zero_leaves.get(page_size)
-    if found is None:
-        found = _zero_leaves[page_size] = leaf_digest(absent_digests(page_size))
-    return found
+    """Returns the digest of a leaf whose pages are all absent."""
+    digest = _zero_leaves.get(page_size)
+    if digest is None:
+        digest = _zero_leaves[page_size] = leaf_digest(absent_digests(page_size))
+    return digest
 
 
 def facts_digest(versions: Buffer, marks: Buffer, present: Buffer) -> bytes:
-    """Returns the digest of all 256 entries of a leaf, which audits cover besides its pages."""
+    """Returns the digest of a leaf's per-page metadata, which audits compare in addition to the page contents."""
     hasher = blake3(versions)
     hasher.update(marks)
     hasher.update(present)
@@ -110,10 +110,10 @@ def facts_digest(versions: Buffer, marks: Buffer, present: Buffer) -> bytes:
 
 
 def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) -> bytes:
-    """Returns the root over (leaf_no, digest), ascending. Leaves that equal the all-zero leaf are left out."""
-    zero = zero_leaf_digest(page_size)
+    """Computes a root from (leaf number, digest) pairs in ascending order. Leaves of only zeros are skipped."""
+    zero_digest = zero_leaf_digest(page_size)
     pack = _ROOT_LEAF.pack
-    body = b"".join(pack(leaf_no, digest) for leaf_no, digest in leaves if digest != zero)
+    body = b"".join(pack(leaf_no, digest) for leaf_no, digest in leaves if digest != zero_digest)
     return _root((_ROOT_HEAD.pack(page_size, size), body))
 
 
@@ -141,10 +141,10 @@ U64 = npt.NDArray[np.uint64]
 
 
 class DigestTable:
-    """Digests by uid. One thread at a time."""
+    """Maps the uids of spaces to their digests. Only one thread may use it at a time."""
 
     def __init__(self, uids: U64 | None = None, digests: bytes = b"") -> None:
-        """`uids` must ascend, and `digests` be in their order."""
+        """`uids` must be in ascending order, and `digests` must be concatenated in the same order."""
         self._uids: U64 = np.empty(0, np.uint64) if uids is None else uids
         self._rows = _rows(self._uids, digests)
 
@@ -155,23 +155,23 @@ class DigestTable:
     def __len__(self) -> int:
         return len(self._uids)
 
-    def update(self, changed: Mapping[int, bytes], gone: Iterable[int] = ()) -> None:
-        """Sets new or changed digests, and removes uids."""
-        uids = np.array(sorted(changed), np.uint64)
-        rows = _rows(uids, b"".join([changed[uid] for uid in uids.tolist()]))
-        at = np.searchsorted(self._uids, uids)
-        known = np.zeros(len(uids), bool)
-        inside = at < len(self._uids)
-        known[inside] = self._uids[at[inside]] == uids[inside]
-        self._rows[at[known]] = rows[known]
-        if not known.all():
-            new = ~known
-            self._rows = np.insert(self._rows, at[new], rows[new], axis=0)
-            self._uids = np.insert(self._uids, at[new], uids[new])
-        left = np.fromiter(gone, np.uint64)
-        if len(left):
-            stays = ~np.isin(self._uids, left)
-            self._uids, self._rows = self._uids[stays], self._rows[stays]
+    def update(self, new_digests: Mapping[int, bytes], deleted_uids: Iterable[int] = ()) -> None:
+        """Inserts or replaces `new_digests`, and then removes `deleted_uids`."""
+        uids = np.array(sorted(new_digests), np.uint64)
+        rows = _rows(uids, b"".join([new_digests[uid] for uid in uids.tolist()]))
+        positions = np.searchsorted(self._uids, uids)
+        exists = np.zeros(len(uids), bool)
+        in_bounds = positions < len(self._uids)
+        exists[in_bounds] = self._uids[positions[in_bounds]] == uids[in_bounds]
+        self._rows[positions[exists]] = rows[exists]
+        if not exists.all():
+            is_new = ~exists
+            self._rows = np.insert(self._rows, positions[is_new], rows[is_new], axis=0)
+            self._uids = np.insert(self._uids, positions[is_new], uids[is_new])
+        deleted_array = np.fromiter(deleted_uids, np.uint64)
+        if len(deleted_array):
+            is_retained = ~np.isin(self._uids, deleted_array)
+            self._uids, self._rows = self._uids[is_retained], self._rows[is_retained]
 
     def feed(self, hasher: blake3) -> None:
         """Passes all rows to a hasher."""
