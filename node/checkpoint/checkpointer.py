@@ -1,10 +1,15 @@
-"""Checkpoints: durable images of the state machine at one index, taken while writes go on.
+"""Takes checkpoints, which are durable images of the state machine at one log index, while writes continue.
 
-Recovery relies on the following order. First a freeze on the event loop, which only takes references. Then, in a
-thread: hash, sync heaps and undo log, commit one LMDB transaction. Back on the loop, the previous checkpoint is
-released: its slots may be reused, dead segments of the undo log are dropped, and the host hears that the journal may be
-cut. So whenever the power fails, the newest committed checkpoint refers only to slots that nobody has written since,
-and to undo records that still exist.
+Only one checkpoint runs at a time. Recovery relies on the order of its three phases:
+
+1. The event loop freezes the state, which only takes references.
+2. A worker thread hashes the state, syncs the heaps and the undo log, and commits one LMDB transaction.
+3. The event loop releases the slots and undo segments of the previous checkpoint, and lets the journal be compacted.
+
+Whenever the power fails, the newest committed checkpoint therefore refers only to unmodified slots and to undo records
+that still exist.
+
+An *install* uses the same phases to replace the state with one that a snapshot transfer has received.
 """
 
 from __future__ import annotations
@@ -40,9 +45,9 @@ LET_GO_SPACES_MAX: Final = 1_000  # a thread frees frozen states of more spaces
 
 @dataclass
 class Storage:
-    """The durable parts below one state machine, as `node.checkpoint.recovery.open_storage` makes them.
+    """The persistent storage of one state machine, as returned by `recovery.open_storage`.
 
-    `recovered` is the state of the newest durable checkpoint, until a machine has taken it over.
+    `base` identifies the newest durable checkpoint. `recovered` holds its state until a machine has taken it over.
     """
 
     store: CheckpointTarget
@@ -68,17 +73,18 @@ class CheckpointRun:
 
 
 class InstallRun(CheckpointRun):
-    """An install of a state from another node. `commit_install` makes the state in memory that replaces the old one."""
+    """The installation of another node's state. `commit_install` builds the new registry and compactor."""
 
     registry: Registry
     thinner: UndoCompactor
 
 
 class Checkpointer:
-    """Takes checkpoints of one machine. All calls on the loop thread; `submit` runs the slow part on a worker thread.
+    """Takes the checkpoints of one state machine. Its methods run on the event loop unless noted otherwise.
 
-    Calls `on_durable(base, seconds)` on the loop after each checkpoint: the journal may then be cut at `base.index`.
-    Calls `on_fatal` with errors that must end the process. Calls `fault` with the name of each step, for tests.
+    `submit` runs a task on a worker thread, and `post` runs one on the event loop. `on_durable(base, seconds)` is
+    called after each checkpoint, when the journal may be compacted up to `base.index`. `on_fatal` receives errors that
+    must stop the process. `fault` is called with the name of each step, so that tests can inject failures.
     """
 
     def __init__(
@@ -123,10 +129,10 @@ class Checkpointer:
     # ------------------------------------------------------------ taking one
 
     def start(self) -> bool:
-        """Begins a checkpoint of the present state. Returns False if one is running or nothing was applied since the
-        last.
+        """Starts a checkpoint. Returns False if one is running or nothing has been applied since the last one.
 
-        Must not be called during a SlicedEntry. Ends with a call of `on_durable`, or raises `failures` by one.
+        This must not be called while an entry is partly applied. The checkpoint ends by calling `on_durable` or, on a
+        full disk, by incrementing `failures`.
         """
         index = self.machine.applied_index
         base = self.storage.base
@@ -151,7 +157,7 @@ class Checkpointer:
         return True
 
     def _work(self, run: CheckpointRun) -> None:
-        """Writes the checkpoint and posts exactly one outcome. Worker thread."""
+        """Writes the checkpoint on the worker thread, and posts exactly one outcome to the event loop."""
         try:
             self._make_durable(run)
         except NoRoom:
@@ -198,15 +204,15 @@ class Checkpointer:
             write(lambda: plan.tables(run.base, run.mark.tail))
         ballast.hold()
 
-    def _columns_of(self, uid: int, start: int) -> tuple[bytes, ...]:
-        store, key = self.storage.store, U64_PAIR.pack(uid, start)
+    def _columns_of(self, uid: int, first_lvc: int) -> tuple[bytes, ...]:
+        store, key = self.storage.store, U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
-        invariant(row is not None, "the ledger knows what is stored", uid=uid, start=start)
+        invariant(row is not None, "the ledger knows what is stored", uid=uid, start=first_lvc)
         columns: tuple[bytes, ...] = decode(unseal(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
         return columns
 
     def _finish(self, run: CheckpointRun) -> None:
-        """Releases the previous checkpoint after the commit, not earlier. Loop thread."""
+        """Releases the previous checkpoint. This must not happen before the new one is committed."""
         storage = self.storage
         storage.base, storage.undo.durable_tail = run.base, run.mark.tail
         needed, self._needed = self._needed, []
@@ -222,35 +228,38 @@ class Checkpointer:
         self._on_durable(run.base, (self._monotonic_ms() - run.started_ms) / 1000)
 
     def thin_undo(self) -> None:
-        """Copies records out of thin undo segments between checkpoints. Must not be called during a SlicedEntry."""
+        """Compacts the undo log between checkpoints. This must not be called while an entry is partly applied."""
         self._compactor.compact_if_large(self.machine.registry.book)
 
     def drop_undo(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
-        if self._dead and (unused := self.storage.undo.unneeded(self._dead)):
-            self.storage.undo.drop(sorted(unused))
-            self._compactor.forget(unused)
-            self._dead -= unused
+        if self._dead and (unused_ids := self.storage.undo.unneeded(self._dead)):
+            self.storage.undo.drop(sorted(unused_ids))
+            self._compactor.forget(unused_ids)
+            self._dead -= unused_ids
 
     def drop_undo_since(self, tail: int) -> None:
-        """Drops dead undo segments that were begun since the log had this tail, for an install that failed. No
-        checkpoint may have begun since."""
-        self._dead.update(key for key in self.storage.undo.dead_segments() if key << OFFSET_BITS >= tail)
+        """Drops the dead undo segments that a failed install has created after the log position `tail`.
+
+        No checkpoint may have started since the log ended at `tail`.
+        """
+        self._dead.update(
+            segment_id for segment_id in self.storage.undo.dead_segments() if segment_id << OFFSET_BITS >= tail
+        )
         self.drop_undo()
 
-    def _let_go(self, only: list[Any], spaces: int) -> None:
-        """Releases states or images. `only` has the last references to them: if there are many, a thread frees them."""
-        if spaces > LET_GO_SPACES_MAX:
-            self._submit(only.clear)
+    def _let_go(self, last_references: list[Any], space_count: int) -> None:
+        """Lets a worker thread free many spaces. A few are simply freed when the caller discards the list."""
+        if space_count > LET_GO_SPACES_MAX:
+            self._submit(last_references.clear)
 
     @property
     def wants_whole(self) -> bool:
-        """Whether the next checkpoint needs the whole state besides the changes."""
+        """Whether the next checkpoint must write the entire state instead of only the changes."""
         return self._whole_next or self.anew
 
     def begin_read(self) -> bool:
-        """Locks the store for reading its rows: no checkpoint begins before `end_read`. Returns False while one
-        runs."""
+        """Prevents checkpoints until `end_read`, so that rows can be read. Returns False if one is running."""
         if self.running:
             return False
         self.running = True
@@ -260,8 +269,7 @@ class Checkpointer:
         self.running = False
 
     def _found_no_room(self, run: CheckpointRun) -> None:
-        """Keeps the previous checkpoint after the disk was full. The next one writes the whole state, because this
-        freeze has used up the differences."""
+        """Abandons a checkpoint. The next one must write the entire state, because freezing reset change tracking."""
         self._whole_next = True
         self.anew = self.anew or run.anew
         self.running = False
@@ -270,10 +278,9 @@ class Checkpointer:
     # ------------------------------------------------------------ installs
 
     def begin_install(self, frozen: FrozenState, *, prev_index: int, prev_term: int, digest: bytes) -> InstallRun:
-        """Begins to install a whole state from another node, whose slots and undo records are in this node's files.
-        Loop thread.
+        """Starts to install another node's state, whose pages and undo records are already in this node's files.
 
-        The result goes to `commit_install` on a worker thread, and then to `finish_install` on the loop.
+        Pass the result to `commit_install` on a worker thread, and then to `finish_install` on the event loop.
         """
         invariant(not self.running, "one checkpoint at a time")
         invariant(frozen.whole, "an install brings a whole state", index=frozen.meta.applied_index)
@@ -284,10 +291,10 @@ class Checkpointer:
         return InstallRun(frozen, base, self.storage.undo.mark(), [], self._monotonic_ms())
 
     def commit_install(self, run: InstallRun) -> None:
-        """Makes the installed state the newest checkpoint, or changes nothing (NoRoom). Worker thread.
+        """Commits the received state as the newest checkpoint, on a worker thread. On NoRoom, nothing has changed.
 
-        Nothing may be applied from here to `finish_install`. After a crash before the return the node starts with the
-        old state, after a later one with the new.
+        No entry may be applied until `finish_install`. After a crash, the node restarts with the new state if the
+        commit has completed, and with the old state otherwise.
         """
         self._make_durable(run, replace=True)
         if run.content is not None:
@@ -296,17 +303,17 @@ class Checkpointer:
         run.registry = self.machine.rebuild(run.frozen)
 
     def finish_install(self, run: InstallRun) -> None:
-        """Replaces the machine's state by the installed one and releases the old one. Loop thread."""
-        before = [self.machine.registry]
+        """Switches the machine to the installed state, and releases the old state."""
+        old_registry_holder = [self.machine.registry]
         self.machine.replace(run.frozen, run.registry)
-        self._let_go(before, len(before[0].by_uid))
+        self._let_go(old_registry_holder, len(old_registry_holder[0].by_uid))
         self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces))
         run.dead = self.storage.undo.dead_segments()
         self._compactor = run.thinner
         self._finish(run)
 
     def give_up_install(self) -> None:
-        """Continues with the old state after NoRoom. Loop thread."""
+        """Continues with the old state after `commit_install` has found the disk full."""
         self.running = False
 
 
@@ -324,28 +331,30 @@ _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
 
 
 class ContentDigest:
-    """Computes the digests of one node's frozen states, one after the other."""
+    """Computes the digests of a node's successive frozen states, rehashing only the spaces that have changed."""
 
-    def __init__(self, known: DigestTable | None = None) -> None:
-        """`known`: digests of spaces that later states do not mention before they change."""
-        self._spaces = known or DigestTable()
+    def __init__(self, initial_digests: DigestTable | None = None) -> None:
+        """`initial_digests` covers the existing spaces, which incremental states omit until they change."""
+        self._spaces = initial_digests or DigestTable()
         self.packed: dict[int, bytes] = {}  # of each packed space of the last state
 
     def of(self, frozen: FrozenState, *, again: bool = False) -> bytes:
-        """Returns the digest of a frozen state. Also hashes all its leaves. `again`: a checkpoint of it follows, for
-        which packed spaces keep their digests."""
+        """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
+
+        Pass `again` if the same state will be hashed again for a checkpoint. Packed spaces then cache their digests.
+        """
         if frozen.whole:
             self._spaces = DigestTable()
-        self.packed, found = {}, {}
+        self.packed, digests = {}, {}
         level = frozen.meta.raised.needs.level
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
-                found[uid] = self.packed[uid] = packed_digest(image)
+                digests[uid] = self.packed[uid] = packed_digest(image)
                 image.digest = image.digest if again else None
             else:
                 _hash_all(image)
-                found[uid] = _space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
-        self._spaces.update(found, frozen.gone_spaces)
+                digests[uid] = _space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
+        self._spaces.update(digests, frozen.gone_spaces)
         hasher = _STATE.copy()
         hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
         self._spaces.feed(hasher)
@@ -354,7 +363,7 @@ class ContentDigest:
 
 def _hash_all(image: SpaceImage) -> None:
     """Hashes all leaves, because checkpoints store them with their digests."""
-    for leaves in (image.leaves, *(each.leaves for each in image.snapshots), *image.window.retained.values()):
+    for leaves in (image.leaves, *(snapshot.leaves for snapshot in image.snapshots), *image.window.retained.values()):
         for leaf in leaves.values():
             hash_leaf(leaf.heap, leaf)
 
@@ -373,7 +382,7 @@ def _space_digest(image: SpaceImage) -> bytes:
 
 def _add_table(hasher: blake3, leaves: Leaves) -> None:
     parts = [len(leaves).to_bytes(8, "big")]
-    for number in sorted(leaves):
-        leaf = leaves[number]
-        parts.append(number.to_bytes(8, "big") + hash_leaf(leaf.heap, leaf))
+    for leaf_no in sorted(leaves):
+        leaf = leaves[leaf_no]
+        parts.append(leaf_no.to_bytes(8, "big") + hash_leaf(leaf.heap, leaf))
     hasher.update(b"".join(parts))

@@ -1,11 +1,11 @@
-"""Index of the checkpoint file in memory, so that a new checkpoint writes only differences.
+"""An in-memory index of the checkpoint file (the *ledger*), which lets a checkpoint write only what has changed.
 
-`CheckpointPlan` compares a frozen state with the ledger and changes nothing. Its `tables` yields the rows, and may be
-called again. `settle` records them in the ledger once they are durable.
+`CheckpointPlan` compares a frozen state with the ledger. Its `tables` method yields the rows to write and can be
+retried. The ledger changes only in `apply_to_ledger`, after the commit, so it always describes the durable checkpoint.
 
-A leaf is a part of a space's page table. Live state, snapshots and undo records share leaves, so each is stored once,
-and its owners are counted. The undo window of a space is stored in chunks: each checkpoint adds one. A packed space
-has one row with all of this in it, and is not in the ledger.
+The live state, snapshots and undo records share page table leaves, so each leaf is stored once and its *owners* are
+counted. The undo window of a space is stored in *chunks*, and each checkpoint adds one. A packed space stores all of
+this in a single row, and does not appear in the ledger.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ SnapshotFields = tuple[frozenset[str], bytes | None]  # those that can change: p
 
 
 class StoredSpace:
-    """Rows that the checkpoint file has of one space."""
+    """Lists the rows that the checkpoint file contains for one space."""
 
     __slots__ = ("chunks", "retained", "snapshots")
 
@@ -76,9 +76,9 @@ class Ledger:
 
 
 class CheckpointPlan:
-    """Difference between a ledger and a frozen state. Changes neither until `settle`.
+    """The row changes that bring the checkpoint file up to date with a frozen state.
 
-    `replace`: the state comes from another node (an install), so all rows are written anew. The ledger must be empty.
+    With `replace`, all rows are rewritten, for example after a snapshot transfer. The ledger must then be empty.
     """
 
     def __init__(
@@ -90,7 +90,6 @@ class CheckpointPlan:
         *,
         replace: bool = False,
     ) -> None:
-        """`digests`: those of packed spaces, which have one row each. `columns_of` reads stored undo records."""
         self.ledger = ledger
         self.frozen = frozen
         self.new_leaves: dict[int, tuple[int, Leaf]] = {}  # id() of the leaf -> its new id
@@ -121,35 +120,37 @@ class CheckpointPlan:
 
     # ------------------------------------------------------------ spaces
 
-    def _space(self, uid: int, image: SpaceImage, stored: StoredSpace) -> None:
+    def _space(self, uid: int, image: SpaceImage, stored_space: StoredSpace) -> None:
         """Plans the rows of a space that is not packed."""
         now = self.spaces[uid] = StoredSpace()
-        table = self._set_leaves((uid, LIVE, 0), image.leaves)
-        row = SpaceRow(image.meta, image.window.first_lvc, image.window.count, table)
+        page_table = self._set_leaves((uid, LIVE, 0), image.leaves)
+        row = SpaceRow(image.meta, image.window.first_lvc, image.window.count, page_table)
         self._put(SPACE, U64.pack(uid), encode(row))
-        self._snapshots(uid, image.snapshots, stored, now)
+        self._snapshots(uid, image.snapshots, stored_space, now)
         for lvc, leaves in image.window.retained.items():
             now.retained.add(lvc)
-            if lvc not in stored.retained:
+            if lvc not in stored_space.retained:
                 self._put(RETAINED, U64_PAIR.pack(uid, lvc), self._set_leaves((uid, OF_RECORD, lvc), leaves))
-        for lvc in stored.retained - now.retained:
+        for lvc in stored_space.retained - now.retained:
             self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OF_RECORD, lvc))
-        self._window(uid, image.window, [] if self.frozen.whole else stored.chunks, now)
+        self._window(uid, image.window, [] if self.frozen.whole else stored_space.chunks, now)
 
-    def _snapshots(self, uid: int, images: Iterable[SnapshotImage], stored: StoredSpace, now: StoredSpace) -> None:
+    def _snapshots(
+        self, uid: int, images: Iterable[SnapshotImage], stored_space: StoredSpace, now: StoredSpace
+    ) -> None:
         for image in images:
-            identity = image.meta.facts.id
-            fields = now.snapshots[identity] = (frozenset(image.meta.facts.pins), image.meta.root)
-            if stored.snapshots.get(identity) == fields:
+            snapshot_id = image.meta.facts.id
+            fields = now.snapshots[snapshot_id] = (frozenset(image.meta.facts.pins), image.meta.root)
+            if stored_space.snapshots.get(snapshot_id) == fields:
                 continue
-            owner = (uid, OF_SNAPSHOT, identity)
-            if identity in stored.snapshots:  # the leaves of a snapshot never change
-                table, _ = pack_table(image.leaves, self.id_of)
+            owner = (uid, OF_SNAPSHOT, snapshot_id)
+            if snapshot_id in stored_space.snapshots:  # the leaves of a snapshot never change
+                page_table, _ = pack_table(image.leaves, self.id_of)
             else:
-                table = self._set_leaves(owner, image.leaves)
-            self._put(SNAPSHOT, U64_PAIR.pack(uid, identity), encode(SnapshotRow(image.meta, table)))
-        for identity in stored.snapshots.keys() - now.snapshots.keys():
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, identity), (uid, OF_SNAPSHOT, identity))
+                page_table = self._set_leaves(owner, image.leaves)
+            self._put(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), encode(SnapshotRow(image.meta, page_table)))
+        for snapshot_id in stored_space.snapshots.keys() - now.snapshots.keys():
+            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OF_SNAPSHOT, snapshot_id))
 
     def _window(self, uid: int, window: WindowImage, chunks: list[tuple[int, int]], now: StoredSpace) -> None:
         """Stores the newest undo records as one more chunk. Joins all chunks when there are too many."""
@@ -175,45 +176,45 @@ class CheckpointPlan:
             kept = [*kept, (start, rows)]
         now.chunks = kept
 
-    def _delete_space(self, uid: int, stored: StoredSpace) -> None:
+    def _delete_space(self, uid: int, stored_space: StoredSpace) -> None:
         """Deletes all rows of a space except that in SPACE."""
         self.spaces[uid] = None
         self._release_leaves((uid, LIVE, 0))
-        for identity in stored.snapshots:
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, identity), (uid, OF_SNAPSHOT, identity))
-        for lvc in stored.retained:
+        for snapshot_id in stored_space.snapshots:
+            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OF_SNAPSHOT, snapshot_id))
+        for lvc in stored_space.retained:
             self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OF_RECORD, lvc))
-        for start, _ in stored.chunks:
+        for start, _ in stored_space.chunks:
             self.rows[WINDOW].append((U64_PAIR.pack(uid, start), None))
 
     # ------------------------------------------------------------ leaves
 
     def id_of(self, leaf: Leaf) -> int:
-        """Returns the id under which a leaf is stored, or will be.
+        """Returns the id under which a leaf is stored, assigning a new one if necessary.
 
-        Leaves of an installed state get new ids. Leaves that it shares with the old state keep the old ones until the
-        install is durable, because the old state goes on if there is no room.
+        With `replace`, all leaves get new ids. Their `stored_id` changes only after the commit, because the old state
+        may share them and remains in use if the disk is full.
         """
         # An id is missing there if the leaf's space was packed meanwhile, because its leaves are then no rows.
         if leaf.stored_id in self.ledger.leaf_refs and not self._replace:
             return leaf.stored_id
-        known = self.new_leaves.get(id(leaf))
-        if known is None:
-            known = self.new_leaves[id(leaf)] = (self.next_leaf_id, leaf)
+        id_and_leaf = self.new_leaves.get(id(leaf))
+        if id_and_leaf is None:
+            id_and_leaf = self.new_leaves[id(leaf)] = (self.next_leaf_id, leaf)
             self.next_leaf_id += 1
-        return known[0]
+        return id_and_leaf[0]
 
     def _set_leaves(self, owner: Owner, leaves: Leaves) -> bytes:
         """Records that `owner` now refers to these leaves. Returns its page table, as it is stored."""
-        table, ids = pack_table(leaves, self.id_of)
-        came, went = changed_ids(self.ledger.owners.get(owner, b""), ids)
+        page_table, ids = pack_table(leaves, self.id_of)
+        added_ids, removed_ids = changed_ids(self.ledger.owners.get(owner, b""), ids)
         self.owners[owner] = ids
         changes = self.ref_changes
-        for leaf in came:
-            changes[leaf] = changes.get(leaf, 0) + 1
-        for leaf in went:
-            changes[leaf] = changes.get(leaf, 0) - 1
-        return table
+        for leaf_id in added_ids:
+            changes[leaf_id] = changes.get(leaf_id, 0) + 1
+        for leaf_id in removed_ids:
+            changes[leaf_id] = changes.get(leaf_id, 0) - 1
+        return page_table
 
     def _delete_owner(self, table: str, key: bytes, owner: Owner) -> None:
         """Deletes a row that owned leaves."""
@@ -222,15 +223,17 @@ class CheckpointPlan:
 
     def _release_leaves(self, owner: Owner) -> None:
         self.owners[owner] = None
-        for leaf in list_ids(self.ledger.owners[owner]):
-            self.ref_changes[leaf] = self.ref_changes.get(leaf, 0) - 1
+        for leaf_id in list_ids(self.ledger.owners[owner]):
+            self.ref_changes[leaf_id] = self.ref_changes.get(leaf_id, 0) - 1
 
     def _put(self, table: str, key: bytes, value: bytes) -> None:
         self.rows[table].append((key, seal(key, value)))
 
     def _dead_leaves(self) -> list[int]:
         refs = self.ledger.leaf_refs
-        return [leaf for leaf, change in self.ref_changes.items() if leaf in refs and refs[leaf] + change == 0]
+        return [
+            leaf_id for leaf_id, change in self.ref_changes.items() if leaf_id in refs and refs[leaf_id] + change == 0
+        ]
 
     # ------------------------------------------------------------ rows
 
@@ -243,8 +246,8 @@ class CheckpointPlan:
         if self._digests:
             yield SPACE, self._packed_rows()
         frozen = self.frozen
-        for kept in REPLICATED:
-            yield kept.name, _rows(kept, frozen.tables[kept.name])
+        for replicated_table in REPLICATED:
+            yield replicated_table.name, _rows(replicated_table, frozen.tables[replicated_table.name])
         head = CheckpointHead(
             checkpoint_version=CHECKPOINT_VERSION,
             heap_version=HEAP_VERSION,
@@ -260,11 +263,11 @@ class CheckpointPlan:
         yield STATE, [(HEAD_KEY, seal(HEAD_KEY, encode(head)))]
 
     def _leaf_rows(self) -> Iterator[Row]:
-        for identity, leaf in self.new_leaves.values():
-            key = U64.pack(identity)
+        for leaf_id, leaf in self.new_leaves.values():
+            key = U64.pack(leaf_id)
             yield key, seal(key, pack_leaf(leaf))
-        for identity in self._dead_leaves():
-            yield U64.pack(identity), None
+        for leaf_id in self._dead_leaves():
+            yield U64.pack(leaf_id), None
 
     def _packed_rows(self) -> Iterator[Row]:
         for uid in sorted(self._digests):
@@ -275,14 +278,14 @@ class CheckpointPlan:
     def settle(self) -> None:
         """Records the plan in the ledger and in the leaves, once it is durable."""
         ledger = self.ledger
-        for identity, leaf in self.new_leaves.values():
-            leaf.stored_id = identity
+        for new_leaf_id, leaf in self.new_leaves.values():
+            leaf.stored_id = new_leaf_id
         ledger.next_leaf_id = self.next_leaf_id
         for leaf_id, change in self.ref_changes.items():
-            left = ledger.leaf_refs.get(leaf_id, 0) + change
-            invariant(left >= 0, "the number of owners is never negative", leaf=leaf_id)
-            if left:
-                ledger.leaf_refs[leaf_id] = left
+            owner_count = ledger.leaf_refs.get(leaf_id, 0) + change
+            invariant(owner_count >= 0, "the number of owners is never negative", leaf=leaf_id)
+            if owner_count:
+                ledger.leaf_refs[leaf_id] = owner_count
             else:
                 ledger.leaf_refs.pop(leaf_id, None)
         for owner, ids in self.owners.items():
@@ -290,17 +293,17 @@ class CheckpointPlan:
                 ledger.owners.pop(owner, None)
             else:
                 ledger.owners[owner] = ids
-        for uid, stored in self.spaces.items():
-            if stored is None:
+        for uid, stored_space in self.spaces.items():
+            if stored_space is None:
                 ledger.spaces.pop(uid, None)
             else:
-                ledger.spaces[uid] = stored
+                ledger.spaces[uid] = stored_space
 
 
-def _rows(table: Table, found: RowsImage) -> Iterator[Row]:
-    name_of = table.names.encode
-    for name, row in found.rows.items():
-        key = name_of(name)
+def _rows(table: Table, image: RowsImage) -> Iterator[Row]:
+    encode_key = table.names.encode
+    for name, row in image.rows.items():
+        key = encode_key(name)
         yield key, seal(key, encode(row))
-    for name in found.gone:
-        yield name_of(name), None
+    for name in image.gone:
+        yield encode_key(name), None

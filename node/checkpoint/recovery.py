@@ -1,7 +1,7 @@
-"""Opens a node's storage: loads the newest checkpoint as a whole state, with heaps and an undo log that agree with it.
+"""Opens a node's storage, loads the newest checkpoint, and makes the heaps and the undo log consistent with it.
 
-The host then replays the journal from the checkpoint's index on. Time and memory grow with the number of leaves, not
-with the bytes of the pages: a page is read and checked against its digest when it is first used.
+The caller then replays the journal from the checkpoint's index. Time and memory depend on the number of page table
+leaves and not on the amount of data, because a page is read and verified only on its first use.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ ROTTEN_MIN: Final = 2
 
 def open_storage(
     disk: Disk,
-    folder: str,
+    directory: str,
     heaps: HeapSet,
     *,
     undo_config: UndoConfig | None = None,
@@ -106,76 +106,80 @@ def open_storage(
     open_store: Callable[..., CheckpointTarget] = CheckpointStore,
     build: Build = THIS,
 ) -> Storage:
-    """Opens checkpoint, heaps and undo log in `folder` at the newest durable checkpoint.
+    """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
-    If `storage.recovered` is not None, give it to `StateMachine.restore` before anything takes a slot. LMDB needs a
-    real folder: with a simulated disk, `checkpoint_folder` names one, or `open_store(folder, tables, fault=)` opens
-    another store. `owner` is the incarnation of the data folder; files of another one are refused. Raises Corrupt,
-    which names file, table or leaf; FailStop or OSError if the disk fails; NewerLevel for a state that `build` can't
-    continue, before anything else is read. Closes everything if it raises.
+    If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `owner` is the
+    incarnation of the data directory, and files of another incarnation are rejected. LMDB needs a real directory, so
+    with a simulated disk, pass either `checkpoint_folder` or a different `open_store`.
+
+    Raises Corrupt for invalid data, and FailStop or OSError if the disk fails. Raises NewerLevel, before reading
+    anything else, if `build` does not support the state's feature level. On an error, the store and the undo log are
+    closed.
     """
-    place = PurePosixPath(folder)
-    disk.makedirs(folder)
-    with ExitStack() as opened:
-        store = open_store(checkpoint_folder or str(place / CHECKPOINT_FOLDER), TABLES, fault=fault)
-        opened.callback(store.close)
+    root = PurePosixPath(directory)
+    disk.makedirs(directory)
+    with ExitStack() as cleanup:
+        store = open_store(checkpoint_folder or str(root / CHECKPOINT_FOLDER), TABLES, fault=fault)
+        cleanup.callback(store.close)
         head = read_head(store)
         if head is not None:
             require_level(head.meta.raised.needs, build)
-        undo = UndoLog.open(disk, str(place / UNDO_FOLDER), undo_config or UndoConfig(), owner)
-        opened.callback(undo.close)
-        ballast = Ballast(disk, str(place / BALLAST_FILE), ballast_bytes)
+        undo = UndoLog.open(disk, str(root / UNDO_FOLDER), undo_config or UndoConfig(), owner)
+        cleanup.callback(undo.close)
+        ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
         heaps.on_disk_full(ballast.give, lambda: ballast.held_bytes)
         undo.on_disk_full(ballast.give)
         storage = _load(store, undo, ballast, heaps)
         if owner != NO_OWNER:
             _check_owner(store, owner)
-        opened.pop_all()  # stays open
+        cleanup.pop_all()  # stays open
     return storage
 
 
 def _load(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
-    loaded = load_checkpoint(store, heaps)
-    if loaded is None:
+    checkpoint = load_checkpoint(store, heaps)
+    if checkpoint is None:
         undo.truncate_to(0)
         ballast.hold()
         return Storage(store, undo, ballast, Ledger(), None, None)
-    undo.truncate_to(loaded.head.undo_tail)
-    undo.recount(piece for pieces in loaded.frozen.blobs.values() for piece in without_holes(pieces))
+    undo.truncate_to(checkpoint.head.undo_tail)
+    undo.recount(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
         heap.rebuild()
     ballast.hold()
-    head = loaded.head
+    head = checkpoint.head
     base = Base(head.index, head.term, head.prev_index, head.prev_term, head.digest)
-    return Storage(store, undo, ballast, loaded.ledger, base, loaded.frozen)
+    return Storage(store, undo, ballast, checkpoint.ledger, base, checkpoint.frozen)
 
 
 def _check_owner(store: CheckpointTarget, owner: bytes) -> None:
-    """Checks that the checkpoint belongs to this data folder, because its leaves name slots of the folder's heaps.
-    Raises Corrupt. Stores the owner at first use."""
-    stored = store.get(STATE, OWNER_KEY)
-    if stored is None:
+    """Raises Corrupt if the checkpoint belongs to another data directory. Records the owner on first use.
+
+    The slot numbers in a checkpoint are meaningful only for the heaps of its own data directory.
+    """
+    owner_row = store.get(STATE, OWNER_KEY)
+    if owner_row is None:
         store.write(lambda: [(STATE, [(OWNER_KEY, seal(OWNER_KEY, owner))])])
         return
-    found = bytes(unseal(store.path, STATE, OWNER_KEY, stored))
-    if found != owner:
-        raise Corrupt(store.path, 0, f"a checkpoint of incarnation {owner.hex()}", f"one of {found.hex()}")
+    stored_owner = bytes(unseal(store.path, STATE, OWNER_KEY, owner_row))
+    if stored_owner != owner:
+        raise Corrupt(store.path, 0, f"a checkpoint of incarnation {owner.hex()}", f"one of {stored_owner.hex()}")
 
 
 def require_pages(heaps: HeapSet) -> None:
-    """Reads a few pages of each heap. Raises Corrupt if most of them don't match their digests.
+    """Reads a sample of each heap's pages, and raises Corrupt if most of them do not match their digests.
 
-    A single rotten page is found when it is first read. Many mean that the heap's file is a different one.
+    That indicates a wrong heap file. An isolated corrupt page is instead handled when it is first read.
     """
     for heap in heaps.heaps.values():
-        used = np.flatnonzero(heap.refs[1 : heap.slots]) + 1
-        step = max(1, len(used) // SAMPLED_PAGES)
-        sampled = used[::step][: 2 * SAMPLED_PAGES].tolist()
-        rotten = [slot for slot in sampled if not heap.reread(slot)]
-        if len(rotten) >= ROTTEN_MIN and 2 * len(rotten) > len(sampled):
-            expected = f"pages of their digests ({len(sampled)} sampled)"
-            raise Corrupt(heap.path, rotten[0] * heap.page_size, expected, f"{len(rotten)} others")
+        used_slots = np.flatnonzero(heap.refs[1 : heap.slots]) + 1
+        step = max(1, len(used_slots) // SAMPLED_PAGES)
+        sampled_slots = used_slots[::step][: 2 * SAMPLED_PAGES].tolist()
+        corrupt_slots = [slot for slot in sampled_slots if not heap.reread(slot)]
+        if len(corrupt_slots) >= ROTTEN_MIN and 2 * len(corrupt_slots) > len(sampled_slots):
+            expected = f"pages of their digests ({len(sampled_slots)} sampled)"
+            raise Corrupt(heap.path, corrupt_slots[0] * heap.page_size, expected, f"{len(corrupt_slots)} others")
 
 
 @dataclass
@@ -186,23 +190,22 @@ class LoadedCheckpoint:
 
 
 def load_checkpoint(store: CheckpointTarget, heaps: HeapSet) -> LoadedCheckpoint | None:
-    """Returns the stored state with all its leaves, which refer to slots of `heaps`; None if nothing was ever
-    committed."""
-    enabled = gc.isenabled()
+    """Loads the stored state, whose leaves reference slots in `heaps`. Returns None if there is no checkpoint."""
+    was_gc_enabled = gc.isenabled()
     gc.disable()  # everything that is made here stays; the collector would walk it again and again
     try:
         return _CheckpointLoader(store, heaps).load()
     finally:
-        if enabled:
+        if was_gc_enabled:
             gc.enable()
 
 
 def read_head(store: CheckpointTarget) -> CheckpointHead | None:
-    """Returns the head of the checkpoint, None if there is none. Raises Corrupt for another version."""
-    stored = store.get(STATE, HEAD_KEY)
-    if stored is None:
+    """Returns the checkpoint's header, or None if there is none. Raises Corrupt for an unknown format version."""
+    head_row = store.get(STATE, HEAD_KEY)
+    if head_row is None:
         return None
-    head: CheckpointHead = decode(unseal(store.path, STATE, HEAD_KEY, stored), CheckpointHead, store.path)
+    head: CheckpointHead = decode(unseal(store.path, STATE, HEAD_KEY, head_row), CheckpointHead, store.path)
     if (head.checkpoint_version, head.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
         raise Corrupt(store.path, 0, expected, f"{head.checkpoint_version}, {head.heap_version}")
@@ -225,22 +228,22 @@ class _CheckpointLoader:
         self.ledger.next_leaf_id = head.next_leaf_id
         self._load_leaves()
         snapshots = self._load_snapshots()
-        retained = self._load_retained()
+        retained_leaves = self._load_retained()
         windows = self._load_windows()
         spaces: dict[int, AnyImage] = {}
-        known, summary, others = self._load_packed(spaces)
-        for key, value in others:
+        packed_digests, summary, unpacked_rows = self._load_packed(spaces)
+        for key, value in unpacked_rows:
             (uid,) = U64.unpack(key)
             row: SpaceRow = self._decode(value, SpaceRow)
             stored = self.ledger.spaces.setdefault(uid, StoredSpace())
             leaves = self._table((uid, LIVE, 0), row.leaves, row.meta.page_size)
-            window = self._window(uid, row, windows.get(uid, []), retained.get(uid, {}), stored)
+            window = self._window(uid, row, windows.get(uid, []), retained_leaves.get(uid, {}), stored)
             spaces[uid] = SpaceImage(row.meta, leaves, tuple(snapshots.get(uid, ())), window)
         frozen = FrozenState(
             meta=head.meta,
             whole=True,
             spaces=SpaceImages(spaces, summary),
-            known=known,
+            known=packed_digests,
             tables={table.name: RowsImage(dict(self._load(table))) for table in REPLICATED},
         )
         return LoadedCheckpoint(head, frozen, self.ledger)
@@ -248,9 +251,9 @@ class _CheckpointLoader:
     # ------------------------------------------------------------ rows
 
     def _rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
-        for key, stored in self.store.rows(table):
-            name = bytes(key)
-            yield name, unseal(self.store.path, table, name, stored)
+        for key, sealed_value in self.store.rows(table):
+            key_bytes = bytes(key)
+            yield key_bytes, unseal(self.store.path, table, key_bytes, sealed_value)
 
     def _load(self, table: Table) -> Iterator[tuple[Any, Any]]:
         """Returns names and rows of a replicated table. There may be very many, so they are checked and decoded
@@ -267,28 +270,31 @@ class _CheckpointLoader:
 
     def _load_leaves(self) -> None:
         for key, value in self._rows(LEAF):
-            (identity,) = U64.unpack(key)
-            path = f"{self.store.path}#{LEAF}/{identity}"
-            stored = unpack_leaf(value, path)
-            heap = self.heaps.get(stored.page_size)
-            if len(stored.slots) and int(stored.slots.max()) >= heap.slots:
+            (leaf_id,) = U64.unpack(key)
+            path = f"{self.store.path}#{LEAF}/{leaf_id}"
+            stored_leaf = unpack_leaf(value, path)
+            heap = self.heaps.get(stored_leaf.page_size)
+            if len(stored_leaf.slots) and int(stored_leaf.slots.max()) >= heap.slots:
                 raise Corrupt(
-                    heap.path, heap.slots * heap.page_size, f"slot {stored.slots.max()}", "the end of the file"
+                    heap.path, heap.slots * heap.page_size, f"slot {stored_leaf.slots.max()}", "the end of the file"
                 )
-            self.leaves[identity] = adopt_leaf(heap, stored, identity)
+            self.leaves[leaf_id] = adopt_leaf(heap, stored_leaf, leaf_id)
 
     def _table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
-        numbers, ids = unpack_table(raw)
+        """Resolves a stored page table to loaded leaves, and records their owner in the ledger."""
+        leaf_numbers, packed_ids = unpack_table(raw)
         leaves: Leaves = {}
         refs = self.ledger.leaf_refs
-        for number, identity in zip(numbers, list_ids(ids), strict=True):
-            leaf = self.leaves.get(identity)
+        for leaf_no, leaf_id in zip(leaf_numbers, list_ids(packed_ids), strict=True):
+            leaf = self.leaves.get(leaf_id)
             if leaf is None or (page_size is not None and leaf.heap.page_size != page_size):
-                where = f"{self.store.path}#{LEAF}/{identity}"
-                raise Corrupt(where, 0, f"leaf {number} of {owner}", "no such leaf" if leaf is None else "another size")
-            leaves[number] = leaf
-            refs[identity] = refs.get(identity, 0) + 1
-        self.ledger.owners[owner] = ids
+                location = f"{self.store.path}#{LEAF}/{leaf_id}"
+                raise Corrupt(
+                    location, 0, f"leaf {leaf_no} of {owner}", "no such leaf" if leaf is None else "another size"
+                )
+            leaves[leaf_no] = leaf
+            refs[leaf_id] = refs.get(leaf_id, 0) + 1
+        self.ledger.owners[owner] = packed_ids
         return leaves
 
     # ------------------------------------------------------------ what belongs to spaces
@@ -296,7 +302,7 @@ class _CheckpointLoader:
     def _load_packed(self, spaces: dict[int, AnyImage]) -> tuple[DigestTable, Summary, list[tuple[bytes, bytes]]]:
         """Adds all packed spaces to `spaces`. Returns their digests and summary, and the rows of the other spaces.
         There may be millions, so nothing is unpacked here."""
-        others: list[tuple[bytes, bytes]] = []
+        unpacked_rows: list[tuple[bytes, bytes]] = []
         digests: list[bytes] = []
         summary = Summary()
         rows = self.store.rows(SPACE)
@@ -305,88 +311,91 @@ class _CheckpointLoader:
             self._require_sums(SPACE, keys, values)
             kinds = bytes(map(itemgetter(0), values))
             if kinds.translate(None, PACKED_VERSIONS):
-                others += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
+                unpacked_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
                 values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
-            stored = load_all(values, self.store.path, sum_bytes=CRC.size)
-            uids = stored.rows.fixed["uid"].tolist()
-            summary.add(uids, stored.rows)
-            digests.append(stored.digests)
-            sizes = np.repeat(stored.page_sizes, stored.entries)
-            found: list[int] = np.unique(stored.page_sizes).tolist()
-            for page_size in found:
-                own = sizes == page_size
-                self._adopt(self.heaps.get(page_size), stored.slots[own], stored.pages[own])
-            if len(found) == 1:
-                packed = map(Packed, repeat(self.heaps.get(found[0])), stored.raws)
+            packed_batch = load_all(values, self.store.path, sum_bytes=CRC.size)
+            uids = packed_batch.rows.fixed["uid"].tolist()
+            summary.add(uids, packed_batch.rows)
+            digests.append(packed_batch.digests)
+            slot_page_sizes = np.repeat(packed_batch.page_sizes, packed_batch.entries)
+            page_sizes: list[int] = np.unique(packed_batch.page_sizes).tolist()
+            for page_size in page_sizes:
+                in_this_heap = slot_page_sizes == page_size
+                self._adopt(
+                    self.heaps.get(page_size), packed_batch.slots[in_this_heap], packed_batch.pages[in_this_heap]
+                )
+            if len(page_sizes) == 1:
+                packed_spaces = map(Packed, repeat(self.heaps.get(page_sizes[0])), packed_batch.raws)
             else:
-                packed = map(Packed, map(self.heaps.get, stored.page_sizes.tolist()), stored.raws)
-            spaces.update(zip(uids, packed, strict=True))
-        return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, others
+                packed_spaces = map(Packed, map(self.heaps.get, packed_batch.page_sizes.tolist()), packed_batch.raws)
+            spaces.update(zip(uids, packed_spaces, strict=True))
+        return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, unpacked_rows
 
-    def _require_sums(self, table: str, keys: Sequence[bytes], stored: Sequence[bytes]) -> None:
-        """Checks the checksums of many rows together, in a third of the time. Raises Corrupt."""
-        if not are_sealed(keys, stored):
-            for key, value in zip(keys, stored, strict=True):
+    def _require_sums(self, table: str, keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> None:
+        """Verifies a batch of rows, three times as fast as one by one. Raises Corrupt for the first invalid row."""
+        if not are_sealed(keys, sealed_values):
+            for key, value in zip(keys, sealed_values, strict=True):
                 unseal(self.store.path, table, key, value)
 
-    def _adopt(self, heap: Heap, slots: U32, pages: U8) -> None:
+    def _adopt(self, heap: Heap, slots: U32, page_digests: U8) -> None:
         """Adds the references of packed spaces to their slots. Raises Corrupt for a slot beyond the heap."""
         if len(slots) and int(slots.max()) >= heap.slots:
             raise Corrupt(heap.path, heap.slots * heap.page_size, f"slot {slots.max()}", "the end of the file")
-        there = slots != 0
-        heap.retain(slots[there])
-        heap.adopt(slots[there], pages[there])
+        is_present = slots != 0
+        heap.retain(slots[is_present])
+        heap.adopt(slots[is_present], page_digests[is_present])
 
     def _load_snapshots(self) -> dict[int, list[SnapshotImage]]:
-        found: dict[int, list[SnapshotImage]] = {}
+        snapshots_by_uid: dict[int, list[SnapshotImage]] = {}
         for key, value in self._rows(SNAPSHOT):
-            uid, identity = U64_PAIR.unpack(key)
+            uid, snapshot_id = U64_PAIR.unpack(key)
             row: SnapshotRow = self._decode(value, SnapshotRow)
-            known: SnapshotFields = (frozenset(row.meta.facts.pins), row.meta.root)
-            self.ledger.spaces.setdefault(uid, StoredSpace()).snapshots[identity] = known
-            leaves = self._table((uid, OF_SNAPSHOT, identity), row.leaves)
-            found.setdefault(uid, []).append(SnapshotImage(row.meta, leaves))
-        return found
+            fields: SnapshotFields = (frozenset(row.meta.facts.pins), row.meta.root)
+            self.ledger.spaces.setdefault(uid, StoredSpace()).snapshots[snapshot_id] = fields
+            leaves = self._table((uid, OF_SNAPSHOT, snapshot_id), row.leaves)
+            snapshots_by_uid.setdefault(uid, []).append(SnapshotImage(row.meta, leaves))
+        return snapshots_by_uid
 
     def _load_retained(self) -> dict[int, dict[int, Leaves]]:
-        found: dict[int, dict[int, Leaves]] = {}
+        """Returns the leaves that undo records retain, by uid and LVC."""
+        leaves_by_uid: dict[int, dict[int, Leaves]] = {}
         for key, value in self._rows(RETAINED):
             uid, lvc = U64_PAIR.unpack(key)
             self.ledger.spaces.setdefault(uid, StoredSpace()).retained.add(lvc)
-            found.setdefault(uid, {})[lvc] = self._table((uid, OF_RECORD, lvc), bytes(value))
-        return found
+            leaves_by_uid.setdefault(uid, {})[lvc] = self._table((uid, OF_RECORD, lvc), bytes(value))
+        return leaves_by_uid
 
     def _load_windows(self) -> dict[int, list[tuple[int, WindowRow]]]:
-        found: dict[int, list[tuple[int, WindowRow]]] = {}
+        chunks_by_uid: dict[int, list[tuple[int, WindowRow]]] = {}
         for key, value in self._rows(WINDOW):
-            uid, start = U64_PAIR.unpack(key)
+            uid, first_lvc = U64_PAIR.unpack(key)
             row: WindowRow = self._decode(value, WindowRow)
-            self.ledger.spaces.setdefault(uid, StoredSpace()).chunks.append((start, row.rows))
-            found.setdefault(uid, []).append((start, row))
-        return found
+            self.ledger.spaces.setdefault(uid, StoredSpace()).chunks.append((first_lvc, row.rows))
+            chunks_by_uid.setdefault(uid, []).append((first_lvc, row))
+        return chunks_by_uid
 
     def _window(
         self,
         uid: int,
         row: SpaceRow,
-        pieces: list[tuple[int, WindowRow]],
-        retained: dict[int, Leaves],
+        chunks: list[tuple[int, WindowRow]],
+        retained_leaves: dict[int, Leaves],
         stored: StoredSpace,
     ) -> WindowImage:
-        """Joins the pieces of a window's columns, and cuts off records that have left it."""
-        first, count = row.window_first_lvc, row.window_count
-        where = f"{self.store.path}#{WINDOW}/{uid}"
-        for (start, piece), (following, _) in pairwise(pieces):
-            if start + piece.rows != following:
-                raise Corrupt(where, 0, f"undo records from LVC {start + piece.rows}", following)
-        columns = tuple(map(b"".join, zip(*(piece.columns for _, piece in pieces), strict=True)))
+        """Concatenates the stored chunks of an undo window, omitting records that have since been evicted."""
+        first_lvc, count = row.window_first_lvc, row.window_count
+        location = f"{self.store.path}#{WINDOW}/{uid}"
+        for (start_lvc, chunk), (next_lvc, _) in pairwise(chunks):
+            if start_lvc + chunk.rows != next_lvc:
+                raise Corrupt(location, 0, f"undo records from LVC {start_lvc + chunk.rows}", next_lvc)
+        columns = tuple(map(b"".join, zip(*(chunk.columns for _, chunk in chunks), strict=True)))
         if not count:
-            return WindowImage(first, 0, first, columns_of(b""), retained)
-        start = pieces[0][0] if pieces else first + 1
-        rows = sum(piece.rows for _, piece in pieces)
-        if start > first or start + rows != first + count:
-            expected = f"undo records of LVCs {first} to {first + count - 1}"
-            raise Corrupt(where, 0, expected, f"{start} to {start + rows - 1}")
-        gone = first - start
-        columns = tuple(column[gone * (len(column) // rows) :] for column in columns)
-        return WindowImage(first, count, first, columns, retained)
+            return WindowImage(first_lvc, 0, first_lvc, columns_of(b""), retained_leaves)
+        start_lvc = chunks[0][0] if chunks else first_lvc + 1
+        stored_count = sum(chunk.rows for _, chunk in chunks)
+        if start_lvc > first_lvc or start_lvc + stored_count != first_lvc + count:
+            expected = f"undo records of LVCs {first_lvc} to {first_lvc + count - 1}"
+            raise Corrupt(location, 0, expected, f"{start_lvc} to {start_lvc + stored_count - 1}")
+        evicted_count = first_lvc - start_lvc
+        columns = tuple(column[evicted_count * (len(column) // stored_count) :] for column in columns)
+        return WindowImage(first_lvc, count, first_lvc, columns, retained_leaves)

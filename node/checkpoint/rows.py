@@ -1,7 +1,7 @@
-"""Rows of the checkpoint: keys, values and their checksums (docs/format.md, "checkpoint"). This file owns their bytes.
+"""The binary format of the checkpoint's keys and values (see "Checkpoint" in docs/format.md).
 
-Every value ends with a CRC-32 over key and value, because LMDB has none. Leaves have ids of their own, so that a leaf
-that many snapshots share is stored once; page tables name them as (leaf_no, leaf id).
+LMDB has no checksums, so every value is *sealed*: it ends with a CRC-32 of its key and content. Page tables refer to
+leaves by id, so a leaf that many snapshots share is stored only once.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ SMALL_TABLE: Final = 64  # leaves up to which plain Python is faster than NumPy
 
 
 class CheckpointHead(msgspec.Struct, array_like=True, frozen=True):
-    """Identifies the state that a checkpoint holds. `undo_tail`: the end of the undo log at that state."""
+    """Identifies the state in a checkpoint. `undo_tail` is the end of the undo log at that state."""
 
     checkpoint_version: int
     heap_version: int
@@ -74,12 +74,14 @@ class SpaceRow(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SnapshotRow(msgspec.Struct, array_like=True, frozen=True):
+    """A snapshot with its page table."""
+
     meta: SnapshotMeta
     leaves: bytes
 
 
 class WindowRow(msgspec.Struct, array_like=True, frozen=True):
-    """Columns of undo records of LVCs from the one in the key on, as arrays' bytes (little-endian)."""
+    """A chunk of an undo window: `rows` records from the LVC in the key on, as one little-endian array per column."""
 
     rows: int
     columns: tuple[bytes, ...]
@@ -89,7 +91,10 @@ encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def decode(raw: bytes | memoryview, kind: Any, path: str) -> Any:
-    """Decodes a msgpack value of type `kind`. Raises Corrupt: its checksum was right, so another version wrote it."""
+    """Decodes a msgpack value of type `kind`, or raises Corrupt.
+
+    The checksum has already been verified, so a failure means that an incompatible version wrote the value.
+    """
     try:
         return msgspec.msgpack.decode(raw, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -97,39 +102,42 @@ def decode(raw: bytes | memoryview, kind: Any, path: str) -> Any:
 
 
 def seal(key: bytes, value: bytes) -> bytes:
-    """Adds the checksum that stored values have."""
+    """Appends the checksum to a value."""
     return value + CRC.pack(crc32(value, crc32(key)))
 
 
-def unseal(path: str, table: str, key: bytes, stored: bytes) -> memoryview:
-    """Removes the checksum of a stored value. Raises Corrupt, which names table and key."""
-    if len(stored) < CRC.size:
-        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, "a checksum", f"{len(stored)} bytes")
-    view = memoryview(stored)
+def unseal(path: str, table: str, key: bytes, sealed_value: bytes) -> memoryview:
+    """Verifies and removes a value's checksum. Raises Corrupt with the table and key."""
+    if len(sealed_value) < CRC.size:
+        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, "a checksum", f"{len(sealed_value)} bytes")
+    view = memoryview(sealed_value)
     value = view[: -CRC.size]
-    (expected,) = CRC.unpack(view[-CRC.size :])
-    found = crc32(value, crc32(key))
-    if found != expected:
-        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, f"crc {expected:08x}", f"{found:08x}")
+    (expected_crc,) = CRC.unpack(view[-CRC.size :])
+    actual_crc = crc32(value, crc32(key))
+    if actual_crc != expected_crc:
+        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, f"crc {expected_crc:08x}", f"{actual_crc:08x}")
     return value
 
 
-def are_sealed(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
-    """Tells whether all these rows have the right checksums. Avoids a copy of each value: the CRC runs over the stored
-    checksum too, and the result then depends only on that."""
-    ends = b"".join(map(_SUM_OF, stored))
-    if len(ends) != CRC.size * len(stored):
+def are_sealed(keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> bool:
+    """Returns whether all rows have valid checksums.
+
+    To avoid copying each value, the CRC is computed over its trailing checksum too. For an intact row the result (the
+    *residue*) depends only on that checksum, so it can be looked up in tables.
+    """
+    checksums = b"".join(map(_SUM_OF, sealed_values))
+    if len(checksums) != CRC.size * len(sealed_values):
         return False
-    found = np.fromiter(map(crc32, stored, map(crc32, keys)), np.uint32, len(stored))
-    parts = np.frombuffer(ends, np.uint8).reshape(-1, CRC.size)
-    for place, after in enumerate(_AFTER):
-        found ^= after[parts[:, place]]
-    return not found.any()
+    residues = np.fromiter(map(crc32, sealed_values, map(crc32, keys)), np.uint32, len(sealed_values))
+    checksum_bytes = np.frombuffer(checksums, np.uint8).reshape(-1, CRC.size)
+    for byte_index, residue_table in enumerate(_AFTER):
+        residues ^= residue_table[checksum_bytes[:, byte_index]]
+    return not residues.any()
 
 
-def _sum_after(stored: int) -> int:
+def _sum_after(checksum: int) -> int:
     """Returns the checksum of a value followed by its own checksum."""
-    return crc32(CRC.pack(stored), stored)
+    return crc32(CRC.pack(checksum), checksum)
 
 
 _SUM_OF: Final = itemgetter(slice(-CRC.size, None))
@@ -144,27 +152,29 @@ _AFTER: Final = [
 
 
 def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, bytes]:
-    """Packs a page table: leaf numbers (u32), then leaf ids (u64), little-endian. Also returns the part with the
-    ids."""
+    """Returns an encoded page table, and its leaf ids separately.
+
+    The encoding is the leaf numbers (u32) followed by the leaf ids (u64), both little-endian.
+    """
     count = len(leaves)
     if count <= SMALL_TABLE:
-        numbers = struct.pack(f"<{count}I", *leaves)
+        leaf_numbers = struct.pack(f"<{count}I", *leaves)
         ids = struct.pack(f"<{count}Q", *map(id_of, leaves.values()))
     else:
-        numbers = np.fromiter(leaves.keys(), np.dtype("<u4"), count).tobytes()
+        leaf_numbers = np.fromiter(leaves.keys(), np.dtype("<u4"), count).tobytes()
         ids = np.fromiter(map(id_of, leaves.values()), np.dtype("<u8"), count).tobytes()
-    return numbers + ids, ids
+    return leaf_numbers + ids, ids
 
 
 def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
-    """Inverse of `pack_table`: returns leaf numbers, and the part with the ids."""
+    """Returns the leaf numbers of an encoded page table, and its leaf ids in packed form."""
     count = len(raw) // 12
     return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[4 * count :])
 
 
 def list_ids(ids: bytes) -> list[int]:
     """Decodes leaf ids."""
-    return [found for (found,) in _ID.iter_unpack(ids)]
+    return [leaf_id for (leaf_id,) in _ID.iter_unpack(ids)]
 
 
 def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
@@ -189,14 +199,14 @@ def pack_leaf(leaf: Leaf) -> bytes:
         invariant(False, "a leaf is hashed before it is stored")
         digest = b""
     slots = leaf.slots
-    present = slots[slots != 0]
+    present_slots = slots[slots != 0]
     block = bytes(leaf.block)
     codec = LZ4_BLOCK
-    packed = lz4.block.compress(block, store_size=False)
-    if len(packed) >= len(block):
-        codec, packed = RAW_BLOCK, block
-    head = LEAF_HEAD.pack(leaf.heap.page_size.bit_length() - 1, codec, len(present), len(packed))
-    return b"".join((head, packed, leaf.heap.digests.take(present, 0).tobytes(), digest))
+    encoded_block = lz4.block.compress(block, store_size=False)
+    if len(encoded_block) >= len(block):
+        codec, encoded_block = RAW_BLOCK, block
+    head = LEAF_HEAD.pack(leaf.heap.page_size.bit_length() - 1, codec, len(present_slots), len(encoded_block))
+    return b"".join((head, encoded_block, leaf.heap.digests.take(present_slots, 0).tobytes(), digest))
 
 
 class StoredLeaf(msgspec.Struct, frozen=True):
@@ -212,25 +222,29 @@ class StoredLeaf(msgspec.Struct, frozen=True):
 def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
     """Inverse of `pack_leaf`. Raises Corrupt."""
     try:
-        shift, codec, count, block_bytes = LEAF_HEAD.unpack_from(raw)
-        at = LEAF_HEAD.size + block_bytes
-        packed = raw[LEAF_HEAD.size : at]
-        block = bytes(packed) if codec == RAW_BLOCK else lz4.block.decompress(packed, uncompressed_size=BLOCK_BYTES)
-        digests = np.frombuffer(raw, np.uint8, count * DIGEST_BYTES, at).reshape(count, DIGEST_BYTES)
-        digest = bytes(raw[at + count * DIGEST_BYTES :])
+        page_shift, codec, count, block_bytes = LEAF_HEAD.unpack_from(raw)
+        digests_offset = LEAF_HEAD.size + block_bytes
+        encoded_block = raw[LEAF_HEAD.size : digests_offset]
+        block = (
+            bytes(encoded_block)
+            if codec == RAW_BLOCK
+            else lz4.block.decompress(encoded_block, uncompressed_size=BLOCK_BYTES)
+        )
+        digests = np.frombuffer(raw, np.uint8, count * DIGEST_BYTES, digests_offset).reshape(count, DIGEST_BYTES)
+        digest = bytes(raw[digests_offset + count * DIGEST_BYTES :])
         slots = np.frombuffer(block, np.uint32, 256, 2048)
     except (ValueError, struct.error, lz4.block.LZ4BlockError) as error:
         raise Corrupt(path, 0, "a leaf", str(error)) from error
-    present = slots[slots != 0]
-    if len(block) != BLOCK_BYTES or len(digest) != DIGEST_BYTES or len(present) != count:
-        raise Corrupt(path, 0, f"a leaf of {count} pages", f"{len(present)} pages, digest of {len(digest)} bytes")
-    return StoredLeaf(1 << shift, block, present, digests, digest)
+    present_slots = slots[slots != 0]
+    if len(block) != BLOCK_BYTES or len(digest) != DIGEST_BYTES or len(present_slots) != count:
+        raise Corrupt(path, 0, f"a leaf of {count} pages", f"{len(present_slots)} pages, digest of {len(digest)} bytes")
+    return StoredLeaf(1 << page_shift, block, present_slots, digests, digest)
 
 
-def adopt_leaf(heap: Heap, stored: StoredLeaf, identity: int) -> Leaf:
+def adopt_leaf(heap: Heap, stored_leaf: StoredLeaf, identity: int) -> Leaf:
     """Makes the leaf in memory, with references to its slots. Their pages count as unverified."""
-    leaf = Leaf.adopt(heap, stored.block)
-    leaf.digest = stored.digest
+    leaf = Leaf.adopt(heap, stored_leaf.block)
+    leaf.digest = stored_leaf.digest
     leaf.stored_id = identity
-    heap.adopt(stored.slots, stored.digests)
+    heap.adopt(stored_leaf.slots, stored_leaf.digests)
     return leaf

@@ -1,8 +1,8 @@
-"""Re-reads everything that a running node has stored: heap, journal, undo log, rows of the checkpoint.
+"""Scrubbing: rereads and verifies the heaps, journal, undo log and checkpoint of a running node.
 
-Each part is a sequence of steps. The thread that applies makes a step, which refers to all that it will read. Its
-`look` runs on any thread and changes nothing. Its `finish` runs on the applying thread again. So nothing is kept longer
-than one step takes, and a pass can be as slow as wanted.
+Each of the four checks is a generator of steps. The apply thread creates a step, which references all data that it will
+read. The step's `look` then runs on any thread without changing the node's state, and its `finish` runs on the apply
+thread again. No data is pinned for longer than one step, so a pass can be arbitrarily slow.
 """
 
 from __future__ import annotations
@@ -33,8 +33,11 @@ SLOTS_A_LOOK: Final = 65_536  # whose flags are looked at in one go
 
 
 class ScrubStep(NamedTuple):
-    """`look()` runs on any thread; `finish` gets its result on the thread that applies. `drop()` is called instead if
-    the step is given up."""
+    """One unit of scrubbing work.
+
+    `look` reads the data on any thread, and `finish` receives its result on the apply thread. If the step is cancelled,
+    `drop` is called instead of `finish`.
+    """
 
     look: Callable[[], Any]
     finish: Callable[[Any], None]
@@ -43,8 +46,7 @@ class ScrubStep(NamedTuple):
 
 @dataclass
 class ScrubReport:
-    """Counts of one pass, and the damage found. `pages_unhashed` have no digest yet: they changed since the last
-    checkpoint."""
+    """The counts and errors of one pass. `pages_unhashed` counts pages that are too new to have a digest."""
 
     pages: int = 0
     page_bytes: int = 0
@@ -66,7 +68,7 @@ class ScrubReport:
 
     @property
     def paced_bytes(self) -> int:
-        """The work so far, as the rate counts it. By their bytes alone, small spaces would keep a processor busy."""
+        """The work so far, for rate limiting. Without a cost per record, small spaces would saturate a CPU."""
         return self.nbytes + READ_BYTES * (self.undo_records + self.rows)
 
 
@@ -77,17 +79,19 @@ Steps = Iterator[ScrubStep | None]  # None: nothing to check now; lets other wor
 
 
 def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
-    """Checks every page whose digest is known, in the order of the file. The heap reports rotten ones."""
+    """Verifies every page that has a digest, in file order. The heap itself reports corrupt pages."""
     for heap in list(heaps.heaps.values()):
-        pages = max(1, STEP_BYTES // heap.page_size)
+        pages_per_step = max(1, STEP_BYTES // heap.page_size)
         start = 1
         while start < heap.slots:
             stop = min(start + SLOTS_A_LOOK, heap.slots)
-            used = np.flatnonzero(heap.refs[start:stop]) + start
-            hashed = used[(heap.flags[used] & HASHED) != 0]
-            report.pages_unhashed += len(used) - len(hashed)
-            for at in range(0, len(hashed), pages):
-                yield _heap_step(heap, hashed[at : at + pages].astype(np.uint32), report)
+            used_slots = np.flatnonzero(heap.refs[start:stop]) + start
+            hashed_slots = used_slots[(heap.flags[used_slots] & HASHED) != 0]
+            report.pages_unhashed += len(used_slots) - len(hashed_slots)
+            for batch_start in range(0, len(hashed_slots), pages_per_step):
+                yield _heap_step(
+                    heap, hashed_slots[batch_start : batch_start + pages_per_step].astype(np.uint32), report
+                )
             yield None
             start = stop
 
@@ -101,10 +105,10 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
         for slot in slots.tolist():
             heap.drop(slot)
 
-    def finish(bad: list[int]) -> None:
+    def finish(suspect_slots: list[int]) -> None:
         report.pages += len(slots)
         report.page_bytes += len(slots) * heap.page_size
-        report.pages_rotten += sum(not heap.reread(slot) for slot in bad)
+        report.pages_rotten += sum(not heap.reread(slot) for slot in suspect_slots)
         drop()
 
     return ScrubStep(partial(_bad_slots, heap, slots), finish, drop)
@@ -112,8 +116,8 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
 
 def _bad_slots(heap: Heap, slots: U32) -> list[int]:
     """Returns slots whose stored bytes don't match their digest."""
-    bad: list[int] = slots[~sound(heap, slots)].tolist()
-    return bad
+    corrupt_slots: list[int] = slots[~sound(heap, slots)].tolist()
+    return corrupt_slots
 
 
 # ---------------------------------------------------------------- journal
@@ -229,14 +233,14 @@ def _bad_records(places: list[tuple[tuple[int, int, int], tuple[File, int, int] 
 def row_steps(checkpointer: Checkpointer, report: ScrubReport, damaged: Callable[[Corrupt], None]) -> Steps:
     """Checks every row of the checkpoint, and that all leaves in the ledger are stored."""
     store = checkpointer.storage.store
-    before = set(checkpointer.storage.ledger.leaf_refs)
+    initial_leaf_ids = set(checkpointer.storage.ledger.leaf_refs)
     ledger = checkpointer.storage.ledger
-    seen: set[int] = set()
-    found: list[_Rows] = []
+    seen_leaf_ids: set[int] = set()
+    finished_batches: list[_Rows] = []
 
-    def finish(rows: _Rows) -> None:
+    def finish(batch: _Rows) -> None:
         checkpointer.end_read()  # before the pause between two steps, or no checkpoint would begin for a whole pass
-        found.append(rows)
+        finished_batches.append(batch)
 
     for table in TABLES:
         key: bytes | None = None
@@ -244,27 +248,27 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, damaged: Callable
             while not checkpointer.begin_read():
                 yield None
             yield ScrubStep(partial(_read_rows, checkpointer, table, key), finish, checkpointer.end_read)
-            if not found:
+            if not finished_batches:
                 return
-            rows = found.pop()
-            report.rows += rows.many
-            report.row_bytes += rows.nbytes
-            seen |= rows.leaves
-            for damage in rows.damages:
+            batch = finished_batches.pop()
+            report.rows += batch.many
+            report.row_bytes += batch.nbytes
+            seen_leaf_ids |= batch.leaves
+            for damage in batch.damages:
                 report.damages.append(damage)
                 damaged(damage)
-            if rows.last is None:
+            if batch.last is None:
                 break
-            key = rows.last
+            key = batch.last
     if ledger is checkpointer.storage.ledger:
-        for identity in sorted((before & ledger.leaf_refs.keys()) - seen):
+        for identity in sorted((initial_leaf_ids & ledger.leaf_refs.keys()) - seen_leaf_ids):
             damage = Corrupt(f"{store.path}#{LEAF}/{identity}", 0, "a leaf", "no such row")
             report.damages.append(damage)
             damaged(damage)
 
 
 class _Rows(NamedTuple):
-    """Result of checking some rows of a table. `last`: key to continue after, None at the end."""
+    """The result of verifying a batch of rows. The next batch starts after `last_key`, which is None at the end."""
 
     last: bytes | None
     many: int
@@ -273,35 +277,35 @@ class _Rows(NamedTuple):
     damages: list[Corrupt]
 
 
-def _read_rows(checkpointer: Checkpointer, table: str, key: bytes | None) -> _Rows:
+def _read_rows(checkpointer: Checkpointer, table: str, after_key: bytes | None) -> _Rows:
     store = checkpointer.storage.store
-    damages: list[Corrupt] = []
+    errors: list[Corrupt] = []
     leaves: set[int] = set()
     nbytes = 0
     try:
-        rows = store.rows_after(table, key, STEP_BYTES)
+        rows = store.rows_after(table, after_key, STEP_BYTES)
     except Corrupt as damage:
         return _Rows(None, 0, 0, leaves, [damage])
-    for name, stored in rows:
-        nbytes += len(name) + len(stored)
+    for row_key, sealed_value in rows:
+        nbytes += len(row_key) + len(sealed_value)
         try:
-            value = unseal(store.path, table, name, stored)
+            value = unseal(store.path, table, row_key, sealed_value)
             if table == LEAF:
-                where = f"{store.path}#{LEAF}/{name.hex()}"
+                where = f"{store.path}#{LEAF}/{row_key.hex()}"
                 check_leaf(where, unpack_leaf(value, where))
         except Corrupt as damage:
-            damages.append(damage)
-        if table == LEAF and len(name) == U64.size:
-            leaves.add(U64.unpack(name)[0])
-    return _Rows(rows[-1][0] if rows else None, len(rows), nbytes, leaves, damages)
+            errors.append(damage)
+        if table == LEAF and len(row_key) == U64.size:
+            leaves.add(U64.unpack(row_key)[0])
+    return _Rows(rows[-1][0] if rows else None, len(rows), nbytes, leaves, errors)
 
 
 def check_leaf(where: str, leaf: StoredLeaf) -> None:
-    """Raises Corrupt unless the digests of a stored leaf fit together."""
+    """Raises Corrupt unless the digest of a stored leaf matches the digests of its pages."""
     slots = np.frombuffer(leaf.block, np.uint32, LEAF_PAGES, 8 * LEAF_PAGES)
     digests = np.empty((LEAF_PAGES, DIGEST_BYTES), np.uint8)
     digests[:] = np.frombuffer(zero_page_digest(leaf.page_size), np.uint8)
     digests[slots != 0] = leaf.digests
-    found = leaf_digest(digests.tobytes())
-    if found != leaf.digest:
-        raise Corrupt(where, 0, f"leaf digest {leaf.digest.hex()}", found.hex())
+    actual_digest = leaf_digest(digests.tobytes())
+    if actual_digest != leaf.digest:
+        raise Corrupt(where, 0, f"leaf digest {leaf.digest.hex()}", actual_digest.hex())

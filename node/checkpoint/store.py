@@ -1,7 +1,8 @@
-"""The LMDB file of the checkpoint: one transaction for each checkpoint, rows in named tables.
+"""The LMDB file that stores the checkpoint as rows in named tables.
 
-LMDB replaces its root page only after everything below it is synced, so a crash leaves the old checkpoint or the new
-one. The map grows when necessary. Tests stop at a step by `fault`, which is called with the name of each.
+Each checkpoint is one transaction. LMDB switches to a new root page only after everything below it is synced, so a
+crash leaves either the old or the new checkpoint. The memory map grows as needed. The `fault` callback receives the
+name of each step, so that tests can inject failures.
 """
 
 from __future__ import annotations
@@ -32,18 +33,20 @@ Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
 
 
 class NoRoom(Exception):
-    """The disk is full. The previous checkpoint stands."""
+    """The disk is full. The previous checkpoint remains valid."""
 
 
 class Writer(Protocol):
-    """Yields the changes of a checkpoint as (table, rows); None for rows empties the table. Called again if the map had
-    to grow."""
+    """Yields the changes of a checkpoint as (table, rows). If `rows` is None, the table is cleared.
+
+    It is called again if the transaction is retried after growing the memory map.
+    """
 
     def __call__(self) -> Iterable[tuple[str, Iterable[Row] | None]]: ...
 
 
 class CheckpointTarget(Protocol):
-    """The store that a checkpoint is committed to: `CheckpointStore`, or its twin on a simulated disk."""
+    """The interface shared by `CheckpointStore` and its replacement in simulations."""
 
     path: str
 
@@ -64,11 +67,11 @@ class CheckpointTarget(Protocol):
 
 
 def no_fault(step: str) -> None:
-    """Does nothing: no step fails."""
+    """The default `fault` callback, which injects no failure."""
 
 
 class CheckpointStore:
-    """Tables of one checkpoint. One thread at a time. Only `write` and `write_anew` change it."""
+    """Reads and atomically updates the tables of the checkpoint. Only one thread may use it at a time."""
 
     def __init__(
         self,
@@ -80,9 +83,10 @@ class CheckpointStore:
         may_lack: frozenset[str] = frozenset(),
         fault: Callable[[str], None] = no_fault,
     ) -> None:
-        """Opens or makes the file in `folder`. Raises Corrupt if it is no LMDB file, or lacks a table.
+        """Opens or creates the file in `directory`. Raises Corrupt if it is not an LMDB file.
 
-        `may_lack`: tables that older versions didn't write; when only reading, a missing one counts as empty.
+        In read-only mode, a missing table also raises Corrupt, unless it is in `optional_tables` and thus counts as
+        empty.
         """
         self.path = str(Path(folder) / "data.mdb")
         self._fault = fault
@@ -95,11 +99,10 @@ class CheckpointStore:
             self._make_durable()
 
     def _make_durable(self) -> None:
-        """Syncs the checkpoint that was found. Its bytes may be only in the page cache, if the process that wrote them
-        ended before its sync.
+        """Syncs the existing checkpoint, which may be only in the page cache if the previous process was killed.
 
-        This node will reuse slots that only an older checkpoint needs, so that one must not come back after a power
-        cut.
+        This node will reuse slots that only an older checkpoint needs, so that one must not reappear after a power
+        failure.
         """
         try:
             self._env.sync(True)
@@ -108,11 +111,11 @@ class CheckpointStore:
             raise FailStop("the checkpoint cannot be made durable", path=self.path, error=str(error)) from error
 
     def _open(self, folder: str, tables: Iterable[str], map_bytes: int, *, readonly: bool) -> None:
-        size = max(map_bytes, 2 * Path(self.path).stat().st_size if Path(self.path).exists() else 0)
+        map_size = max(map_bytes, 2 * Path(self.path).stat().st_size if Path(self.path).exists() else 0)
         try:
             self._env = lmdb.open(
                 folder,
-                map_size=size,
+                map_size=map_size,
                 max_dbs=TABLES_MAX,
                 readonly=readonly,
                 create=not readonly,
@@ -131,7 +134,6 @@ class CheckpointStore:
             raise Corrupt(self.path, 0, "an LMDB file", str(error)) from error
 
     def _has(self, table: str) -> bool:
-        """Whether the file has the table."""
         with self._env.begin() as txn:
             return txn.get(table.encode()) is not None
 
@@ -150,7 +152,7 @@ class CheckpointStore:
         return int(self._env.info()["last_pgno"] + 1) * self._page_bytes
 
     def write(self, writer: Writer) -> None:
-        """Commits all that `writer` yields as (table, rows), durably, or nothing. Raises NoRoom or FailStop."""
+        """Commits the changes from `writer` atomically and durably. Raises NoRoom or FailStop."""
         while True:
             try:
                 with _Transaction(self._env) as txn:
@@ -172,38 +174,38 @@ class CheckpointStore:
                 return
 
     def _fill(self, txn: Any, table: str, rows: Iterable[Row] | None) -> tuple[int, int]:
-        """Puts the rows. Returns upper bounds of the bytes of new pages, and of the old pages that they touch."""
+        """Writes rows to a table. Returns upper bounds for the new bytes and the number of existing pages touched."""
         handle = self._tables[table]
-        nbytes, count = TREE_PAGES * self._page_bytes, 0
+        new_bytes, touched_pages = TREE_PAGES * self._page_bytes, 0
         if rows is None:
             txn.drop(handle, delete=False)
-            return nbytes, count
+            return new_bytes, touched_pages
         for key, value in rows:
-            nbytes += ROW_BYTES
-            count += 1
+            new_bytes += ROW_BYTES
+            touched_pages += 1
             if value is None:
                 txn.delete(key, db=handle)
             else:
                 txn.put(key, value, db=handle)
-                nbytes += 2 * len(value)
-        return nbytes, count
+                new_bytes += 2 * len(value)
+        return new_bytes, touched_pages
 
     def _reserve(self, nbytes: int) -> None:
         """Allocates the space that the commit may need, because LMDB reports a full disk as EIO, like a broken one."""
         fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            before = os.fstat(fd).st_size
+            original_size = os.fstat(fd).st_size
             try:
                 extend(fd, self.used_bytes + nbytes)
             except OSError:
-                os.ftruncate(fd, before)
+                os.ftruncate(fd, original_size)
                 raise
         finally:
             os.close(fd)
 
     @contextmanager
     def _reading(self, table: str) -> Iterator[Any]:
-        """Opens a transaction for reading. Raises Corrupt if LMDB finds its pages damaged."""
+        """Opens a read transaction, and converts LMDB's errors to Corrupt."""
         try:
             with self._env.begin() as txn:
                 yield txn
@@ -212,54 +214,55 @@ class CheckpointStore:
 
     def get(self, table: str, key: bytes) -> bytes | None:
         with self._reading(table) as txn:
-            found = txn.get(key, db=self._tables[table])
-        return bytes(found) if found is not None else None
+            value = txn.get(key, db=self._tables[table])
+        return bytes(value) if value is not None else None
 
     def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]:
-        """Yields all rows of a table in the order of their keys. Raises Corrupt if LMDB finds its pages damaged."""
+        """Yields all rows of a table in key order. Raises Corrupt if LMDB cannot read them."""
         if table not in self._tables and table in self._may_lack:
             return
         with self._reading(table) as txn:
             yield from txn.cursor(db=self._tables[table])
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
-        """Returns rows with keys above `key` (None: from the first), about `bytes_max`, but at least one. Raises
-        Corrupt."""
-        found: list[tuple[bytes, bytes]] = []
+        """Returns the rows after `key`, or from the start if it is None, until they reach `bytes_max`. Raises
+        Corrupt.
+        """
+        rows: list[tuple[bytes, bytes]] = []
         nbytes = 0
         with self._reading(table) as txn:
             cursor = txn.cursor(db=self._tables[table])
-            more = cursor.first() if key is None else cursor.set_range(key + b"\0")
-            while more and nbytes < bytes_max:
+            has_row = cursor.first() if key is None else cursor.set_range(key + b"\0")
+            while has_row and nbytes < bytes_max:
                 row = bytes(cursor.key()), bytes(cursor.value())
-                found.append(row)
+                rows.append(row)
                 nbytes += len(row[0]) + len(row[1])
-                more = cursor.next()
-        return found
+                has_row = cursor.next()
+        return rows
 
     def write_anew(self, writer: Writer) -> None:
-        """Writes a new file with everything that `writer` yields, and replaces the old one, of which nothing is read.
+        """Writes the rows from `writer` to a new file, which atomically replaces the old one.
 
-        A crash leaves the old file or the new one. Raises NoRoom or FailStop.
+        No rows are read from the old file, so it may be corrupt. Raises NoRoom or FailStop.
         """
         folder = os.path.dirname(self.path)
-        beside = folder + ".new"
-        shutil.rmtree(beside, ignore_errors=True)
+        temp_directory = folder + ".new"
+        shutil.rmtree(temp_directory, ignore_errors=True)
         tables, map_bytes = list(self._tables), self.map_bytes
-        fresh = CheckpointStore(beside, tables, map_bytes=map_bytes)
+        new_store = CheckpointStore(temp_directory, tables, map_bytes=map_bytes)
         try:
-            fresh.write(writer)
+            new_store.write(writer)
         finally:
-            fresh.close()
+            new_store.close()
         self._fault("written anew")
         try:
-            os.rename(fresh.path, self.path)
+            os.rename(new_store.path, self.path)
             RealDisk().fsync_dir(folder)
         except OSError as error:
             raise FailStop(
                 "the new checkpoint file cannot be put in place", path=self.path, error=str(error)
             ) from error
-        shutil.rmtree(beside, ignore_errors=True)
+        shutil.rmtree(temp_directory, ignore_errors=True)
         self._env.close()
         self._open(folder, tables, map_bytes, readonly=False)
 
@@ -277,17 +280,16 @@ class _Transaction:
         return self._txn
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None:
+        if error_type is None:
             self._txn.commit()
         else:
             self._txn.abort()
 
 
 class Ballast:
-    """A file that reserves disk space for emergencies. It is released if a checkpoint, which frees space, finds the
-    disk full."""
+    """A file of up to `nbytes` that reserves disk space, and shrinks to make that space available."""
 
     def __init__(self, disk: Disk, path: str, nbytes: int) -> None:
         self.path = path
@@ -308,19 +310,19 @@ class Ballast:
             file.close()
 
     def hold(self) -> bool:
-        """Reserves the space again. Returns False while the disk is too full."""
+        """Grows the file to its full size. Returns False if there is not enough disk space."""
         with self._lock:
             return self._hold()
 
     def _hold(self) -> bool:
-        held = self.held_bytes
-        if held >= self.nbytes or self.nbytes == 0:
+        reserved_bytes = self.held_bytes
+        if reserved_bytes >= self.nbytes or self.nbytes == 0:
             return True
         file = self._disk.open(self.path, create=True)
         try:
             file.fallocate(self.nbytes)
         except OSError as error:
-            file.truncate(held)
+            file.truncate(reserved_bytes)
             if not is_disk_full(error):
                 raise
             return False
@@ -329,15 +331,17 @@ class Ballast:
         return True
 
     def give(self, nbytes: int) -> bool:
-        """Frees so many bytes for an entry that has to be applied, and keeps the rest for the checkpoint. Returns
-        False, with nothing changed, if the file is smaller."""
+        """Frees `nbytes` for an accepted entry, and keeps the rest for the checkpoint.
+
+        Returns False, without freeing anything, if less than `nbytes` is reserved.
+        """
         with self._lock:
-            held = self.held_bytes
-            if held < nbytes:
+            reserved_bytes = self.held_bytes
+            if reserved_bytes < nbytes:
                 return False
             file = self._disk.open(self.path)
             try:
-                file.truncate(held - nbytes)
+                file.truncate(reserved_bytes - nbytes)
             finally:
                 file.close()
         return True
@@ -364,8 +368,7 @@ UNREADABLE: Final = 3
 
 
 def probe_checkpoint(folder: str) -> None:
-    """Reads `data.mdb` in `folder` in a child process. Raises Corrupt if that fails or kills the child. Blocks;
-    forks."""
+    """Reads `data.mdb` in a forked child process and waits for it. Raises Corrupt if the child fails or is killed."""
     path = Path(folder) / "data.mdb"
     if not path.exists() or path.stat().st_size == 0:
         return
@@ -377,23 +380,25 @@ def probe_checkpoint(folder: str) -> None:
         _read_all(folder, path.stat().st_size, write_fd)
     os.close(write_fd)
     with os.fdopen(read_fd, "rb") as pipe:
-        said = pipe.read(TEXT_BYTES_MAX).decode(errors="replace")
+        child_error = pipe.read(TEXT_BYTES_MAX).decode(errors="replace")
     _, status = os.waitpid(pid, 0)
-    code = os.waitstatus_to_exitcode(status)
-    if code != 0:
-        found = said or (f"signal {signal.Signals(-code).name} while it was read" if code < 0 else f"status {code}")
+    exit_code = os.waitstatus_to_exitcode(status)
+    if exit_code != 0:
+        found = child_error or (
+            f"signal {signal.Signals(-exit_code).name} while it was read" if exit_code < 0 else f"status {exit_code}"
+        )
         raise Corrupt(str(path), 0, "an LMDB file that can be read", found)
 
 
-def _read_all(folder: str, nbytes: int, write_fd: int) -> NoReturn:
-    """Runs in the child: exits silently, with the reason of a failure, or by a signal."""
+def _read_all(folder: str, file_bytes: int, write_fd: int) -> NoReturn:
+    """Visits every page by copying the database to /dev/null, writes any error to `write_fd`, and exits the child."""
     status = UNREADABLE
     try:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(LEAST_S + nbytes // READ_BYTES_PER_S)
+        signal.alarm(LEAST_S + file_bytes // READ_BYTES_PER_S)
         env = lmdb.open(folder, readonly=True, lock=False, create=False, max_dbs=32)
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        env.copyfd(nowhere, compact=True)
+        devnull_fd = os.open(os.devnull, os.O_WRONLY)
+        env.copyfd(devnull_fd, compact=True)
         status = 0
     except BaseException as error:
         os.write(write_fd, str(error).encode()[:TEXT_BYTES_MAX])
@@ -402,7 +407,7 @@ def _read_all(folder: str, nbytes: int, write_fd: int) -> NoReturn:
 
 
 def open_probed(folder: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
-    """Opens a CheckpointStore after `probe_checkpoint`. Raises Corrupt. The caller must have the data folder's lock."""
+    """Probes and then opens the checkpoint, or raises Corrupt. The caller must hold the data directory's lock."""
     lock = Path(folder) / "lock.mdb"
     lock.unlink(missing_ok=True)  # a killed process may have left anything in LMDB's lock file
     probe_checkpoint(folder)

@@ -1,7 +1,7 @@
-"""Checks everything that a stopped node has stored, changes nothing, and reports all damage (`lastgood verify DIR`).
+"""Verifies the data directory of a stopped node without changing it (`lastgood verify DIR`).
 
-Checks journal frames, living undo records, rows of the checkpoint, every page against its digest, every leaf against
-its pages' digests, and every known root.
+This covers journal frames, live undo records, checkpoint rows, and the digests of pages, leaves and snapshots. It
+continues after an error, so that all corruption is reported.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 @dataclass
 class VerifyReport(ScrubReport):
-    """Counts of an offline check. The node is whole if `damages` is empty; a torn tail of the journal is no damage."""
+    """The result of an offline check. The data is intact if `damages` is empty; a torn journal tail is not an error."""
 
     checkpoint_index: int = 0
     torn: TornTail | None = None
@@ -70,12 +70,13 @@ class VerifyReport(ScrubReport):
 
 
 def verify(disk: Disk, folder: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:
-    """Checks the node in `folder`, which must not run: the caller must have its lock. Calls `progress` from time to
-    time."""
+    """Verifies a stopped node, and calls `progress` periodically. The caller must hold the lock on `directory`."""
     return _Verifier(disk, Path(folder), progress).run()
 
 
 class _Verifier:
+    """Verifies the journal, the checkpoint and all data that it references, and collects the errors in `report`."""
+
     def __init__(self, disk: Disk, folder: Path, progress: Callable[[VerifyReport], None] | None) -> None:
         self.disk = disk
         self.folder = folder
@@ -87,10 +88,10 @@ class _Verifier:
 
     def run(self) -> VerifyReport:
         report = self.report
-        place = self.folder / CHECKPOINT_FOLDER
-        if (place / "data.mdb").exists():
+        checkpoint_directory = self.folder / CHECKPOINT_FOLDER
+        if (checkpoint_directory / "data.mdb").exists():
             try:
-                self._store = CheckpointStore(str(place), TABLES, readonly=True, may_lack=LATER_TABLES)
+                self._store = CheckpointStore(str(checkpoint_directory), TABLES, readonly=True, may_lack=LATER_TABLES)
                 self._checkpoint(self._store)
             except Corrupt as damage:
                 report.damages.append(damage)
@@ -121,14 +122,14 @@ class _Verifier:
         self._undo(store)
 
     def _rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
-        """Yields undamaged rows and reports damaged ones."""
+        """Yields the rows with a valid checksum, and reports the others."""
         store = self._store
         if store is None:
             return
-        for key, stored in store.rows(table):
+        for key, sealed_value in store.rows(table):
             self.report.rows += 1
             try:
-                yield key, unseal(store.path, table, key, stored)
+                yield key, unseal(store.path, table, key, sealed_value)
             except Corrupt as damage:
                 self.report.damages.append(damage)
 
@@ -158,24 +159,24 @@ class _Verifier:
         check_leaf(where, leaf)
         self._pages(leaf.page_size, leaf.slots, leaf.digests)
 
-    def _pages(self, size: int, slots: U32, digests: U8) -> None:
+    def _pages(self, page_size: int, slots: U32, digests: U8) -> None:
         """Compares every page with its digest."""
-        path = str(self.folder / HEAP_FOLDER / f"pages-{size}")
-        if size not in self._heaps:
-            self._heaps[size] = self.disk.open(path) if self.disk.exists(path) else None
-        file = self._heaps[size]
+        path = str(self.folder / HEAP_FOLDER / f"pages-{page_size}")
+        if page_size not in self._heaps:
+            self._heaps[page_size] = self.disk.open(path) if self.disk.exists(path) else None
+        file = self._heaps[page_size]
 
         def stored(first: int, count: int) -> bytes:
-            return read_or_nothing(file, count * size, first * size) if file is not None else b""
+            return read_or_nothing(file, count * page_size, first * page_size) if file is not None else b""
 
-        good = fits(stored, size, slots, digests)
+        good = fits(stored, page_size, slots, digests)
         self.report.pages += len(good)
-        self.report.page_bytes += len(good) * size
+        self.report.page_bytes += len(good) * page_size
         for at in np.flatnonzero(~good).tolist():
             slot, expected = int(slots[at]), digests[at].tobytes().hex()
             page = stored(slot, 1)
             found = f"{page_digest(page).hex()} of {len(page)} bytes"
-            self.report.damages.append(Corrupt(path, slot * size, f"page digest {expected}", found))
+            self.report.damages.append(Corrupt(path, slot * page_size, f"page digest {expected}", found))
 
     # ------------------------------------------------------------ tables and roots
 
@@ -200,42 +201,42 @@ class _Verifier:
         self.report.spaces += 1
         self._table(path, row.leaves, row.meta.page_size)
 
-    def _packed(self, path: str, stored: StoredPacked) -> None:
+    def _packed(self, path: str, space: StoredPacked) -> None:
         """Checks a packed space: its fields must be consistent, and its pages match their digests."""
-        snapshots = check_packed(stored, path)
+        snapshots = check_packed(space, path)
         self.report.spaces += 1
         self.report.snapshots += len(snapshots)
-        for meta, table in snapshots:
-            self._root(path, stored.page_size, meta, table)
-        slots = np.frombuffer(stored.slots, np.uint32)
-        digests = np.frombuffer(stored.pages, np.uint8).reshape(-1, DIGEST_BYTES)
-        self._pages(stored.page_size, slots[slots != 0], digests[slots != 0])
+        for meta, leaf_digests in snapshots:
+            self._root(path, space.page_size, meta, leaf_digests)
+        slots = np.frombuffer(space.slots, np.uint32)
+        digests = np.frombuffer(space.pages, np.uint8).reshape(-1, DIGEST_BYTES)
+        self._pages(space.page_size, slots[slots != 0], digests[slots != 0])
 
     def _snapshot(self, path: str, key: bytes, value: memoryview) -> None:
         row: SnapshotRow = decode(value, SnapshotRow, path)
         self.report.snapshots += 1
-        table = self._table(path, row.leaves, None)
+        leaf_digests = self._table(path, row.leaves, None)
         uid, _ = U64_PAIR.unpack(key)
         if row.meta.root is None:
             return
         sizes = {self._leaves[identity][0] for identity in list_ids(unpack_table(row.leaves)[1])}
-        self._root(path, sizes.pop() if sizes else self._page_size_of(uid, path), row.meta, table)
+        self._root(path, sizes.pop() if sizes else self._page_size_of(uid, path), row.meta, leaf_digests)
 
-    def _root(self, path: str, page_size: int, meta: SnapshotMeta, table: list[tuple[int, bytes]]) -> None:
-        """Compares a known root with its leaves."""
+    def _root(self, path: str, page_size: int, meta: SnapshotMeta, leaf_digests: list[tuple[int, bytes]]) -> None:
+        """Checks a snapshot's root digest, if it has been computed, against its leaves."""
         if meta.root is None:
             return
-        root = root_digest(page_size, meta.facts.size, table)
+        root = root_digest(page_size, meta.facts.size, leaf_digests)
         self.report.roots += 1
         if root != meta.root:
             raise Corrupt(path, 0, f"root {meta.root.hex()} of {meta.facts.space}", root.hex())
 
     def _page_size_of(self, uid: int, path: str) -> int:
         store, key = self._store, U64.pack(uid)
-        stored = store.get(SPACE, key) if store is not None else None
-        if store is None or stored is None:
+        sealed_value = store.get(SPACE, key) if store is not None else None
+        if store is None or sealed_value is None:
             raise Corrupt(path, 0, f"space {uid}", "no such row")
-        row: SpaceRow = decode(unseal(store.path, SPACE, key, stored), SpaceRow, path)
+        row: SpaceRow = decode(unseal(store.path, SPACE, key, sealed_value), SpaceRow, path)
         return row.meta.page_size
 
     def _retained(self, path: str, _key: bytes, value: memoryview) -> None:
@@ -274,22 +275,22 @@ HEADER_READ_BYTES = 4096
 
 
 def inspect_journal(disk: Disk, folder: str) -> VerifyReport:
-    """Checks every frame of the segments in `folder`. A missing folder counts as an empty log."""
+    """Verifies every frame of the journal in `directory`. A missing directory counts as an empty journal."""
     report = VerifyReport()
     if not disk.exists(folder):
         return report
     names = [name for name in disk.listdir(folder) if name.endswith(SUFFIX)]
-    opened: list[tuple[File, SegmentHead | None]] = [_open(disk, f"{folder}/{name}", report) for name in names]
+    segments: list[tuple[File, SegmentHead | None]] = [_open(disk, f"{folder}/{name}", report) for name in names]
     expected_id: int | None = None
-    for at, (file, head) in enumerate(opened):
-        found_id = int(names[at][: -len(SUFFIX)], 16)
-        if expected_id is not None and found_id != expected_id:
+    for position, (file, head) in enumerate(segments):
+        segment_id = int(names[position][: -len(SUFFIX)], 16)
+        if expected_id is not None and segment_id != expected_id:
             path = f"{folder}/{expected_id:016x}{SUFFIX}"
             report.damages.append(Corrupt(path, 0, "a segment", "no file"))
-        expected_id = found_id + 1
+        expected_id = segment_id + 1
         if head is not None:
-            following = opened[at + 1][1] if at + 1 < len(opened) else None
-            _read_segment(file, head, following, last=at == len(opened) - 1, report=report)
+            following = segments[position + 1][1] if position + 1 < len(segments) else None
+            _read_segment(file, head, following, last=position == len(segments) - 1, report=report)
         file.close()
     return report
 
@@ -309,7 +310,7 @@ def _open(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHea
 def _read_segment(
     file: File, head: SegmentHead, following: SegmentHead | None, *, last: bool, report: VerifyReport
 ) -> None:
-    """Reads frames up to the end. After a damaged one it continues at the next whole one."""
+    """Verifies all frames of a segment. After a corrupt frame, it continues at the next intact one."""
     scan = SegmentScan(file, head)
     while True:
         for frame in scan:
@@ -330,7 +331,7 @@ def _read_segment(
 
 
 def _named(scan: SegmentScan) -> Corrupt:
-    """Returns the damage of the frame at which the scan has stopped."""
+    """Returns the error for the frame at which the scan has stopped."""
     try:
         read_payload(scan.bytes[scan.end :], scan.path, scan.end, scan.head.salt)
     except Corrupt as damage:
@@ -339,7 +340,7 @@ def _named(scan: SegmentScan) -> Corrupt:
 
 
 def _skip(scan: SegmentScan) -> bool:
-    """Moves the scan to the next whole frame after the damage. Returns whether there is one."""
+    """Advances the scan past a corrupt frame. Returns False if no intact frame follows."""
     for offset, head in scan.heads_from(scan.end + 1):
         try:
             read_payload(scan.bytes[offset:], scan.path, offset, scan.head.salt)
