@@ -8,7 +8,7 @@ the disk, the network or a user raises an ordinary error instead. Unlike `assert
 from __future__ import annotations
 
 
-def _facts(facts: dict[str, object]) -> str:
+def _format_facts(facts: dict[str, object]) -> str:
     return ", ".join(f"{name}={value!r}" for name, value in facts.items())
 
 
@@ -19,7 +19,7 @@ class InvariantViolation(Exception):
     def __init__(self, text: str, **facts: object) -> None:
         self.text = text
         self.facts = facts
-        super().__init__(f"{text} ({_facts(facts)})" if facts else text)
+        super().__init__(f"{text} ({_format_facts(facts)})" if facts else text)
 
 
 class FailStop(Exception):
@@ -32,7 +32,7 @@ class FailStop(Exception):
     def __init__(self, reason: str, **facts: object) -> None:
         self.reason = reason
         self.facts = facts
-        super().__init__(f"{reason} ({_facts(facts)})" if facts else reason)
+        super().__init__(f"{reason} ({_format_facts(facts)})" if facts else reason)
 
 
 class Corrupt(Exception):
@@ -46,7 +46,7 @@ class Corrupt(Exception):
         super().__init__(f"{path} at offset {offset}: expected {expected}, found {found}")
 
 
-def invariant(cond: object, text: str, **facts: object) -> None:
+def invariant(condition: object, text: str, **facts: object) -> None:
     """Raises InvariantViolation unless `condition` is true. `facts` are diagnostic values for the log."""
-    if not cond:
+    if not condition:
         raise InvariantViolation(text, **facts)

@@ -23,10 +23,10 @@ FRAME_VERSION: Final = 1
 MAGIC: Final = b"LF"
 HEAD: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq synced payload_crc
 HEAD_CRC: Final = Struct(">I")
-TERMS: Final = Struct(">H")  # number of TERM rows that follow
-TERM: Final = Struct(">QQ")  # index, term
+TERM_COUNT: Final = Struct(">H")  # the number of TERM_START rows that follow
+TERM_START: Final = Struct(">QQ")  # the index of a term's first entry, and the term
 HEAD_BYTES: Final = HEAD.size + HEAD_CRC.size
-_CHECKED: Final = Struct(">4xI8xQII")  # of HEAD and HEAD_CRC: payload_bytes synced payload_crc head_crc
+_HEAD_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and head_crc
 invariant(HEAD_BYTES == 32, "docs/format.md, table frame", size=HEAD_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
@@ -49,9 +49,9 @@ class RecordKind(IntEnum):
 
     ENTRY = 1  # index u64, term u64, command
     VOTE = 2  # term u64, vote utf-8 (empty: none)
-    TRUNCATE = 3  # index u64: entries from it on are gone
-    COMPACT = 4  # base u64, oldest segment u64: entries below base may be gone, segments below oldest are
-    RESET = 5  # entries u32: the log becomes the next so many entries, or nothing happened if they are not all there
+    TRUNCATE = 3  # index u64: deletes the entries from this index on
+    COMPACT = 4  # base u64, segment id u64: a checkpoint covers entries below base, and earlier segments are deleted
+    RESET = 5  # count u32: the next `count` entries replace the log; ignored unless all of them were written
     MARK = 6  # index u64: entries up to it are committed
     UNDO = 7  # a record of the undo log
 
@@ -136,27 +136,33 @@ def read_payload(
     return head, payload
 
 
-def whole_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, memoryview]], int]:
-    """Returns `synced` and the payload of each frame in `buffer`, up to the first that is not whole and undamaged, and
-    the offset of that one. Takes a third of the time of `read_payload`."""
-    found, at, last = [], 0, len(buffer) - HEAD_BYTES
-    while at <= last:
-        nbytes, synced, payload_crc, head_crc = _CHECKED.unpack_from(buffer, at)
-        start = at + HEAD_BYTES
-        payload = buffer[start : start + nbytes]
-        if head_crc != crc32(buffer[at : start - 4], salt) or len(payload) != nbytes or payload_crc != crc32(payload):
+def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, memoryview]], int]:
+    """Decodes frames up to the first incomplete or corrupt one, three times as fast as `read_payload`.
+
+    Returns (`synced`, payload) for each intact frame, and the offset at which decoding stopped.
+    """
+    frames = []
+    offset = 0
+    last_head_offset = len(buffer) - HEAD_BYTES
+    while offset <= last_head_offset:
+        payload_bytes, synced, payload_crc, head_crc = _HEAD_CHECK_FIELDS.unpack_from(buffer, offset)
+        payload_start = offset + HEAD_BYTES
+        payload = buffer[payload_start : payload_start + payload_bytes]
+        if head_crc != crc32(buffer[offset : offset + HEAD.size], salt):
             break
-        found.append((synced, payload))
-        at = start + nbytes
-    return found, at
+        if len(payload) != payload_bytes or payload_crc != crc32(payload):
+            break
+        frames.append((synced, payload))
+        offset = payload_start + payload_bytes
+    return frames, offset
 
 
 def pack_segment_head(head: SegmentHead) -> bytes:
     """Encodes the first 4096 bytes of a segment: fixed fields, the vote, the terms, zero padding and a CRC-32."""
     vote = (head.vote or "").encode()
-    raft = head[:10]  # the numbers before the vote
-    fields = SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *raft, head.nbytes, head.owner, len(vote)) + vote
-    fields += TERMS.pack(len(head.terms)) + b"".join(TERM.pack(*row) for row in head.terms)
+    leading_fields = head[:10]  # from `purpose` to `last_term`
+    fields = SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *leading_fields, head.nbytes, head.owner, len(vote)) + vote
+    fields += TERM_COUNT.pack(len(head.terms)) + b"".join(TERM_START.pack(*row) for row in head.terms)
     invariant(len(fields) <= SEGMENT_HEADER_BYTES - 4, "vote and terms fit into the segment header", vote=head.vote)
     body = fields.ljust(SEGMENT_HEADER_BYTES - 4, b"\0")
     return body + HEAD_CRC.pack(crc32(body))
@@ -177,12 +183,13 @@ def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentH
     actual_crc = crc32(view[: SEGMENT_HEADER_BYTES - 4])
     if stored_crc != actual_crc:
         raise Corrupt(path, 0, f"header crc {stored_crc:08x}", f"{actual_crc:08x}")
-    if fields[0] != purpose:
-        raise Corrupt(path, 0, f"a segment of purpose {purpose.name}", fields[0])
-    at = SEGMENT.size + vote_bytes
-    vote = bytes(view[SEGMENT.size : at]).decode()
-    (count,) = TERMS.unpack_from(view, at)  # 0 in those of releases before 0.4
-    terms = tuple(TERM.iter_unpack(view[at + TERMS.size : at + TERMS.size + count * TERM.size]))
-    purpose_found, flags, segment_id, salt, first_seq, oldest, term, base, last_index, last_term = fields
-    numbers = (purpose_found, flags, segment_id, salt, first_seq, oldest, term, base, last_index, last_term)
-    return SegmentHead(*numbers, vote or None, nbytes, owner, terms)
+    actual_purpose, flags, segment_id, salt, first_seq, oldest_id, term, base, last_index, last_term = fields
+    if actual_purpose != purpose:
+        raise Corrupt(path, 0, f"a segment of purpose {purpose.name}", actual_purpose)
+    vote_end = SEGMENT.size + vote_bytes
+    vote = bytes(view[SEGMENT.size : vote_end]).decode()
+    (term_count,) = TERM_COUNT.unpack_from(view, vote_end)  # 0 in segments written before release 0.4
+    terms_start = vote_end + TERM_COUNT.size
+    terms = tuple(TERM_START.iter_unpack(view[terms_start : terms_start + term_count * TERM_START.size]))
+    leading_fields = (actual_purpose, flags, segment_id, salt, first_seq, oldest_id, term, base, last_index, last_term)
+    return SegmentHead(*leading_fields, vote or None, nbytes, owner, terms)

@@ -38,31 +38,33 @@ ZERO_STEP_BYTES: Final = 1 << 20
 ZEROS: Final = memoryview(bytes(ZERO_STEP_BYTES))  # takes no memory as long as it is only read
 
 
-class SegmentFolder:
+class SegmentDirectory:
     """Manages the segment files of one log. It is not thread-safe."""
 
-    def __init__(self, disk: Disk, folder: str, purpose: Purpose, segment_bytes: int, owner: bytes = NO_OWNER) -> None:
+    def __init__(
+        self, disk: Disk, directory: str, purpose: Purpose, segment_bytes: int, owner: bytes = NO_OWNER
+    ) -> None:
         """`owner` is the incarnation of the data directory. It is stored in each header and checked by `open`."""
         self.disk = disk
-        self.folder = folder
+        self.directory = directory
         self.purpose = purpose
         self.segment_bytes = segment_bytes
         self.owner = owner
-        # Frees that many bytes of a full disk. Returns False if it can't.
+        # Called when the disk is full. Returns whether it could free the given number of bytes.
         self.free_disk: Callable[[int], bool] = lambda nbytes: False
-        self.spare_ready = False  # the next segment has disk space
+        self.spare_ready = False  # whether disk space is allocated for the next segment
         self._spare: File | None = None
         self._spare_recycled = False
-        self._spare_found = True  # a file `spare` would be one of an earlier process
-        self._spare_zeroed = 0  # bytes of a new spare that are written with zeros
-        disk.makedirs(folder)
+        self._spare_may_be_stale = True  # if a spare file exists, an earlier process has left it
+        self._spare_zeroed_bytes = 0
+        disk.makedirs(directory)
 
     def path(self, segment_id: int) -> str:
-        return f"{self.folder}/{segment_id:016x}{SUFFIX}"
+        return f"{self.directory}/{segment_id:016x}{SUFFIX}"
 
     def ids(self) -> list[int]:
         """Returns the ids of the segment files in ascending order."""
-        names = [name for name in self.disk.listdir(self.folder) if name.endswith(SUFFIX)]
+        names = [name for name in self.disk.listdir(self.directory) if name.endswith(SUFFIX)]
         return sorted(int(name[: -len(SUFFIX)], 16) for name in names)
 
     def open(self, segment_id: int) -> tuple[File, SegmentHead]:
@@ -77,10 +79,10 @@ class SegmentFolder:
             raise Corrupt(path, 0, f"segment {segment_id}", f"segment {head.segment_id}")
         require_owner(path, head, self.owner)
         if self.purpose is Purpose.JOURNAL:
-            require_whole(file, head)
+            require_full_length(file, head)
         return file, head
 
-    def create(self, head: SegmentHead, nbytes: int, *, durable: bool = True, least: int | None = None) -> File:
+    def create(self, head: SegmentHead, nbytes: int, *, durable: bool = True, bytes_min: int | None = None) -> File:
         """Creates a segment of at least `nbytes`, or of `bytes_min` if the disk is full. Raises OSError (ENOSPC).
 
         Unless `durable` is set, the caller must sync the file and the directory before anything refers to the segment.
@@ -91,18 +93,19 @@ class SegmentFolder:
         except OSError as error:
             if not is_disk_full(error):
                 raise
-            spare = self._allocate_relieved(preferred_bytes if least is None else least)
+            spare = self._allocate_on_full_disk(preferred_bytes if bytes_min is None else bytes_min)
         flags = head.flags | (RECYCLED if self._spare_recycled else 0)
         final_head = head._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
         spare.pwrite(pack_segment_head(final_head), 0)
         path = self.path(head.segment_id)
         if durable:
             spare.fdatasync()
-        self.disk.rename(f"{self.folder}/{SPARE}", path)
+        self.disk.rename(f"{self.directory}/{SPARE}", path)
         if durable:
-            self.sync_names()
+            self.sync_directory()
         spare.path = path
-        self._spare, self.spare_ready = None, False
+        self._spare = None
+        self.spare_ready = False
         return spare
 
     def _allocate(self, nbytes: int) -> File:
@@ -111,7 +114,7 @@ class SegmentFolder:
         self._spare.fallocate(nbytes)
         return self._spare
 
-    def _allocate_relieved(self, nbytes: int) -> File:
+    def _allocate_on_full_disk(self, nbytes: int) -> File:
         """Allocates `nbytes` from the remaining disk space, and calls `free_disk` if that is not enough.
 
         There was enough space when the entries were accepted, but other programs may have used it since.
@@ -123,29 +126,29 @@ class SegmentFolder:
                 raise
         return self._allocate(nbytes)
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         """Makes the creation and deletion of segments durable."""
-        self.disk.fsync_dir(self.folder)
+        self.disk.fsync_dir(self.directory)
 
     def drop(self, segment_id: int, *, durable: bool = True) -> None:
         """Drops a segment: its file becomes the spare or is removed. Durable on return, unless `durable` is false."""
         path = self.path(segment_id)
-        spare_path = f"{self.folder}/{SPARE}"
+        spare_path = f"{self.directory}/{SPARE}"
         if self._spare is None and not self.disk.exists(spare_path):
             # In the journal the rename must be durable before a new header is written. Otherwise a power cut could
             # leave the new header under the old name: tests/unit/wal/test_journal_power.py. In the undo log a dropped
             # segment may reappear with any content.
             self.disk.rename(path, spare_path)
-            self._spare_found = False
+            self._spare_may_be_stale = False
         else:
             self.disk.unlink(path)
         if durable:
-            self.sync_names()
+            self.sync_directory()
 
     @property
-    def spare_done(self) -> bool:
+    def is_spare_prepared(self) -> bool:
         """True if `prepare_spare` has nothing left to do."""
-        return self.spare_ready and (self._spare_recycled or self._spare_zeroed >= self.segment_bytes)
+        return self.spare_ready and (self._spare_recycled or self._spare_zeroed_bytes >= self.segment_bytes)
 
     def prepare_spare(self, step_bytes: int = ZERO_STEP_BYTES) -> None:
         """Allocates the spare file and, unless it is recycled, fills its next `step_bytes` with zeros.
@@ -158,20 +161,20 @@ class SegmentFolder:
             if not is_disk_full(error):
                 raise
             return
-        if not self._spare_recycled and self._spare_zeroed < self.segment_bytes:
-            stop = min(self._spare_zeroed + step_bytes, self.segment_bytes)
-            write_zeros(spare, self._spare_zeroed, stop)
-            self._spare_zeroed = stop
+        if not self._spare_recycled and self._spare_zeroed_bytes < self.segment_bytes:
+            stop = min(self._spare_zeroed_bytes + step_bytes, self.segment_bytes)
+            write_zeros(spare, self._spare_zeroed_bytes, stop)
+            self._spare_zeroed_bytes = stop
 
     def _open_spare(self, nbytes: int) -> File:
-        path = f"{self.folder}/{SPARE}"
+        path = f"{self.directory}/{SPARE}"
         recycled = self.disk.exists(path)
-        if recycled and self._spare_found:
-            # The earlier process may have died of a failed fdatasync. Then the page cache has bytes that the disk
-            # lacks.
+        if recycled and self._spare_may_be_stale:
+            # The earlier process may have stopped after a failed fdatasync, in which case the page cache contains
+            # bytes that are not on the disk.
             self.disk.unlink(path)
             recycled = False
-        self._spare_found = False
+        self._spare_may_be_stale = False
         spare = self.disk.open(path, create=True)
         try:
             if spare.size() > self.segment_bytes:
@@ -183,14 +186,17 @@ class SegmentFolder:
                 with suppress(OSError):
                     self.disk.unlink(path)
             raise
-        self._spare, self._spare_recycled, self._spare_zeroed = spare, recycled, 0
+        self._spare = spare
+        self._spare_recycled = recycled
+        self._spare_zeroed_bytes = 0
         self.spare_ready = spare.size() >= self.segment_bytes
         return spare
 
     def close(self) -> None:
         if self._spare is not None:
             self._spare.close()
-            self._spare, self.spare_ready = None, False
+            self._spare = None
+            self.spare_ready = False
 
 
 def require_owner(path: str, head: SegmentHead, owner: bytes) -> None:
@@ -199,13 +205,13 @@ def require_owner(path: str, head: SegmentHead, owner: bytes) -> None:
         raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {head.owner.hex()}")
 
 
-def require_whole(file: File, head: SegmentHead) -> None:
+def require_full_length(file: File, head: SegmentHead) -> None:
     """Raises Corrupt if a journal segment has shrunk, because the missing end may have held acknowledged records."""
     if file.size() < head.nbytes:
         raise Corrupt(file.path, file.size(), f"a file of {head.nbytes} bytes", f"its end at {file.size()}")
 
 
-class FrameAt(NamedTuple):
+class ScannedFrame(NamedTuple):
     """An intact frame, with its offset in the segment and its verified payload."""
 
     offset: int
@@ -235,8 +241,9 @@ class SegmentScan:
         self.end = SEGMENT_HEADER_BYTES
         self.next_seq = head.first_seq
 
-    def __iter__(self) -> Iterator[FrameAt]:
-        raw, salt = self.bytes, self.head.salt
+    def __iter__(self) -> Iterator[ScannedFrame]:
+        raw = self.bytes
+        salt = self.head.salt
         while True:
             offset = self.end
             head = unpack_head(raw, offset, salt)
@@ -247,27 +254,29 @@ class SegmentScan:
                 return
             self.end = offset + HEAD_BYTES + head.payload_bytes
             self.next_seq += 1
-            yield FrameAt(offset, head, payload)
+            yield ScannedFrame(offset, head, payload)
 
-    def check_end(self, cut: int | None = None, cut_seq: int | None = None) -> TornTail | None:
-        """Returns None for a clean end, a TornTail for bytes that may be cut off. Raises Corrupt if durable frames are
-        damaged.
+    def check_end(self, cut_offset: int | None = None, cut_seq: int | None = None) -> TornTail | None:
+        """Returns the torn tail, or None if the segment ends cleanly. Raises Corrupt if a durable frame is invalid.
 
-        Damage is proved only by a later frame that names the missing one as durable. Later frames alone prove nothing:
-        of one unsynced write the disk may keep later bytes and lose earlier ones.
-        `cut` and `cut_seq` name an earlier place where the log must end (a reset that is not complete).
+        An invalid frame counts as corrupt only if a later frame records it as durable. The mere existence of later
+        frames proves nothing, because a disk may persist the end of an unsynced write and lose its start.
+
+        `cut_offset` and `cut_seq` identify the first frame of an incomplete reset. The torn tail then starts there.
         """
-        later = list(self.heads_from(self.end))
-        for offset, head in later:
+        later_heads = list(self.heads_from(self.end))
+        for offset, head in later_heads:
             if head.synced >= self.next_seq:
                 expected = f"frame {self.next_seq} (durable, says the frame {head.seq} at {offset})"
                 raise Corrupt(self.path, self.end, expected, bytes(self.bytes[self.end : self.end + HEAD_BYTES]).hex())
-        start = self.end if cut is None else cut
+        start = self.end if cut_offset is None else cut_offset
         if cut_seq is not None:
             invariant(cut_seq < self.next_seq, "a cut lies before the end", cut_seq=cut_seq, next_seq=self.next_seq)
-        new_file = not self.head.flags & RECYCLED  # which has only zeros after its last frame
-        if cut is None and not later and not (new_file and bytes(self.bytes[start:]).strip(b"\0")):
-            return None
+        if cut_offset is None and not later_heads:
+            # A recycled file may have any bytes after its last frame, whereas a new file has only zeros.
+            ends_cleanly = self.head.flags & RECYCLED or not bytes(self.bytes[start:]).strip(b"\0")
+            if ends_cleanly:
+                return None
         return TornTail(self.path, start, len(self.bytes) - start)
 
     def heads_from(self, start: int) -> Iterator[tuple[int, LogFrameHead]]:
@@ -292,53 +301,51 @@ def write_zeros(file: File, start: int, stop: int) -> None:
         file.pwrite(ZEROS[: stop - offset], offset)
 
 
-# ------------------------------------------------------------------
-# Reads the frames of one closed segment a piece at a time, so that a log can be checked while it is in use.
-
-PIECE_BYTES: Final = 1 << 20
+VERIFY_STEP_BYTES: Final = 1 << 20
 
 
 @dataclass
-class SegmentPieces:
-    """Checks a closed segment piece by piece. Any thread, one at a time."""
+class SegmentVerifier:
+    """Verifies a closed segment in small steps while its log is in use. Only one thread may use it at a time."""
 
     file: File
     purpose: Purpose
-    end: int  # offset after the last frame
+    end: int  # the offset after the last frame
     salt: int = 0
-    at: int = 0  # offset of the next piece
+    next_offset: int = 0
     next_seq: int = 0
-    frames: int = 0  # checked so far
+    frames_verified: int = 0
 
     @property
-    def done(self) -> bool:
-        return self.at >= self.end
+    def is_done(self) -> bool:
+        return self.next_offset >= self.end
 
-    def read(self) -> int:
-        """Checks the next piece and returns its length in bytes. Raises Corrupt, which names the damage, and
-        OSError."""
-        if self.at == 0:
-            head = unpack_segment_head(self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose)
-            self.salt, self.next_seq, self.at = head.salt, head.first_seq, SEGMENT_HEADER_BYTES
+    def verify_next(self) -> int:
+        """Verifies the header or the next frames, and returns their size in bytes. Raises Corrupt or OSError."""
+        if self.next_offset == 0:
+            segment_head = unpack_segment_head(self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose)
+            self.salt = segment_head.salt
+            self.next_seq = segment_head.first_seq
+            self.next_offset = SEGMENT_HEADER_BYTES
             return SEGMENT_HEADER_BYTES
-        start = self.at
-        raw = self.file.pread(min(PIECE_BYTES, self.end - start), start)
-        first = unpack_head(raw, 0, self.salt)
-        if first is not None and HEAD_BYTES + first.payload_bytes > len(raw):  # longer than a piece
-            raw = self.file.pread(min(HEAD_BYTES + first.payload_bytes, self.end - start), start)
+        start = self.next_offset
+        raw = self.file.pread(min(VERIFY_STEP_BYTES, self.end - start), start)
+        first_head = unpack_head(raw, 0, self.salt)
+        if first_head is not None and HEAD_BYTES + first_head.payload_bytes > len(raw):  # larger than one step
+            raw = self.file.pread(min(HEAD_BYTES + first_head.payload_bytes, self.end - start), start)
         offset = 0
         while offset < len(raw):
-            known = unpack_head(raw, offset, self.salt)
-            size = HEAD_BYTES + known.payload_bytes if known is not None else HEAD_BYTES
-            if offset + size > len(raw) and offset:
-                break  # the rest of it is in the next piece
-            found, _ = read_payload(raw, self.file.path, start + offset, self.salt, offset)
-            if found.seq != self.next_seq:
-                raise Corrupt(self.file.path, start + offset, f"frame {self.next_seq}", f"frame {found.seq}")
+            head = unpack_head(raw, offset, self.salt)
+            frame_bytes = HEAD_BYTES + head.payload_bytes if head is not None else HEAD_BYTES
+            if offset + frame_bytes > len(raw) and offset:
+                break  # the next step reads this frame completely
+            head, _ = read_payload(raw, self.file.path, start + offset, self.salt, offset)
+            if head.seq != self.next_seq:
+                raise Corrupt(self.file.path, start + offset, f"frame {self.next_seq}", f"frame {head.seq}")
             self.next_seq += 1
-            self.frames += 1
-            offset += size
+            self.frames_verified += 1
+            offset += frame_bytes
         if offset == 0:
             raise Corrupt(self.file.path, start, f"frame {self.next_seq}", "the end of the file")
-        self.at = start + offset
+        self.next_offset = start + offset
         return offset

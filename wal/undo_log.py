@@ -39,14 +39,14 @@ from lastgood_server.wal.frame import (
     read_payload,
     unpack_head,
     unpack_segment_head,
-    whole_frames,
+    read_intact_frames,
 )
-from lastgood_server.wal.segments import SegmentFolder, SegmentScan, require_owner
+from lastgood_server.wal.segments import SegmentDirectory, SegmentScan, require_owner
 
 OFFSET_BITS: Final = 32  # position = segment id << 32 | offset of the frame in the segment
 OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
-READ_AHEAD_BYTES: Final = 4096  # first read of a record, whose length is not known yet
-SHORT_BYTES: Final = 256 << 10  # of a segment on a full disk
+READ_AHEAD_BYTES: Final = 4096  # the size of the first read of a record, whose length is not yet known
+FULL_DISK_SEGMENT_BYTES: Final = 256 << 10  # the reduced size of a segment that is created on a full disk
 
 
 @dataclass(frozen=True)
@@ -58,12 +58,15 @@ class UndoConfig:
 
 
 class Content(IntEnum):
-    """Tells followers what a record holds. Stored as the frame's `synced`, which older releases ignore here."""
+    """The type of a record, for sequential readers.
 
-    COPY = 0  # of an earlier record or of another node's; also all that older releases wrote
-    CHANGES = 1  # undo records that apply has just made, or their last piece
-    PIECE = 2  # of such undo records; the next record goes on with them
-    IMAGES = 3  # bytes that such undo records retain by reference
+    It is stored in the frame's `synced` field, which older releases ignore in the undo log.
+    """
+
+    COPY = 0  # a copy of an earlier record or of another node's record; older releases wrote only this value
+    CHANGES = 1  # new undo records from apply, or their last fragment
+    PIECE = 2  # a fragment of new undo records, which the next record continues
+    IMAGES = 3  # before-images that new undo records retain by reference
 
 
 class _Segment:
@@ -71,7 +74,7 @@ class _Segment:
 
     def __init__(self, segment_id: int, salt: int | None, file: File, capacity: int, end: int) -> None:
         self.segment_id = segment_id
-        self.salt = salt  # None: the header is damaged
+        self.salt = salt  # None if the header is corrupt
         self.file = file
         self.capacity = capacity
         self.end = end
@@ -84,7 +87,7 @@ class UndoMark:
 
     tail: int
     files: tuple[File, ...]
-    names_changed: bool  # segments were created or dropped
+    directory_changed: bool  # segments were created or dropped
 
 
 @dataclass(frozen=True, eq=False)
@@ -110,50 +113,51 @@ class Extent(NamedTuple):
     stop: int
 
     def read(self, bytes_max: int) -> tuple[list[tuple[int, memoryview]], Extent | None]:
-        """Reads about so many bytes. Returns content and bytes of each record, and the rest of the extent, if there is
-        one. Any thread.
+        """Reads about `bytes_max`, on any thread. Returns (type, payload) per record, and the remaining extent or None.
 
-        The records end before the first bad frame. The rest then begins there, and reading it raises Corrupt. That is
-        no damage in a segment of an earlier run, whose end is not known.
+        Reading stops before the first invalid frame, and reading the remaining extent then raises Corrupt. This is
+        expected in a segment from before the last restart, because its end is not known.
         """
-        offset, salt = self.position & OFFSET_MASK, self.salt
+        offset = self.position & OFFSET_MASK
         raw = read_or_nothing(self.file, min(bytes_max, self.stop - offset), offset)
-        first = unpack_head(raw, 0, salt)
-        if first is not None and HEAD_BYTES + first.payload_bytes > len(raw):
-            raw = read_or_nothing(self.file, min(HEAD_BYTES + first.payload_bytes, self.stop - offset), offset)
-        found, at = whole_frames(memoryview(raw), salt)
-        if not found:
+        first_head = unpack_head(raw, 0, self.salt)
+        if first_head is not None and HEAD_BYTES + first_head.payload_bytes > len(raw):
+            raw = read_or_nothing(self.file, min(HEAD_BYTES + first_head.payload_bytes, self.stop - offset), offset)
+        records, bytes_read = read_intact_frames(memoryview(raw), self.salt)
+        if not records:
             raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:HEAD_BYTES]).hex())
-        return found, self._replace(position=self.position + at) if offset + at < self.stop else None
+        if offset + bytes_read < self.stop:
+            return records, self._replace(position=self.position + bytes_read)
+        return records, None
 
 
 class UndoLog:
     """Stores the before-images of one node. All methods except `sync` must be called on the event loop."""
 
-    def __init__(self, folder: SegmentFolder, config: UndoConfig) -> None:
+    def __init__(self, directory: SegmentDirectory, config: UndoConfig) -> None:
         """Makes an empty log. Use `open` instead."""
         self._holds: WeakSet[UndoHold] = WeakSet()
-        self._followers: WeakSet[UndoFollower] = WeakSet()
-        self.durable_tail = 0  # of the newest durable checkpoint: after a crash, positions from here on are used again
+        self._cursors: WeakSet[UndoFollower] = WeakSet()
+        self.durable_tail = 0  # the tail at the newest durable checkpoint; later positions are reused after a crash
         self.config = config
-        self.failed: str | None = None
-        self._folder = folder
-        self._segments: dict[int, _Segment] = {}  # ascending
-        self._active: _Segment | None = None  # the last one, once something was appended in this run
+        self.failure: str | None = None  # the I/O error that has made the log unusable
+        self._directory = directory
+        self._segments: dict[int, _Segment] = {}  # by id, in ascending order
+        self._active: _Segment | None = None  # None until the first append after opening
         self._seq = 0
-        self._salt = 0  # of the active segment
-        self._parts: list[Buffer] = []  # not yet written, from offset _written of the active segment
-        self._written = 0
-        self._unsynced: dict[int, File] = {}
-        self._names_changed = False
+        self._salt = 0  # the active segment's salt
+        self._pending_buffers: list[Buffer] = []  # to be written at `_flushed_offset` in the active segment
+        self._flushed_offset = 0
+        self._unsynced_files: dict[int, File] = {}
+        self._directory_changed = False
 
     @classmethod
-    def open(cls, disk: Disk, folder: str, config: UndoConfig, owner: bytes = NO_OWNER) -> UndoLog:
+    def open(cls, disk: Disk, directory: str, config: UndoConfig, owner: bytes = NO_OWNER) -> UndoLog:
         """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`."""
-        log = cls(SegmentFolder(disk, folder, Purpose.UNDO, config.segment_bytes, owner), config)
-        for segment_id in log._folder.ids():
-            file = disk.open(log._folder.path(segment_id))
-            head = _head_of(file, segment_id, owner)
+        log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, owner), config)
+        for segment_id in log._directory.ids():
+            file = disk.open(log._directory.path(segment_id))
+            head = _read_segment_head(file, segment_id, owner)
             size = file.size()
             log._segments[segment_id] = _Segment(segment_id, head.salt if head else None, file, size, size)
             log._seq = max(log._seq, head.first_seq if head else 0)
@@ -173,20 +177,22 @@ class UndoLog:
         nbytes = HEAD_BYTES + len(record)
         active = self._active
         if active is None or active.end + nbytes > active.capacity:
-            active = self._next_segment(nbytes)
+            active = self._start_segment(nbytes)
         self._seq += 1
-        self._parts.append(pack_head(RecordKind.UNDO, len(record), self._seq, content, crc32(record), self._salt))
-        self._parts.append(record)
+        self._pending_buffers.append(
+            pack_head(RecordKind.UNDO, len(record), self._seq, content, crc32(record), self._salt)
+        )
+        self._pending_buffers.append(record)
         position = active.segment_id << OFFSET_BITS | active.end
         active.end += nbytes
         active.live_bytes += nbytes
-        if active.end - self._written > self.config.buffer_bytes:
+        if active.end - self._flushed_offset > self.config.buffer_bytes:
             self.flush()
         return position
 
     def on_disk_full(self, free_disk: Callable[[int], bool]) -> None:
         """Sets the function that frees disk space if the disk is full while an entry is applied."""
-        self._folder.free_disk = free_disk
+        self._directory.free_disk = free_disk
 
     def make_room(self, nbytes: int) -> bool:
         """Allocates the next segment if necessary, and returns whether `nbytes` (including headers) will fit.
@@ -199,63 +205,77 @@ class UndoLog:
         try:
             self.prepare_spare()
         except OSError as error:
-            self.failed = str(error)
+            self.failure = str(error)
             raise FailStop("the undo log cannot grow", error=str(error)) from error
-        return self._folder.spare_ready and nbytes <= self.config.segment_bytes - SEGMENT_HEADER_BYTES
+        return self._directory.spare_ready and nbytes <= self.config.segment_bytes - SEGMENT_HEADER_BYTES
 
     @property
     def path(self) -> str:
         """The path of the log's directory."""
-        return self._folder.folder
+        return self._directory.directory
 
     def holds(self, path: str) -> bool:
         """Returns whether the file `path` is in the log's directory."""
-        return path.startswith(f"{self._folder.folder}/")
+        return path.startswith(f"{self._directory.directory}/")
 
     def room_bytes(self) -> int:
         """Returns how many bytes, including frame headers, can be appended without allocating disk space."""
         active = self._active
         active_free_bytes = active.capacity - active.end if active is not None else 0
         return active_free_bytes + (
-            self._folder.segment_bytes - SEGMENT_HEADER_BYTES if self._folder.spare_ready else 0
+            self._directory.segment_bytes - SEGMENT_HEADER_BYTES if self._directory.spare_ready else 0
         )
 
     def flush(self) -> None:
         """Writes the buffered records to the page cache. Raises FailStop if the write fails."""
         active = self._active
-        if active is None or not self._parts:
+        if active is None or not self._pending_buffers:
             return
-        if self.failed is not None:  # a reader's flush has lost records, and these would take their place
-            raise FailStop("the undo log has failed before", first=self.failed)
-        parts, self._parts = self._parts, []
+        if self.failure is not None:
+            # A flush on behalf of a reader may have lost records. These ones would be written at their positions.
+            raise FailStop("the undo log has failed before", first=self.failure)
+        buffers = self._pending_buffers
+        self._pending_buffers = []
         try:
-            active.file.pwrite(b"".join(parts), self._written)
+            active.file.pwrite(b"".join(buffers), self._flushed_offset)
         except OSError as error:
-            self.failed = str(error)
+            self.failure = str(error)
             raise FailStop("the undo log cannot be written", error=str(error)) from error
-        self._written = active.end
-        self._unsynced[active.segment_id] = active.file
+        self._flushed_offset = active.end
+        self._unsynced_files[active.segment_id] = active.file
 
-    def _next_segment(self, nbytes: int) -> _Segment:
+    def _start_segment(self, nbytes: int) -> _Segment:
         self.flush()
         segment_id = max(self._segments, default=0) + 1
-        least = SEGMENT_HEADER_BYTES + nbytes
-        capacity = max(self.config.segment_bytes, least)
-        reduced_capacity = max(least, min(SHORT_BYTES, self.config.segment_bytes))
+        bytes_min = SEGMENT_HEADER_BYTES + nbytes
+        capacity = max(self.config.segment_bytes, bytes_min)
+        reduced_capacity = max(bytes_min, min(FULL_DISK_SEGMENT_BYTES, self.config.segment_bytes))
         invariant(capacity <= OFFSET_MASK, "an offset has 32 bits", capacity=capacity)
-        salt = int.from_bytes(self._folder.disk.entropy(4), "big")
-        head = SegmentHead(Purpose.UNDO, 0, segment_id, salt, self._seq + 1, 0, 0, 0, 0, 0, None)
+        salt = int.from_bytes(self._directory.disk.entropy(4), "big")
+        head = SegmentHead(
+            purpose=Purpose.UNDO,
+            flags=0,
+            segment_id=segment_id,
+            salt=salt,
+            first_seq=self._seq + 1,
+            oldest_segment=0,
+            term=0,
+            base=0,
+            last_index=0,
+            last_term=0,
+            vote=None,
+        )
         try:
-            file = self._folder.create(head, capacity, durable=False, least=reduced_capacity)
+            file = self._directory.create(head, capacity, durable=False, bytes_min=reduced_capacity)
         except OSError as error:
-            self.failed = str(error)
+            self.failure = str(error)
             raise FailStop("the undo log cannot grow", error=str(error), nbytes=reduced_capacity) from error
         active = _Segment(segment_id, salt, file, file.size(), SEGMENT_HEADER_BYTES)
         self._segments[segment_id] = self._active = active
         self._salt = salt
-        self._unsynced[segment_id] = file
-        self._names_changed = True
-        self._written = active.end
+        self._unsynced_files[segment_id] = file
+        self._directory_changed = True
+        self._flushed_offset = active.end
         return active
 
     # ------------------------------------------------------------------ durability
@@ -263,41 +283,43 @@ class UndoLog:
     def mark(self) -> UndoMark:
         """Flushes the buffer, and returns the work that `sync` must do to make all records so far durable."""
         self.flush()
-        files = tuple(self._unsynced.values())
-        names, self._names_changed = self._names_changed, False
-        self._unsynced = {}
-        return UndoMark(self.tail, files, names)
+        files = tuple(self._unsynced_files.values())
+        directory_changed = self._directory_changed
+        self._directory_changed = False
+        self._unsynced_files = {}
+        return UndoMark(self.tail, files, directory_changed)
 
     def sync(self, mark: UndoMark | None = None) -> None:
         """Makes all records before `mark.tail` durable. If `mark` is given, this may run on any thread.
 
         Raises FailStop if the disk fails, and on every later call.
         """
-        if self.failed is not None:
-            raise FailStop("the undo log has failed before", first=self.failed)
+        if self.failure is not None:
+            raise FailStop("the undo log has failed before", first=self.failure)
         mark = mark if mark is not None else self.mark()
         try:
             for file in mark.files:
                 file.fdatasync()
-            if mark.names_changed:
-                self._folder.sync_names()
+            if mark.directory_changed:
+                self._directory.sync_directory()
         except OSError as error:
-            self.failed = str(error)
+            self.failure = str(error)
             raise FailStop("the undo log cannot be made durable", error=str(error)) from error
 
     def prepare_spare(self) -> None:
         """Preallocates the next segment if there is disk space. This takes a few milliseconds."""
-        self._folder.prepare_spare(0)
+        self._directory.prepare_spare(0)
 
     # ------------------------------------------------------------------ reading
 
     def read(self, position: int) -> bytes:
         """Returns the record at `position`. Raises Corrupt if it is invalid or missing."""
-        segment_id, offset = position >> OFFSET_BITS, position & OFFSET_MASK
+        segment_id = position >> OFFSET_BITS
+        offset = position & OFFSET_MASK
         segment = self._segments.get(segment_id)
         if segment is None:
-            raise Corrupt(self._folder.path(segment_id), offset, "an undo record", "no such segment")
-        if segment is self._active and offset >= self._written:
+            raise Corrupt(self._directory.path(segment_id), offset, "an undo record", "no such segment")
+        if segment is self._active and offset >= self._flushed_offset:
             self.flush()
         path = segment.file.path
         if segment.salt is None:
@@ -313,15 +335,18 @@ class UndoLog:
 
     def read_part(self, position: int, start: int, nbytes: int) -> bytes:
         """Reads up to `nbytes` at offset `start` within a record. The caller must verify them against a digest."""
-        found = self.place(position)
-        return b"" if found is None else read_or_nothing(found[0], nbytes, found[1] + HEAD_BYTES + start)
+        location = self.locate(position)
+        if location is None:
+            return b""
+        file, offset, _ = location
+        return read_or_nothing(file, nbytes, offset + HEAD_BYTES + start)
 
-    def place(self, position: int) -> tuple[File, int, int] | None:
+    def locate(self, position: int) -> tuple[File, int, int] | None:
         """Returns the (file, offset, salt) of a record, or None if its segment is missing or has a corrupt header."""
         segment = self._segments.get(position >> OFFSET_BITS)
         if segment is None or segment.salt is None:
             return None
-        if segment is self._active and position & OFFSET_MASK >= self._written:
+        if segment is self._active and position & OFFSET_MASK >= self._flushed_offset:
             self.flush()
         return segment.file, position & OFFSET_MASK, segment.salt
 
@@ -329,35 +354,37 @@ class UndoLog:
         """Yields all records in order as (position, record), live or not. A segment ends at its first invalid frame."""
         self.flush()
         for segment_id, segment in self._segments.items():
-            head = _head_of(segment.file, segment_id, self._folder.owner)
-            for frame in SegmentScan(segment.file, head) if head is not None else ():
+            head = _read_segment_head(segment.file, segment_id, self._directory.owner)
+            if head is None:
+                continue
+            for frame in SegmentScan(segment.file, head):
                 yield segment_id << OFFSET_BITS | frame.offset, bytes(frame.payload)
 
-    # ------------------------------------------------------------------ following
+    # ------------------------------------------------------------------ sequential readers
 
     def follow(self, position: int) -> UndoFollower:
         """Returns a cursor that keeps all records from `position` on readable."""
-        follower = UndoFollower(position)
-        self._followers.add(follower)
-        return follower
+        cursor = UndoFollower(position)
+        self._cursors.add(cursor)
+        return cursor
 
     @property
     def is_followed(self) -> bool:
-        return bool(self._followers)
+        return bool(self._cursors)
 
     def extents(self, position: int) -> list[Extent]:
         """Returns one extent per segment from `position` to the tail, skipping segments with a corrupt header."""
         self.flush()
         extents = []
-        for key, segment in self._segments.items():
-            start = max(position, key << OFFSET_BITS | SEGMENT_HEADER_BYTES)
-            if segment.salt is not None and start < (key << OFFSET_BITS | segment.end):
+        for segment_id, segment in self._segments.items():
+            start = max(position, segment_id << OFFSET_BITS | SEGMENT_HEADER_BYTES)
+            if segment.salt is not None and start < (segment_id << OFFSET_BITS | segment.end):
                 extents.append(Extent(segment.file, segment.salt, start, segment.end))
         return extents
 
     def bytes_since(self, position: int) -> int:
         """Returns the number of bytes between `position` and the tail."""
-        segment_ranges = ((key << OFFSET_BITS, segment.end) for key, segment in self._segments.items())
+        segment_ranges = ((segment_id << OFFSET_BITS, segment.end) for segment_id, segment in self._segments.items())
         return sum(min(length, max(0, segment_start + length - position)) for segment_start, length in segment_ranges)
 
     # ------------------------------------------------------------------ recovery and accounting
@@ -369,10 +396,12 @@ class UndoLog:
         """
         invariant(self._active is None, "truncation is for recovery only", tail=tail)
         self.durable_tail = tail
-        last_id, offset = tail >> OFFSET_BITS, tail & OFFSET_MASK
+        last_id = tail >> OFFSET_BITS
+        offset = tail & OFFSET_MASK
         for segment_id in sorted(self._segments, reverse=True):
             segment = self._segments[segment_id]
-            if segment_id > last_id or (segment_id == last_id and offset <= SEGMENT_HEADER_BYTES):
+            becomes_empty = segment_id > last_id or (segment_id == last_id and offset <= SEGMENT_HEADER_BYTES)
+            if becomes_empty:
                 self._remove(segment_id)
             elif segment_id == last_id and segment.end > offset:
                 segment.file.truncate(offset)
@@ -383,7 +412,7 @@ class UndoLog:
         """Counts the record of `nbytes` at `position` as live, at recovery. Raises Corrupt if there is none."""
         segment = self._segments.get(position >> OFFSET_BITS)
         if segment is None or position & OFFSET_MASK >= segment.end:
-            path = self._folder.path(position >> OFFSET_BITS)
+            path = self._directory.path(position >> OFFSET_BITS)
             raise Corrupt(path, position & OFFSET_MASK, "an undo record", "the end of the log")
         segment.live_bytes += HEAD_BYTES + nbytes
 
@@ -408,25 +437,28 @@ class UndoLog:
 
     def hold(self) -> UndoHold:
         """Returns a hold that keeps the currently live records readable. It does not affect later segments."""
-        hold = UndoHold(frozenset(key for key, segment in self._segments.items() if segment.live_bytes))
+        hold = UndoHold(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
         self._holds.add(hold)
         return hold
 
     @property
     def held_segments(self) -> set[int]:
-        return {key for hold in self._holds for key in hold.segment_ids}
+        return {segment_id for hold in self._holds for segment_id in hold.segment_ids}
 
-    def unneeded(self, segment_ids: Iterable[int]) -> set[int]:
-        """Returns those of these segments that no hold and no follower needs."""
-        # Also the segment before one that is not begun yet, or its id would be used again.
-        followed = min(((follower.position - 1) >> OFFSET_BITS for follower in self._followers), default=inf)
-        return {key for key in segment_ids if key < followed} - self.held_segments
+    def filter_unreferenced(self, segment_ids: Iterable[int]) -> set[int]:
+        """Selects the segments that no hold or cursor needs."""
+        # A cursor may point to the start of a segment that does not exist yet. Subtracting 1 retains the preceding
+        # segment, whose id would otherwise be reused.
+        first_needed_id = min(((cursor.position - 1) >> OFFSET_BITS for cursor in self._cursors), default=inf)
+        return {segment_id for segment_id in segment_ids if segment_id < first_needed_id} - self.held_segments
 
     def dead_segments(self) -> list[int]:
         """Returns segments without live records. The durable checkpoint may still refer to them, so they are dropped
         after the next one."""
         return [
-            key for key, segment in self._segments.items() if segment.live_bytes == 0 and segment is not self._active
+            segment_id
+            for segment_id, segment in self._segments.items()
+            if segment.live_bytes == 0 and segment is not self._active
         ]
 
     def thin_segments(self, live_ratio_max: float, evicted_bytes: Mapping[int, int] | None = None) -> list[int]:
@@ -437,11 +469,11 @@ class UndoLog:
         """
         evicted_bytes = evicted_bytes or {}
         ratios = [
-            ((segment.live_bytes - evicted_bytes.get(key, 0)) / (segment.end - SEGMENT_HEADER_BYTES), key)
-            for key, segment in self._segments.items()
+            ((segment.live_bytes - evicted_bytes.get(segment_id, 0)) / (segment.end - SEGMENT_HEADER_BYTES), segment_id)
+            for segment_id, segment in self._segments.items()
             if segment is not self._active and segment.live_bytes
         ]
-        return [key for ratio, key in sorted(ratios) if ratio <= live_ratio_max]
+        return [segment_id for ratio, segment_id in sorted(ratios) if ratio <= live_ratio_max]
 
     def drop(self, segment_ids: Iterable[int]) -> None:
         """Drops dead segments, once a checkpoint that does not refer to them is durable."""
@@ -451,10 +483,10 @@ class UndoLog:
 
     def _remove(self, segment_id: int) -> None:
         segment = self._segments.pop(segment_id)
-        self._unsynced.pop(segment_id, None)
+        self._unsynced_files.pop(segment_id, None)
         segment.file.close()
-        self._folder.drop(segment_id, durable=False)
-        self._names_changed = True
+        self._directory.drop(segment_id, durable=False)
+        self._directory_changed = True
 
     @property
     def live_bytes(self) -> int:
@@ -474,16 +506,16 @@ class UndoLog:
     @property
     def bytes_on_disk(self) -> int:
         """Bytes of all files of the log."""
-        return self.bytes_allocated + (self._folder.segment_bytes if self._folder.spare_ready else 0)
+        return self.bytes_allocated + (self._directory.segment_bytes if self._directory.spare_ready else 0)
 
     def close(self) -> None:
         """Closes without making anything durable."""
         for segment in self._segments.values():
             segment.file.close()
-        self._folder.close()
+        self._directory.close()
 
 
-def _head_of(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
+def _read_segment_head(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
     """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
         head = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)

@@ -40,7 +40,7 @@ from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoMark
 
 Task = Callable[[], None]
 
-LET_GO_SPACES_MAX: Final = 1_000  # a thread frees frozen states of more spaces
+INLINE_FREE_SPACES_MAX: Final = 1_000  # freeing more spaces would block the event loop, so a thread does it
 
 
 @dataclass
@@ -61,22 +61,25 @@ class Storage:
 class CheckpointRun:
     """A checkpoint, or an install, that is being written."""
 
-    def __init__(self, frozen: FrozenState, base: Base, mark: UndoMark, dead: list[int], started_ms: float) -> None:
+    def __init__(
+        self, frozen: FrozenState, base: Base, mark: UndoMark, dead_segments: list[int], started_ms: float
+    ) -> None:
         self.frozen = frozen
         self.base = base
         self.mark = mark
-        self.dead = dead
+        self.dead_segments = dead_segments
         self.started_ms = started_ms
-        self.ledger: Ledger | None = None  # set when another ledger takes over
-        self.content: ContentDigest | None = None  # as well
-        self.anew = False  # all rows go to a new file
+        # The worker thread sets these two, and the checkpointer adopts them after the commit.
+        self.ledger: Ledger | None = None
+        self.content_digest: ContentDigest | None = None
+        self.rewrites_file = False  # whether all rows are written to a new file
 
 
 class InstallRun(CheckpointRun):
     """The installation of another node's state. `commit_install` builds the new registry and compactor."""
 
     registry: Registry
-    thinner: UndoCompactor
+    compactor: UndoCompactor
 
 
 class Checkpointer:
@@ -103,7 +106,7 @@ class Checkpointer:
         self.machine = machine
         self.storage = storage
         self.running = False
-        self.failures = 0  # checkpoints that found no room, since the start
+        self.failures = 0  # the number of checkpoints that have failed on a full disk since startup
         self._term_at = term_at
         self._submit = submit
         self._post = post
@@ -111,22 +114,23 @@ class Checkpointer:
         self._on_durable = on_durable
         self._on_fatal = on_fatal
         self._fault = fault
-        self._content = ContentDigest(storage.recovered.known.copy() if storage.recovered is not None else None)
-        self._needed: list[object] = []  # images that only the durable checkpoint still needs, with their pages
+        self._content_digest = ContentDigest(storage.recovered.known.copy() if storage.recovered is not None else None)
+        # Holds superseded space images, so that their slots are not reused while the durable checkpoint needs them.
+        self._needed: list[object] = []
         storage.recovered = None
         book = machine.registry.book
         blobs = ((number, blob.pieces) for number, blob in book.blobs.items())
         self._compactor = UndoCompactor(storage.undo, blobs, book.next_blob)
-        self._dead: set[int] = set()  # undo segments to drop
-        self._whole_next = False
-        self.anew = False  # stored rows are damaged: the next checkpoint writes the whole state to a new file
+        self._dead_segments: set[int] = set()  # undo segments to drop
+        self._last_run_failed = False
+        self.anew = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
 
     @property
     def base(self) -> Base | None:
         """The newest durable checkpoint."""
         return self.storage.base
 
-    # ------------------------------------------------------------ taking one
+    # ------------------------------------------------------------ taking checkpoints
 
     def start(self) -> bool:
         """Starts a checkpoint. Returns False if one is running or nothing has been applied since the last one.
@@ -136,7 +140,8 @@ class Checkpointer:
         """
         index = self.machine.applied_index
         base = self.storage.base
-        if self.running or index == 0 or (base is not None and base.index >= index and not self.anew):
+        is_up_to_date = base is not None and base.index >= index and not self.anew
+        if self.running or index == 0 or is_up_to_date:
             return False
         prev_term = self._term_at(index - 1) if index > 1 else 0
         invariant(prev_term is not None, "the journal keeps the entry before the last applied one", index=index)
@@ -146,12 +151,13 @@ class Checkpointer:
         self._needed += frozen.replaced
         frozen.replaced.clear()
         if self.wants_whole:
-            frozen = self.machine.freeze(whole=True)  # the last checkpoint's differences are lost
+            frozen = self.machine.freeze(whole=True)
         undo = self.storage.undo
         base = Base(index, frozen.meta.applied_term, index - 1, prev_term or 0, b"")
-        dead = [segment for segment in undo.dead_segments() if segment not in self._dead]
-        run = CheckpointRun(frozen, base, undo.mark(), dead, started_ms)
-        run.anew, self.anew = self.anew, False
+        dead_segments = [segment for segment in undo.dead_segments() if segment not in self._dead_segments]
+        run = CheckpointRun(frozen, base, undo.mark(), dead_segments, started_ms)
+        run.rewrites_file = self.anew
+        self.anew = False
         self.running = True
         self._submit(lambda: self._work(run))
         return True
@@ -161,18 +167,18 @@ class Checkpointer:
         try:
             self._make_durable(run)
         except NoRoom:
-            self._post(lambda: self._found_no_room(run))
+            self._post(lambda: self._on_disk_full(run))
         except BaseException as error:
-            fatal = error
-            self._post(lambda: self._on_fatal(fatal))
+            fatal_error = error  # Python unbinds `error` before the callback runs
+            self._post(lambda: self._on_fatal(fatal_error))
         else:
             self._post(lambda: self._finish(run))
 
     def _make_durable(self, run: CheckpointRun, *, replace: bool = False) -> None:
         self._fault("frozen")
         storage = self.storage
-        content = run.content = ContentDigest() if replace else self._content
-        digest = content.of(run.frozen)
+        content_digest = run.content_digest = ContentDigest() if replace else self._content_digest
+        digest = content_digest.of(run.frozen)
         if not run.base.digest:
             run.base = msgspec.structs.replace(run.base, digest=digest)
         self._fault("hashed")
@@ -185,27 +191,29 @@ class Checkpointer:
         self._fault("heaps synced")
         storage.undo.sync(run.mark)
         self._fault("undo synced")
-        replace = replace or run.anew
+        replace = replace or run.rewrites_file
         ledger = Ledger(storage.ledger.next_leaf_id) if replace else storage.ledger
-        plan = CheckpointPlan(ledger, run.frozen, content.packed, self._columns_of, replace=replace)
+        plan = CheckpointPlan(ledger, run.frozen, content_digest.packed, self._read_window_columns, replace=replace)
         self._commit(plan, run)
-        plan.settle()
+        plan.apply_to_ledger()
         run.ledger = ledger
 
     def _commit(self, plan: CheckpointPlan, run: CheckpointRun) -> None:
-        store, ballast = self.storage.store, self.storage.ballast
-        write = store.write_anew if run.anew else store.write
+        store = self.storage.store
+        ballast = self.storage.ballast
+        write = store.write_anew if run.rewrites_file else store.write
         try:
             write(lambda: plan.tables(run.base, run.mark.tail))
         except NoRoom:
             if not ballast.held_bytes:
                 raise
-            ballast.release()  # the ballast is for this case: a checkpoint frees more than it takes
+            ballast.release()  # the reserve exists for this case, because a checkpoint frees more space than it uses
             write(lambda: plan.tables(run.base, run.mark.tail))
         ballast.hold()
 
-    def _columns_of(self, uid: int, first_lvc: int) -> tuple[bytes, ...]:
-        store, key = self.storage.store, U64_PAIR.pack(uid, first_lvc)
+    def _read_window_columns(self, uid: int, first_lvc: int) -> tuple[bytes, ...]:
+        store = self.storage.store
+        key = U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
         invariant(row is not None, "the ledger knows what is stored", uid=uid, start=first_lvc)
         columns: tuple[bytes, ...] = decode(unseal(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
@@ -214,15 +222,17 @@ class Checkpointer:
     def _finish(self, run: CheckpointRun) -> None:
         """Releases the previous checkpoint. This must not happen before the new one is committed."""
         storage = self.storage
-        storage.base, storage.undo.durable_tail = run.base, run.mark.tail
-        needed, self._needed = self._needed, []
-        self._let_go(needed, len(needed))
-        del needed
+        storage.base = run.base
+        storage.undo.durable_tail = run.mark.tail
+        old_images = self._needed
+        self._needed = []
+        self._free_in_thread_if_large(old_images, len(old_images))
+        del old_images
         storage.ledger = run.ledger or storage.ledger
-        self._content = run.content or self._content
-        self._whole_next = False
+        self._content_digest = run.content_digest or self._content_digest
+        self._last_run_failed = False
         self.running = False
-        self._dead.update(run.dead)
+        self._dead_segments.update(run.dead_segments)
         self.drop_undo()
         self._fault("released")
         self._on_durable(run.base, (self._monotonic_ms() - run.started_ms) / 1000)
@@ -233,30 +243,30 @@ class Checkpointer:
 
     def drop_undo(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
-        if self._dead and (unused_ids := self.storage.undo.unneeded(self._dead)):
+        if self._dead_segments and (unused_ids := self.storage.undo.filter_unreferenced(self._dead_segments)):
             self.storage.undo.drop(sorted(unused_ids))
             self._compactor.forget(unused_ids)
-            self._dead -= unused_ids
+            self._dead_segments -= unused_ids
 
     def drop_undo_since(self, tail: int) -> None:
         """Drops the dead undo segments that a failed install has created after the log position `tail`.
 
         No checkpoint may have started since the log ended at `tail`.
         """
-        self._dead.update(
+        self._dead_segments.update(
             segment_id for segment_id in self.storage.undo.dead_segments() if segment_id << OFFSET_BITS >= tail
         )
         self.drop_undo()
 
-    def _let_go(self, last_references: list[Any], space_count: int) -> None:
+    def _free_in_thread_if_large(self, last_references: list[Any], space_count: int) -> None:
         """Lets a worker thread free many spaces. A few are simply freed when the caller discards the list."""
-        if space_count > LET_GO_SPACES_MAX:
+        if space_count > INLINE_FREE_SPACES_MAX:
             self._submit(last_references.clear)
 
     @property
     def wants_whole(self) -> bool:
         """Whether the next checkpoint must write the entire state instead of only the changes."""
-        return self._whole_next or self.anew
+        return self._last_run_failed or self.anew
 
     def begin_read(self) -> bool:
         """Prevents checkpoints until `end_read`, so that rows can be read. Returns False if one is running."""
@@ -268,10 +278,10 @@ class Checkpointer:
     def end_read(self) -> None:
         self.running = False
 
-    def _found_no_room(self, run: CheckpointRun) -> None:
+    def _on_disk_full(self, run: CheckpointRun) -> None:
         """Abandons a checkpoint. The next one must write the entire state, because freezing reset change tracking."""
-        self._whole_next = True
-        self.anew = self.anew or run.anew
+        self._last_run_failed = True
+        self.anew = self.anew or run.rewrites_file
         self.running = False
         self.failures += 1
 
@@ -297,19 +307,19 @@ class Checkpointer:
         commit has completed, and with the old state otherwise.
         """
         self._make_durable(run, replace=True)
-        if run.content is not None:
-            run.frozen.known.update(run.content.packed)
-        run.thinner = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.blob_no)
+        if run.content_digest is not None:
+            run.frozen.known.update(run.content_digest.packed)
+        run.compactor = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.blob_no)
         run.registry = self.machine.rebuild(run.frozen)
 
     def finish_install(self, run: InstallRun) -> None:
         """Switches the machine to the installed state, and releases the old state."""
         old_registry_holder = [self.machine.registry]
         self.machine.replace(run.frozen, run.registry)
-        self._let_go(old_registry_holder, len(old_registry_holder[0].by_uid))
+        self._free_in_thread_if_large(old_registry_holder, len(old_registry_holder[0].by_uid))
         self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces))
-        run.dead = self.storage.undo.dead_segments()
-        self._compactor = run.thinner
+        run.dead_segments = self.storage.undo.dead_segments()
+        self._compactor = run.compactor
         self._finish(run)
 
     def give_up_install(self) -> None:
@@ -321,12 +331,8 @@ def _page_size(image: AnyImage) -> int:
     return image.heap.page_size if isinstance(image, Packed) else image.meta.page_size
 
 
-# ------------------------------------------------------------ the name of a checkpoint's content
-# Equal replicated states at one index have equal digests on every node. They cover the counters, and of every space its
-# facts, page digests, snapshots and window bounds. Spaces that did not change keep the digest that they had.
-
-_STATE: Final = blake3(derive_key_context="lastgood v1 checkpoint")
-_SPACE: Final = blake3(derive_key_context="lastgood v1 checkpoint space")
+_STATE_HASHER: Final = blake3(derive_key_context="lastgood v1 checkpoint")
+_SPACE_HASHER: Final = blake3(derive_key_context="lastgood v1 checkpoint space")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
 
 
@@ -335,8 +341,8 @@ class ContentDigest:
 
     def __init__(self, initial_digests: DigestTable | None = None) -> None:
         """`initial_digests` covers the existing spaces, which incremental states omit until they change."""
-        self._spaces = initial_digests or DigestTable()
-        self.packed: dict[int, bytes] = {}  # of each packed space of the last state
+        self._space_digests = initial_digests or DigestTable()
+        self.packed: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
 
     def of(self, frozen: FrozenState, *, again: bool = False) -> bytes:
         """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
@@ -344,43 +350,44 @@ class ContentDigest:
         Pass `again` if the same state will be hashed again for a checkpoint. Packed spaces then cache their digests.
         """
         if frozen.whole:
-            self._spaces = DigestTable()
-        self.packed, digests = {}, {}
+            self._space_digests = DigestTable()
+        self.packed = {}
+        digests = {}
         level = frozen.meta.raised.needs.level
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
                 digests[uid] = self.packed[uid] = packed_digest(image)
                 image.digest = image.digest if again else None
             else:
-                _hash_all(image)
-                digests[uid] = _space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
-        self._spaces.update(digests, frozen.gone_spaces)
-        hasher = _STATE.copy()
+                _hash_all_leaves(image)
+                digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
+        self._space_digests.update(digests, frozen.gone_spaces)
+        hasher = _STATE_HASHER.copy()
         hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
-        self._spaces.feed(hasher)
+        self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
 
-def _hash_all(image: SpaceImage) -> None:
+def _hash_all_leaves(image: SpaceImage) -> None:
     """Hashes all leaves, because checkpoints store them with their digests."""
     for leaves in (image.leaves, *(snapshot.leaves for snapshot in image.snapshots), *image.window.retained.values()):
         for leaf in leaves.values():
             hash_leaf(leaf.heap, leaf)
 
 
-def _space_digest(image: SpaceImage) -> bytes:
+def _legacy_space_digest(image: SpaceImage) -> bytes:
     """Returns the digest of a space as releases below level PACKED_SPACES compute it."""
-    hasher = _SPACE.copy()
+    hasher = _SPACE_HASHER.copy()
     hasher.update(_encode((*digested(image.meta), image.window.first_lvc, image.window.count)))
-    _add_table(hasher, image.leaves)
+    _hash_page_table(hasher, image.leaves)
     for snapshot in image.snapshots:
         # The root is derived, and one node may know it earlier than another.
         hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)))
-        _add_table(hasher, snapshot.leaves)
+        _hash_page_table(hasher, snapshot.leaves)
     return hasher.digest(DIGEST_BYTES)
 
 
-def _add_table(hasher: blake3, leaves: Leaves) -> None:
+def _hash_page_table(hasher: blake3, leaves: Leaves) -> None:
     parts = [len(leaves).to_bytes(8, "big")]
     for leaf_no in sorted(leaves):
         leaf = leaves[leaf_no]

@@ -44,14 +44,14 @@ from lastgood_server.node.state.packed import Packed, store, stored_images
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.wal.checks import invariant
 
-LIVE: Final = 0  # kinds of owners of leaves
-OF_SNAPSHOT: Final = 1
-OF_RECORD: Final = 2  # an undo record that retains whole leaves
-CHUNKS_MAX: Final = 32  # chunks of one window before they are joined
+OWNER_LIVE_STATE: Final = 0
+OWNER_SNAPSHOT: Final = 1
+OWNER_UNDO_RECORD: Final = 2  # an undo record that retains entire leaves
+CHUNKS_MAX: Final = 32  # the chunks of a window are merged when there are this many
 
-ColumnsOf = Callable[[int, int], tuple[bytes, ...]]  # uid, first LVC of a stored chunk -> columns
-Owner = tuple[int, int, int]  # uid, kind, id of the snapshot or LVC of the record (0 for the live state)
-SnapshotFields = tuple[frozenset[str], bytes | None]  # those that can change: pins, digest of the content
+ColumnReader = Callable[[int, int], tuple[bytes, ...]]  # returns the columns of the chunk at (uid, first LVC)
+Owner = tuple[int, int, int]  # uid, OWNER_* kind, and the snapshot id or record LVC (0 for the live state)
+SnapshotFields = tuple[frozenset[str], bytes | None]  # the mutable fields of a snapshot: its pins and its root
 
 
 class StoredSpace:
@@ -62,7 +62,7 @@ class StoredSpace:
     def __init__(self) -> None:
         self.snapshots: dict[int, SnapshotFields] = {}
         self.retained: set[int] = set()  # LVCs of undo records that retain leaves
-        self.chunks: list[tuple[int, int]] = []  # first LVC and rows of each chunk of the window, ascending
+        self.chunks: list[tuple[int, int]] = []  # the (first LVC, record count) of each chunk, in ascending order
 
 
 class Ledger:
@@ -70,8 +70,8 @@ class Ledger:
 
     def __init__(self, next_leaf_id: int = 1) -> None:
         self.next_leaf_id = next_leaf_id
-        self.leaf_refs: dict[int, int] = {}
-        self.owners: dict[Owner, bytes] = {}  # the ids of its leaves, as they are stored
+        self.leaf_refs: dict[int, int] = {}  # the number of owners, by leaf id
+        self.owners: dict[Owner, bytes] = {}  # the packed leaf ids of each owner
         self.spaces: dict[int, StoredSpace] = {}
 
 
@@ -85,26 +85,29 @@ class CheckpointPlan:
         self,
         ledger: Ledger,
         frozen: FrozenState,
-        digests: Mapping[int, bytes],
-        columns_of: ColumnsOf,
+        packed_digests: Mapping[int, bytes],
+        read_columns: ColumnReader,
         *,
         replace: bool = False,
     ) -> None:
         self.ledger = ledger
         self.frozen = frozen
-        self.new_leaves: dict[int, tuple[int, Leaf]] = {}  # id() of the leaf -> its new id
+        self.new_leaves: dict[int, tuple[int, Leaf]] = {}  # maps Python's id(leaf) to (new leaf id, leaf)
         self.next_leaf_id = ledger.next_leaf_id
+        # These are the pending changes to the ledger. None deletes an item.
         self.owners: dict[Owner, bytes | None] = {}
         self.spaces: dict[int, StoredSpace | None] = {}
         self.ref_changes: dict[int, int] = {}
         self.rows: dict[str, list[Row]] = {name: [] for name in (SPACE, SNAPSHOT, RETAINED, WINDOW)}
-        self.cleared: tuple[str, ...] = (*(table.name for table in REPLICATED), WINDOW, SPACE) if frozen.whole else ()
+        self.cleared_tables: tuple[str, ...] = (
+            (*(table.name for table in REPLICATED), WINDOW, SPACE) if frozen.whole else ()
+        )
         if replace:
             invariant(frozen.whole and not ledger.spaces, "a whole state replaces what is stored")
-            self.cleared = tuple(table for table in TABLES if table != STATE)
+            self.cleared_tables = tuple(table for table in TABLES if table != STATE)
         self._replace = replace
-        self._columns_of = columns_of
-        self._digests = digests
+        self._read_columns = read_columns
+        self._packed_digests = packed_digests
         images = self._images = stored_images(frozen.spaces)
         for uid in sorted(images):
             image = images[uid]
@@ -112,80 +115,92 @@ class CheckpointPlan:
                 if uid in ledger.spaces:
                     self._delete_space(uid, ledger.spaces[uid])
             else:
-                self._space(uid, image, ledger.spaces.get(uid) or StoredSpace())
-        for uid in sorted(ledger.spaces.keys() - images.keys() if frozen.whole else frozen.gone_spaces):
+                self._plan_space(uid, image, ledger.spaces.get(uid) or StoredSpace())
+        deleted_uids = ledger.spaces.keys() - images.keys() if frozen.whole else frozen.gone_spaces
+        for uid in sorted(deleted_uids):
             self.rows[SPACE].append((U64.pack(uid), None))
             if uid in ledger.spaces:
                 self._delete_space(uid, ledger.spaces[uid])
 
     # ------------------------------------------------------------ spaces
 
-    def _space(self, uid: int, image: SpaceImage, stored_space: StoredSpace) -> None:
+    def _plan_space(self, uid: int, image: SpaceImage, stored_space: StoredSpace) -> None:
         """Plans the rows of a space that is not packed."""
-        now = self.spaces[uid] = StoredSpace()
-        page_table = self._set_leaves((uid, LIVE, 0), image.leaves)
+        planned_space = self.spaces[uid] = StoredSpace()
+        page_table = self._set_leaves((uid, OWNER_LIVE_STATE, 0), image.leaves)
         row = SpaceRow(image.meta, image.window.first_lvc, image.window.count, page_table)
         self._put(SPACE, U64.pack(uid), encode(row))
-        self._snapshots(uid, image.snapshots, stored_space, now)
+        self._plan_snapshots(uid, image.snapshots, stored_space, planned_space)
         for lvc, leaves in image.window.retained.items():
-            now.retained.add(lvc)
+            planned_space.retained.add(lvc)
             if lvc not in stored_space.retained:
-                self._put(RETAINED, U64_PAIR.pack(uid, lvc), self._set_leaves((uid, OF_RECORD, lvc), leaves))
-        for lvc in stored_space.retained - now.retained:
-            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OF_RECORD, lvc))
-        self._window(uid, image.window, [] if self.frozen.whole else stored_space.chunks, now)
+                self._put(RETAINED, U64_PAIR.pack(uid, lvc), self._set_leaves((uid, OWNER_UNDO_RECORD, lvc), leaves))
+        for lvc in stored_space.retained - planned_space.retained:
+            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OWNER_UNDO_RECORD, lvc))
+        self._plan_window(uid, image.window, [] if self.frozen.whole else stored_space.chunks, planned_space)
 
-    def _snapshots(
-        self, uid: int, images: Iterable[SnapshotImage], stored_space: StoredSpace, now: StoredSpace
+    def _plan_snapshots(
+        self, uid: int, images: Iterable[SnapshotImage], stored_space: StoredSpace, planned_space: StoredSpace
     ) -> None:
         for image in images:
             snapshot_id = image.meta.facts.id
-            fields = now.snapshots[snapshot_id] = (frozenset(image.meta.facts.pins), image.meta.root)
+            fields = planned_space.snapshots[snapshot_id] = (frozenset(image.meta.facts.pins), image.meta.root)
             if stored_space.snapshots.get(snapshot_id) == fields:
                 continue
-            owner = (uid, OF_SNAPSHOT, snapshot_id)
+            owner = (uid, OWNER_SNAPSHOT, snapshot_id)
             if snapshot_id in stored_space.snapshots:  # the leaves of a snapshot never change
                 page_table, _ = pack_table(image.leaves, self.id_of)
             else:
                 page_table = self._set_leaves(owner, image.leaves)
             self._put(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), encode(SnapshotRow(image.meta, page_table)))
-        for snapshot_id in stored_space.snapshots.keys() - now.snapshots.keys():
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OF_SNAPSHOT, snapshot_id))
+        for snapshot_id in stored_space.snapshots.keys() - planned_space.snapshots.keys():
+            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OWNER_SNAPSHOT, snapshot_id))
 
-    def _window(self, uid: int, window: WindowImage, chunks: list[tuple[int, int]], now: StoredSpace) -> None:
-        """Stores the newest undo records as one more chunk. Joins all chunks when there are too many."""
-        kept = [chunk for chunk in chunks if chunk[0] + chunk[1] > window.first_lvc]
-        for start, _ in chunks[: len(chunks) - len(kept)]:
-            self.rows[WINDOW].append((U64_PAIR.pack(uid, start), None))
-        columns, start = window.columns, window.rows_from_lvc
-        rows = window.first_lvc + window.count - start
-        stored = sum(kept[-1]) - start if kept else 0
-        if stored > 0:  # the image has the whole window, because the space was packed meanwhile
-            columns = tuple(column[stored * (len(column) // rows) :] for column in columns)
-            start, rows = start + stored, rows - stored
-        if (
-            len(kept) >= CHUNKS_MAX
-        ):  # the rows are written in this order, so the new one may have the key of a deleted one
-            for old, _ in kept:
-                self.rows[WINDOW].append((U64_PAIR.pack(uid, old), None))
-            pieces = [*(self._columns_of(uid, old) for old, _ in kept), columns]
-            columns = tuple(map(b"".join, zip(*pieces, strict=True)))
-            start, rows, kept = kept[0][0], window.first_lvc + window.count - kept[0][0], []
-        if rows > 0:
-            self._put(WINDOW, U64_PAIR.pack(uid, start), encode(WindowRow(rows, columns)))
-            kept = [*kept, (start, rows)]
-        now.chunks = kept
+    def _plan_window(
+        self, uid: int, window: WindowImage, chunks: list[tuple[int, int]], planned_space: StoredSpace
+    ) -> None:
+        """Deletes expired chunks and adds one with the new undo records. Merges all chunks if there are too many."""
+        live_chunks = [(chunk_lvc, count) for chunk_lvc, count in chunks if chunk_lvc + count > window.first_lvc]
+        self._delete_chunks(uid, chunks[: len(chunks) - len(live_chunks)])
+
+        columns = window.columns
+        start_lvc = window.rows_from_lvc
+        stop_lvc = window.first_lvc + window.count
+        if live_chunks:
+            last_chunk_lvc, last_chunk_count = live_chunks[-1]
+            overlap_count = last_chunk_lvc + last_chunk_count - start_lvc
+            if overlap_count > 0:  # the image contains the entire window, because the space was packed in between
+                image_count = stop_lvc - start_lvc
+                columns = tuple(column[overlap_count * (len(column) // image_count) :] for column in columns)
+                start_lvc += overlap_count
+
+        if len(live_chunks) >= CHUNKS_MAX:
+            # Rows are written in order, so the merged chunk can reuse the key of a chunk that is deleted here.
+            self._delete_chunks(uid, live_chunks)
+            stored_columns = [self._read_columns(uid, chunk_lvc) for chunk_lvc, _ in live_chunks]
+            columns = tuple(map(b"".join, zip(*stored_columns, columns, strict=True)))
+            start_lvc, _ = live_chunks[0]
+            live_chunks = []
+
+        record_count = stop_lvc - start_lvc
+        if record_count > 0:
+            self._put(WINDOW, U64_PAIR.pack(uid, start_lvc), encode(WindowRow(record_count, columns)))
+            live_chunks = [*live_chunks, (start_lvc, record_count)]
+        planned_space.chunks = live_chunks
+
+    def _delete_chunks(self, uid: int, chunks: list[tuple[int, int]]) -> None:
+        for chunk_lvc, _ in chunks:
+            self.rows[WINDOW].append((U64_PAIR.pack(uid, chunk_lvc), None))
 
     def _delete_space(self, uid: int, stored_space: StoredSpace) -> None:
         """Deletes all rows of a space except that in SPACE."""
         self.spaces[uid] = None
-        self._release_leaves((uid, LIVE, 0))
+        self._release_leaves((uid, OWNER_LIVE_STATE, 0))
         for snapshot_id in stored_space.snapshots:
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OF_SNAPSHOT, snapshot_id))
+            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OWNER_SNAPSHOT, snapshot_id))
         for lvc in stored_space.retained:
-            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OF_RECORD, lvc))
-        for start, _ in stored_space.chunks:
-            self.rows[WINDOW].append((U64_PAIR.pack(uid, start), None))
+            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OWNER_UNDO_RECORD, lvc))
+        self._delete_chunks(uid, stored_space.chunks)
 
     # ------------------------------------------------------------ leaves
 
@@ -195,14 +210,15 @@ class CheckpointPlan:
         With `replace`, all leaves get new ids. Their `stored_id` changes only after the commit, because the old state
         may share them and remains in use if the disk is full.
         """
-        # An id is missing there if the leaf's space was packed meanwhile, because its leaves are then no rows.
+        # `stored_id` is stale if the space has been packed since, because that deletes the rows of its leaves.
         if leaf.stored_id in self.ledger.leaf_refs and not self._replace:
             return leaf.stored_id
         id_and_leaf = self.new_leaves.get(id(leaf))
         if id_and_leaf is None:
             id_and_leaf = self.new_leaves[id(leaf)] = (self.next_leaf_id, leaf)
             self.next_leaf_id += 1
-        return id_and_leaf[0]
+        leaf_id, _ = id_and_leaf
+        return leaf_id
 
     def _set_leaves(self, owner: Owner, leaves: Leaves) -> bytes:
         """Records that `owner` now refers to these leaves. Returns its page table, as it is stored."""
@@ -229,7 +245,7 @@ class CheckpointPlan:
     def _put(self, table: str, key: bytes, value: bytes) -> None:
         self.rows[table].append((key, seal(key, value)))
 
-    def _dead_leaves(self) -> list[int]:
+    def _unreferenced_leaf_ids(self) -> list[int]:
         refs = self.ledger.leaf_refs
         return [
             leaf_id for leaf_id, change in self.ref_changes.items() if leaf_id in refs and refs[leaf_id] + change == 0
@@ -239,15 +255,15 @@ class CheckpointPlan:
 
     def tables(self, base: Base, undo_tail: int) -> Iterator[tuple[str, Iterable[Row] | None]]:
         """Yields the rows to write, table by table; None empties the table."""
-        for table in self.cleared:
+        for table in self.cleared_tables:
             yield table, None
         yield LEAF, self._leaf_rows()
         yield from self.rows.items()
-        if self._digests:
+        if self._packed_digests:
             yield SPACE, self._packed_rows()
         frozen = self.frozen
         for replicated_table in REPLICATED:
-            yield replicated_table.name, _rows(replicated_table, frozen.tables[replicated_table.name])
+            yield replicated_table.name, _replicated_rows(replicated_table, frozen.tables[replicated_table.name])
         head = CheckpointHead(
             checkpoint_version=CHECKPOINT_VERSION,
             heap_version=HEAP_VERSION,
@@ -266,16 +282,17 @@ class CheckpointPlan:
         for leaf_id, leaf in self.new_leaves.values():
             key = U64.pack(leaf_id)
             yield key, seal(key, pack_leaf(leaf))
-        for leaf_id in self._dead_leaves():
+        for leaf_id in self._unreferenced_leaf_ids():
             yield U64.pack(leaf_id), None
 
     def _packed_rows(self) -> Iterator[Row]:
-        for uid in sorted(self._digests):
-            key, image = U64.pack(uid), self._images[uid]
+        for uid in sorted(self._packed_digests):
+            key = U64.pack(uid)
+            image = self._images[uid]
             if isinstance(image, Packed):
-                yield key, seal(key, store(image, self._digests[uid]))
+                yield key, seal(key, store(image, self._packed_digests[uid]))
 
-    def settle(self) -> None:
+    def apply_to_ledger(self) -> None:
         """Records the plan in the ledger and in the leaves, once it is durable."""
         ledger = self.ledger
         for new_leaf_id, leaf in self.new_leaves.values():
@@ -300,7 +317,7 @@ class CheckpointPlan:
                 ledger.spaces[uid] = stored_space
 
 
-def _rows(table: Table, image: RowsImage) -> Iterator[Row]:
+def _replicated_rows(table: Table, image: RowsImage) -> Iterator[Row]:
     encode_key = table.names.encode
     for name, row in image.rows.items():
         key = encode_key(name)

@@ -21,9 +21,9 @@ import numpy as np
 
 from lastgood_server.node.checkpoint.checkpointer import Storage
 from lastgood_server.node.checkpoint.ledger import (
-    LIVE,
-    OF_RECORD,
-    OF_SNAPSHOT,
+    OWNER_LIVE_STATE,
+    OWNER_UNDO_RECORD,
+    OWNER_SNAPSHOT,
     Ledger,
     Owner,
     SnapshotFields,
@@ -87,10 +87,10 @@ BALLAST_FILE: Final = "ballast"
 BALLAST_BYTES: Final = 16 << 20
 OWNER_KEY: Final = b"owner"
 SAMPLED_PAGES: Final = 64
-VALUES_TOGETHER: Final = 4_096
-ARRAY32: Final = 0xDD  # before the length of an array of msgpack
-ARRAY: Final = Layout(">BI")
-ROTTEN_MIN: Final = 2
+DECODE_BATCH_ROWS: Final = 4_096
+MSGPACK_ARRAY32_TAG: Final = 0xDD
+MSGPACK_ARRAY_HEAD: Final = Layout(">BI")
+CORRUPT_PAGES_MIN: Final = 2
 
 
 def open_storage(
@@ -129,14 +129,14 @@ def open_storage(
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
         heaps.on_disk_full(ballast.give, lambda: ballast.held_bytes)
         undo.on_disk_full(ballast.give)
-        storage = _load(store, undo, ballast, heaps)
+        storage = _recover_storage(store, undo, ballast, heaps)
         if owner != NO_OWNER:
             _check_owner(store, owner)
-        cleanup.pop_all()  # stays open
+        cleanup.pop_all()  # on success, everything stays open
     return storage
 
 
-def _load(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
+def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
     checkpoint = load_checkpoint(store, heaps)
     if checkpoint is None:
         undo.truncate_to(0)
@@ -177,7 +177,7 @@ def require_pages(heaps: HeapSet) -> None:
         step = max(1, len(used_slots) // SAMPLED_PAGES)
         sampled_slots = used_slots[::step][: 2 * SAMPLED_PAGES].tolist()
         corrupt_slots = [slot for slot in sampled_slots if not heap.reread(slot)]
-        if len(corrupt_slots) >= ROTTEN_MIN and 2 * len(corrupt_slots) > len(sampled_slots):
+        if len(corrupt_slots) >= CORRUPT_PAGES_MIN and 2 * len(corrupt_slots) > len(sampled_slots):
             expected = f"pages of their digests ({len(sampled_slots)} sampled)"
             raise Corrupt(heap.path, corrupt_slots[0] * heap.page_size, expected, f"{len(corrupt_slots)} others")
 
@@ -192,7 +192,7 @@ class LoadedCheckpoint:
 def load_checkpoint(store: CheckpointTarget, heaps: HeapSet) -> LoadedCheckpoint | None:
     """Loads the stored state, whose leaves reference slots in `heaps`. Returns None if there is no checkpoint."""
     was_gc_enabled = gc.isenabled()
-    gc.disable()  # everything that is made here stays; the collector would walk it again and again
+    gc.disable()  # the loaded objects are long-lived, so the collector would scan them repeatedly for nothing
     try:
         return _CheckpointLoader(store, heaps).load()
     finally:
@@ -235,41 +235,43 @@ class _CheckpointLoader:
         for key, value in unpacked_rows:
             (uid,) = U64.unpack(key)
             row: SpaceRow = self._decode(value, SpaceRow)
-            stored = self.ledger.spaces.setdefault(uid, StoredSpace())
-            leaves = self._table((uid, LIVE, 0), row.leaves, row.meta.page_size)
-            window = self._window(uid, row, windows.get(uid, []), retained_leaves.get(uid, {}), stored)
+            self.ledger.spaces.setdefault(uid, StoredSpace())
+            leaves = self._load_page_table((uid, OWNER_LIVE_STATE, 0), row.leaves, row.meta.page_size)
+            window = self._build_window(uid, row, windows.get(uid, []), retained_leaves.get(uid, {}))
             spaces[uid] = SpaceImage(row.meta, leaves, tuple(snapshots.get(uid, ())), window)
         frozen = FrozenState(
             meta=head.meta,
             whole=True,
             spaces=SpaceImages(spaces, summary),
             known=packed_digests,
-            tables={table.name: RowsImage(dict(self._load(table))) for table in REPLICATED},
+            tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED},
         )
         return LoadedCheckpoint(head, frozen, self.ledger)
 
     # ------------------------------------------------------------ rows
 
-    def _rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
+    def _verified_rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
         for key, sealed_value in self.store.rows(table):
             key_bytes = bytes(key)
             yield key_bytes, unseal(self.store.path, table, key_bytes, sealed_value)
 
-    def _load(self, table: Table) -> Iterator[tuple[Any, Any]]:
-        """Returns names and rows of a replicated table. There may be very many, so they are checked and decoded
-        together."""
-        rows, name_of = self.store.rows(table.name), table.names.decode
-        while batch := list(islice(rows, VALUES_TOGETHER)):
-            keys, stored = zip(*batch, strict=True)
-            self._require_sums(table.name, keys, stored)
-            values = b"".join([ARRAY.pack(ARRAY32, len(stored)), *[value[: -CRC.size] for value in stored]])
-            yield from zip(map(name_of, keys), self._decode(values, GenericAlias(list, (table.kind,))), strict=True)
+    def _load_replicated_table(self, table: Table) -> Iterator[tuple[Any, Any]]:
+        """Yields the decoded (key, row) pairs of a table. For speed, each batch is decoded as one msgpack array."""
+        rows = self.store.rows(table.name)
+        decode_key = table.names.decode
+        while batch := list(islice(rows, DECODE_BATCH_ROWS)):
+            keys, sealed_values = zip(*batch, strict=True)
+            self._verify_checksums(table.name, keys, sealed_values)
+            array_head = MSGPACK_ARRAY_HEAD.pack(MSGPACK_ARRAY32_TAG, len(sealed_values))
+            encoded_array = b"".join([array_head, *[value[: -CRC.size] for value in sealed_values]])
+            decoded_rows = self._decode(encoded_array, GenericAlias(list, (table.kind,)))
+            yield from zip(map(decode_key, keys), decoded_rows, strict=True)
 
     def _decode(self, value: bytes | memoryview, kind: object) -> Any:
         return decode(value, kind, self.store.path)
 
     def _load_leaves(self) -> None:
-        for key, value in self._rows(LEAF):
+        for key, value in self._verified_rows(LEAF):
             (leaf_id,) = U64.unpack(key)
             path = f"{self.store.path}#{LEAF}/{leaf_id}"
             stored_leaf = unpack_leaf(value, path)
@@ -280,7 +282,7 @@ class _CheckpointLoader:
                 )
             self.leaves[leaf_id] = adopt_leaf(heap, stored_leaf, leaf_id)
 
-    def _table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
+    def _load_page_table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
         """Resolves a stored page table to loaded leaves, and records their owner in the ledger."""
         leaf_numbers, packed_ids = unpack_table(raw)
         leaves: Leaves = {}
@@ -297,7 +299,7 @@ class _CheckpointLoader:
         self.ledger.owners[owner] = packed_ids
         return leaves
 
-    # ------------------------------------------------------------ what belongs to spaces
+    # ------------------------------------------------------------ spaces, snapshots and undo windows
 
     def _load_packed(self, spaces: dict[int, AnyImage]) -> tuple[DigestTable, Summary, list[tuple[bytes, bytes]]]:
         """Adds all packed spaces to `spaces`. Returns their digests and summary, and the rows of the other spaces.
@@ -308,9 +310,10 @@ class _CheckpointLoader:
         rows = self.store.rows(SPACE)
         while batch := list(islice(rows, ROWS_TOGETHER)):
             keys, values = zip(*batch, strict=True)
-            self._require_sums(SPACE, keys, values)
-            kinds = bytes(map(itemgetter(0), values))
-            if kinds.translate(None, PACKED_VERSIONS):
+            self._verify_checksums(SPACE, keys, values)
+            format_tags = bytes(map(itemgetter(0), values))
+            unpacked_tags = format_tags.translate(None, PACKED_VERSIONS)  # deletes the tags of packed rows
+            if unpacked_tags:
                 unpacked_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
                 values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
             packed_batch = load_all(values, self.store.path, sum_bytes=CRC.size)
@@ -321,7 +324,7 @@ class _CheckpointLoader:
             page_sizes: list[int] = np.unique(packed_batch.page_sizes).tolist()
             for page_size in page_sizes:
                 in_this_heap = slot_page_sizes == page_size
-                self._adopt(
+                self._adopt_slots(
                     self.heaps.get(page_size), packed_batch.slots[in_this_heap], packed_batch.pages[in_this_heap]
                 )
             if len(page_sizes) == 1:
@@ -331,13 +334,13 @@ class _CheckpointLoader:
             spaces.update(zip(uids, packed_spaces, strict=True))
         return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, unpacked_rows
 
-    def _require_sums(self, table: str, keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> None:
+    def _verify_checksums(self, table: str, keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> None:
         """Verifies a batch of rows, three times as fast as one by one. Raises Corrupt for the first invalid row."""
         if not are_sealed(keys, sealed_values):
             for key, value in zip(keys, sealed_values, strict=True):
                 unseal(self.store.path, table, key, value)
 
-    def _adopt(self, heap: Heap, slots: U32, page_digests: U8) -> None:
+    def _adopt_slots(self, heap: Heap, slots: U32, page_digests: U8) -> None:
         """Adds the references of packed spaces to their slots. Raises Corrupt for a slot beyond the heap."""
         if len(slots) and int(slots.max()) >= heap.slots:
             raise Corrupt(heap.path, heap.slots * heap.page_size, f"slot {slots.max()}", "the end of the file")
@@ -347,43 +350,43 @@ class _CheckpointLoader:
 
     def _load_snapshots(self) -> dict[int, list[SnapshotImage]]:
         snapshots_by_uid: dict[int, list[SnapshotImage]] = {}
-        for key, value in self._rows(SNAPSHOT):
+        for key, value in self._verified_rows(SNAPSHOT):
             uid, snapshot_id = U64_PAIR.unpack(key)
             row: SnapshotRow = self._decode(value, SnapshotRow)
             fields: SnapshotFields = (frozenset(row.meta.facts.pins), row.meta.root)
             self.ledger.spaces.setdefault(uid, StoredSpace()).snapshots[snapshot_id] = fields
-            leaves = self._table((uid, OF_SNAPSHOT, snapshot_id), row.leaves)
+            leaves = self._load_page_table((uid, OWNER_SNAPSHOT, snapshot_id), row.leaves)
             snapshots_by_uid.setdefault(uid, []).append(SnapshotImage(row.meta, leaves))
         return snapshots_by_uid
 
     def _load_retained(self) -> dict[int, dict[int, Leaves]]:
         """Returns the leaves that undo records retain, by uid and LVC."""
         leaves_by_uid: dict[int, dict[int, Leaves]] = {}
-        for key, value in self._rows(RETAINED):
+        for key, value in self._verified_rows(RETAINED):
             uid, lvc = U64_PAIR.unpack(key)
             self.ledger.spaces.setdefault(uid, StoredSpace()).retained.add(lvc)
-            leaves_by_uid.setdefault(uid, {})[lvc] = self._table((uid, OF_RECORD, lvc), bytes(value))
+            leaves_by_uid.setdefault(uid, {})[lvc] = self._load_page_table((uid, OWNER_UNDO_RECORD, lvc), bytes(value))
         return leaves_by_uid
 
     def _load_windows(self) -> dict[int, list[tuple[int, WindowRow]]]:
         chunks_by_uid: dict[int, list[tuple[int, WindowRow]]] = {}
-        for key, value in self._rows(WINDOW):
+        for key, value in self._verified_rows(WINDOW):
             uid, first_lvc = U64_PAIR.unpack(key)
             row: WindowRow = self._decode(value, WindowRow)
             self.ledger.spaces.setdefault(uid, StoredSpace()).chunks.append((first_lvc, row.rows))
             chunks_by_uid.setdefault(uid, []).append((first_lvc, row))
         return chunks_by_uid
 
-    def _window(
+    def _build_window(
         self,
         uid: int,
         row: SpaceRow,
         chunks: list[tuple[int, WindowRow]],
         retained_leaves: dict[int, Leaves],
-        stored: StoredSpace,
     ) -> WindowImage:
         """Concatenates the stored chunks of an undo window, omitting records that have since been evicted."""
-        first_lvc, count = row.window_first_lvc, row.window_count
+        first_lvc = row.window_first_lvc
+        count = row.window_count
         location = f"{self.store.path}#{WINDOW}/{uid}"
         for (start_lvc, chunk), (next_lvc, _) in pairwise(chunks):
             if start_lvc + chunk.rows != next_lvc:
@@ -391,7 +394,10 @@ class _CheckpointLoader:
         columns = tuple(map(b"".join, zip(*(chunk.columns for _, chunk in chunks), strict=True)))
         if not count:
             return WindowImage(first_lvc, 0, first_lvc, columns_of(b""), retained_leaves)
-        start_lvc = chunks[0][0] if chunks else first_lvc + 1
+        if chunks:
+            start_lvc, _ = chunks[0]
+        else:
+            start_lvc = first_lvc + 1  # fails the check below
         stored_count = sum(chunk.rows for _, chunk in chunks)
         if start_lvc > first_lvc or start_lvc + stored_count != first_lvc + count:
             expected = f"undo records of LVCs {first_lvc} to {first_lvc + count - 1}"

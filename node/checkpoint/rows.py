@@ -18,23 +18,24 @@ import numpy as np
 import numpy.typing as npt
 from isal.isal_zlib import crc32
 
-from lastgood_server.node.pages.digest import DIGEST_BYTES
+from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES
 from lastgood_server.node.pages.heap import Heap
-from lastgood_server.node.pages.page_table import BLOCK_BYTES, Leaf, Leaves
+from lastgood_server.node.pages.page_table import BLOCK_BYTES, SLOTS_AT, Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, SnapshotMeta, SpaceMeta, StateMeta
 from lastgood_server.wal.checks import Corrupt, invariant
 
 CHECKPOINT_VERSION: Final = 1
-HEAP_VERSION: Final = 1  # a heap file is pages and nothing else, so its version stands here
+HEAP_VERSION: Final = 1  # stored in the checkpoint, because a heap file has no header
 
 STATE: Final = "state"
 LEAF: Final = "leaf"
 SPACE: Final = "space"
 SNAPSHOT: Final = "snapshot"
-RETAINED: Final = "held"
+RETAINED: Final = "held"  # the page tables that undo records retain
 WINDOW: Final = "window"
 TABLES: Final = (STATE, LEAF, SPACE, SNAPSHOT, RETAINED, WINDOW, *(table.name for table in REPLICATED))
-LATER_TABLES: Final = frozenset(table.name for table in REPLICATED if table.level > 1)  # older checkpoints lack them
+# Checkpoints from older releases lack these tables.
+OPTIONAL_TABLES: Final = frozenset(table.name for table in REPLICATED if table.level > 1)
 
 HEAD_KEY: Final = b"head"
 U64: Final = Layout(">Q")
@@ -45,8 +46,8 @@ invariant(LEAF_HEAD.size == 8, "docs/format.md, table checkpoint leaf", size=LEA
 RAW_BLOCK: Final = 0
 LZ4_BLOCK: Final = 1
 
-_ID: Final = Layout("<Q")  # of a leaf, in a page table
-SMALL_TABLE: Final = 64  # leaves up to which plain Python is faster than NumPy
+_LEAF_ID: Final = Layout("<Q")
+SMALL_TABLE_LEAVES: Final = 64  # up to this number of leaves, plain Python is faster than NumPy
 
 
 class CheckpointHead(msgspec.Struct, array_like=True, frozen=True):
@@ -125,25 +126,25 @@ def are_sealed(keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> bool:
     To avoid copying each value, the CRC is computed over its trailing checksum too. For an intact row the result (the
     *residue*) depends only on that checksum, so it can be looked up in tables.
     """
-    checksums = b"".join(map(_SUM_OF, sealed_values))
+    checksums = b"".join(map(_get_checksum, sealed_values))
     if len(checksums) != CRC.size * len(sealed_values):
         return False
     residues = np.fromiter(map(crc32, sealed_values, map(crc32, keys)), np.uint32, len(sealed_values))
     checksum_bytes = np.frombuffer(checksums, np.uint8).reshape(-1, CRC.size)
-    for byte_index, residue_table in enumerate(_AFTER):
+    for byte_index, residue_table in enumerate(_RESIDUE_TABLES):
         residues ^= residue_table[checksum_bytes[:, byte_index]]
     return not residues.any()
 
 
-def _sum_after(checksum: int) -> int:
+def _crc_residue(checksum: int) -> int:
     """Returns the checksum of a value followed by its own checksum."""
     return crc32(CRC.pack(checksum), checksum)
 
 
-_SUM_OF: Final = itemgetter(slice(-CRC.size, None))
+_get_checksum: Final = itemgetter(slice(-CRC.size, None))
 # The CRC is linear: each byte contributes its own term. The first byte's term includes the constant.
-_AFTER: Final = [
-    np.array([_sum_after(byte << shift) ^ (_sum_after(0) if shift < 24 else 0) for byte in range(256)], np.uint32)
+_RESIDUE_TABLES: Final = [
+    np.array([_crc_residue(byte << shift) ^ (_crc_residue(0) if shift < 24 else 0) for byte in range(256)], np.uint32)
     for shift in (24, 16, 8, 0)
 ]
 
@@ -157,7 +158,7 @@ def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, byt
     The encoding is the leaf numbers (u32) followed by the leaf ids (u64), both little-endian.
     """
     count = len(leaves)
-    if count <= SMALL_TABLE:
+    if count <= SMALL_TABLE_LEAVES:
         leaf_numbers = struct.pack(f"<{count}I", *leaves)
         ids = struct.pack(f"<{count}Q", *map(id_of, leaves.values()))
     else:
@@ -174,7 +175,7 @@ def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
 
 def list_ids(ids: bytes) -> list[int]:
     """Decodes leaf ids."""
-    return [leaf_id for (leaf_id,) in _ID.iter_unpack(ids)]
+    return [leaf_id for (leaf_id,) in _LEAF_ID.iter_unpack(ids)]
 
 
 def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
@@ -183,13 +184,15 @@ def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
         return [], []
     if not old:
         return list_ids(new), []
-    if len(new) <= 8 * SMALL_TABLE and len(old) <= 8 * SMALL_TABLE:
-        before, after = set(list_ids(old)), set(list_ids(new))
-        return list(after - before), list(before - after)
-    left, right = np.frombuffer(old, "<u8"), np.frombuffer(new, "<u8")
-    came: list[int] = np.setdiff1d(right, left, assume_unique=True).tolist()
-    went: list[int] = np.setdiff1d(left, right, assume_unique=True).tolist()
-    return came, went
+    if len(new) <= 8 * SMALL_TABLE_LEAVES and len(old) <= 8 * SMALL_TABLE_LEAVES:
+        old_ids = set(list_ids(old))
+        new_ids = set(list_ids(new))
+        return list(new_ids - old_ids), list(old_ids - new_ids)
+    old_array = np.frombuffer(old, "<u8")
+    new_array = np.frombuffer(new, "<u8")
+    added_ids: list[int] = np.setdiff1d(new_array, old_array, assume_unique=True).tolist()
+    removed_ids: list[int] = np.setdiff1d(old_array, new_array, assume_unique=True).tolist()
+    return added_ids, removed_ids
 
 
 def pack_leaf(leaf: Leaf) -> bytes:
@@ -204,7 +207,8 @@ def pack_leaf(leaf: Leaf) -> bytes:
     codec = LZ4_BLOCK
     encoded_block = lz4.block.compress(block, store_size=False)
     if len(encoded_block) >= len(block):
-        codec, encoded_block = RAW_BLOCK, block
+        codec = RAW_BLOCK
+        encoded_block = block
     head = LEAF_HEAD.pack(leaf.heap.page_size.bit_length() - 1, codec, len(present_slots), len(encoded_block))
     return b"".join((head, encoded_block, leaf.heap.digests.take(present_slots, 0).tobytes(), digest))
 
@@ -232,7 +236,7 @@ def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
         )
         digests = np.frombuffer(raw, np.uint8, count * DIGEST_BYTES, digests_offset).reshape(count, DIGEST_BYTES)
         digest = bytes(raw[digests_offset + count * DIGEST_BYTES :])
-        slots = np.frombuffer(block, np.uint32, 256, 2048)
+        slots = np.frombuffer(block, np.uint32, LEAF_PAGES, SLOTS_AT)
     except (ValueError, struct.error, lz4.block.LZ4BlockError) as error:
         raise Corrupt(path, 0, "a leaf", str(error)) from error
     present_slots = slots[slots != 0]
@@ -241,10 +245,10 @@ def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
     return StoredLeaf(1 << page_shift, block, present_slots, digests, digest)
 
 
-def adopt_leaf(heap: Heap, stored_leaf: StoredLeaf, identity: int) -> Leaf:
+def adopt_leaf(heap: Heap, stored_leaf: StoredLeaf, leaf_id: int) -> Leaf:
     """Makes the leaf in memory, with references to its slots. Their pages count as unverified."""
     leaf = Leaf.adopt(heap, stored_leaf.block)
     leaf.digest = stored_leaf.digest
-    leaf.stored_id = identity
+    leaf.stored_id = leaf_id
     heap.adopt(stored_leaf.slots, stored_leaf.digests)
     return leaf

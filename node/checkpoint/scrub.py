@@ -24,12 +24,12 @@ from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import File
 from lastgood_server.wal.frame import HEAD_BYTES, Purpose, read_payload
 from lastgood_server.wal.journal import RaftJournal
-from lastgood_server.wal.segments import SegmentPieces
+from lastgood_server.wal.segments import SegmentVerifier
 from lastgood_server.wal.undo_log import UndoLog
 
-STEP_BYTES: Final = 1 << 20  # looked at in one step
-READ_BYTES: Final = 16 << 10  # take as long to check as one small record or row
-SLOTS_A_LOOK: Final = 65_536  # whose flags are looked at in one go
+STEP_BYTES: Final = 1 << 20  # the amount of data that one step verifies
+RECORD_COST_BYTES: Final = 16 << 10  # verifying a small record or row takes as long as verifying this many bytes
+SLOTS_PER_SCAN: Final = 65_536  # the number of slots whose flags are scanned without yielding
 
 
 class ScrubStep(NamedTuple):
@@ -59,7 +59,7 @@ class ScrubReport:
     undo_bytes: int = 0
     rows: int = 0
     row_bytes: int = 0
-    damages: list[Corrupt] = field(default_factory=list)  # rotten pages are counted, and repaired by themselves
+    damages: list[Corrupt] = field(default_factory=list)  # excludes corrupt pages, which are repaired automatically
 
     @property
     def nbytes(self) -> int:
@@ -69,7 +69,7 @@ class ScrubReport:
     @property
     def paced_bytes(self) -> int:
         """The work so far, for rate limiting. Without a cost per record, small spaces would saturate a CPU."""
-        return self.nbytes + READ_BYTES * (self.undo_records + self.rows)
+        return self.nbytes + RECORD_COST_BYTES * (self.undo_records + self.rows)
 
 
 Steps = Iterator[ScrubStep | None]  # None: nothing to check now; lets other work run
@@ -84,7 +84,7 @@ def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
         pages_per_step = max(1, STEP_BYTES // heap.page_size)
         start = 1
         while start < heap.slots:
-            stop = min(start + SLOTS_A_LOOK, heap.slots)
+            stop = min(start + SLOTS_PER_SCAN, heap.slots)
             used_slots = np.flatnonzero(heap.refs[start:stop]) + start
             hashed_slots = used_slots[(heap.flags[used_slots] & HASHED) != 0]
             report.pages_unhashed += len(used_slots) - len(hashed_slots)
@@ -111,10 +111,10 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
         report.pages_rotten += sum(not heap.reread(slot) for slot in suspect_slots)
         drop()
 
-    return ScrubStep(partial(_bad_slots, heap, slots), finish, drop)
+    return ScrubStep(partial(_find_corrupt_slots, heap, slots), finish, drop)
 
 
-def _bad_slots(heap: Heap, slots: U32) -> list[int]:
+def _find_corrupt_slots(heap: Heap, slots: U32) -> list[int]:
     """Returns slots whose stored bytes don't match their digest."""
     corrupt_slots: list[int] = slots[~sound(heap, slots)].tolist()
     return corrupt_slots
@@ -123,123 +123,132 @@ def _bad_slots(heap: Heap, slots: U32) -> list[int]:
 # ---------------------------------------------------------------- journal
 
 
-def journal_steps(journal: RaftJournal, report: ScrubReport, damaged: Callable[[int, Corrupt], None]) -> Steps:
-    """Checks every frame of the closed segments. Calls `damaged(segment, damage)` for each damaged segment."""
+def journal_steps(journal: RaftJournal, report: ScrubReport, on_corrupt: Callable[[int, Corrupt], None]) -> Steps:
+    """Verifies every frame of the closed segments. Calls `on_corrupt(segment_id, error)` for each corrupt segment."""
     for segment in list(journal.segments[:-1]):
         if segment.file is None:
             continue
-        pieces = SegmentPieces(segment.file, Purpose.JOURNAL, segment.end)
+        verifier = SegmentVerifier(segment.file, Purpose.JOURNAL, segment.end)
         report.journal_segments += 1
-        while not pieces.done and any(kept is segment for kept in journal.segments):
-            frames = pieces.frames
-            found: list[int | Corrupt] = []
-            yield ScrubStep(partial(_read_piece, pieces), found.append)
-            if not found:
+        while not verifier.is_done and segment in journal.segments:
+            frames_before = verifier.frames_verified
+            outcomes: list[int | Corrupt] = []
+            yield ScrubStep(partial(_verify_next_frames, verifier), outcomes.append)
+            if not outcomes:  # the step was cancelled
                 return
-            if isinstance(found[0], int):
-                report.journal_bytes += found[0]
-                report.journal_frames += pieces.frames - frames
+            outcome = outcomes[0]
+            if isinstance(outcome, int):
+                report.journal_bytes += outcome
+                report.journal_frames += verifier.frames_verified - frames_before
             else:
-                # If the segment was dropped meanwhile, its file may have been recycled.
-                if any(kept is segment for kept in journal.segments):
-                    report.damages.append(found[0])
-                    damaged(segment.segment_id, found[0])
+                # If the segment was dropped during the step, its file may have been recycled, which is no error.
+                if segment in journal.segments:
+                    report.damages.append(outcome)
+                    on_corrupt(segment.segment_id, outcome)
                 break
 
 
-def _read_piece(pieces: SegmentPieces) -> int | Corrupt:
+def _verify_next_frames(verifier: SegmentVerifier) -> int | Corrupt:
+    """Returns the number of bytes verified, or the error."""
     try:
-        return pieces.read()
-    except Corrupt as damage:
-        return damage
+        return verifier.verify_next()
+    except Corrupt as error:
+        return error
     except OSError as error:
-        return Corrupt(pieces.file.path, pieces.at, "readable bytes", str(error))
+        return Corrupt(verifier.file.path, verifier.next_offset, "readable bytes", str(error))
 
 
 # ---------------------------------------------------------------- undo log
 
+_RecordRef = tuple[int, int, int]  # blob number, position in the undo log, size in bytes
+_RecordLocation = tuple[File, int, int]  # file, offset, salt
+
 
 def undo_steps(
-    book: Callable[[], UndoBook], undo: UndoLog, report: ScrubReport, damaged: Callable[[int, Corrupt], None]
+    get_book: Callable[[], UndoBook], undo: UndoLog, report: ScrubReport, on_corrupt: Callable[[int, Corrupt], None]
 ) -> Steps:
-    """Checks every living record of the undo log. Calls `damaged(blob, damage)` for each damaged one."""
-    waiting: list[tuple[int, int, int]] = []  # blob, position, bytes
-    nbytes = 0
-    for number in list(book().blobs):
-        blob = book().blobs.get(number)
+    """Verifies every live record of the undo log. Calls `on_corrupt(blob_no, error)` for each corrupt record."""
+    batch: list[_RecordRef] = []
+    batch_bytes = 0
+    for blob_no in list(get_book().blobs):
+        blob = get_book().blobs.get(blob_no)
         if blob is None:
             continue
-        waiting += [(number, position, size) for position, size in without_holes(blob.pieces)]
-        nbytes += blob.stored_bytes
-        if nbytes >= STEP_BYTES:
-            yield _undo_step(book, undo, waiting, report, damaged)
-            waiting, nbytes = [], 0
-    if waiting:
-        yield _undo_step(book, undo, waiting, report, damaged)
+        batch += [(blob_no, position, size) for position, size in without_holes(blob.pieces)]
+        batch_bytes += blob.stored_bytes
+        if batch_bytes >= STEP_BYTES:
+            yield _undo_step(get_book, undo, batch, report, on_corrupt)
+            batch = []
+            batch_bytes = 0
+    if batch:
+        yield _undo_step(get_book, undo, batch, report, on_corrupt)
 
 
 def _undo_step(
-    book: Callable[[], UndoBook],
+    get_book: Callable[[], UndoBook],
     undo: UndoLog,
-    rows: list[tuple[int, int, int]],
+    records: list[_RecordRef],
     report: ScrubReport,
-    damaged: Callable[[int, Corrupt], None],
+    on_corrupt: Callable[[int, Corrupt], None],
 ) -> ScrubStep:
-    # A record may have died since it was listed, and its segment with it.
-    alive = [row for row in rows if _lives(book(), row)]
-    places = [(row, undo.place(row[1])) for row in alive]
+    # A record may have been released since it was listed, and its segment may have been dropped.
+    live_records = [record for record in records if _is_live(get_book(), record)]
+    locations = [undo.locate(position) for _, position, _ in live_records]
 
-    def finish(bad: list[int]) -> None:
-        report.undo_records += len(alive)
-        report.undo_bytes += sum(size for _, _, size in alive)
-        for row in (places[at][0] for at in bad):
-            if not _lives(book(), row):
+    def finish(suspect_records: list[_RecordRef]) -> None:
+        report.undo_records += len(live_records)
+        report.undo_bytes += sum(size for _, _, size in live_records)
+        for record in suspect_records:
+            if not _is_live(get_book(), record):
                 continue
+            blob_no, position, size = record
             try:
-                nbytes = len(undo.read(row[1]))
-                if nbytes != row[2]:
-                    raise Corrupt(f"{undo.path} position {row[1]}", 0, f"a record of {row[2]} bytes", f"{nbytes} bytes")
-            except Corrupt as damage:
-                report.damages.append(damage)
-                damaged(row[0], damage)
+                nbytes = len(undo.read(position))
+                if nbytes != size:
+                    raise Corrupt(f"{undo.path} position {position}", 0, f"a record of {size} bytes", f"{nbytes} bytes")
+            except Corrupt as error:
+                report.damages.append(error)
+                on_corrupt(blob_no, error)
 
-    return ScrubStep(partial(_bad_records, places), finish)
-
-
-def _lives(book: UndoBook, row: tuple[int, int, int]) -> bool:
-    blob = book.blobs.get(row[0])
-    return blob is not None and (row[1], row[2]) in blob.pieces
+    return ScrubStep(partial(_find_suspect_records, live_records, locations), finish)
 
 
-def _bad_records(places: list[tuple[tuple[int, int, int], tuple[File, int, int] | None]]) -> list[int]:
-    """Returns the places of records that fail to read. They are checked again before they count as damaged."""
-    bad = []
-    for at, ((_, _, size), place) in enumerate(places):
-        if place is None:
-            bad.append(at)
-            continue
-        file, offset, salt = place
-        try:
-            if len(read_payload(file.pread(HEAD_BYTES + size, offset), file.path, offset, salt)[1]) != size:
-                bad.append(at)
-        except (Corrupt, OSError):
-            bad.append(at)
-    return bad
+def _is_live(book: UndoBook, record: _RecordRef) -> bool:
+    blob_no, position, size = record
+    blob = book.blobs.get(blob_no)
+    return blob is not None and (position, size) in blob.pieces
+
+
+def _find_suspect_records(records: list[_RecordRef], locations: list[_RecordLocation | None]) -> list[_RecordRef]:
+    """Returns the records that cannot be read. The apply thread checks them again before they count as corrupt."""
+    return [record for record, location in zip(records, locations, strict=True) if not _is_readable(record, location)]
+
+
+def _is_readable(record: _RecordRef, location: _RecordLocation | None) -> bool:
+    if location is None:
+        return False
+    _, _, size = record
+    file, offset, salt = location
+    try:
+        _, payload = read_payload(file.pread(HEAD_BYTES + size, offset), file.path, offset, salt)
+    except (Corrupt, OSError):
+        return False
+    return len(payload) == size
 
 
 # ---------------------------------------------------------------- rows of the checkpoint
 
 
-def row_steps(checkpointer: Checkpointer, report: ScrubReport, damaged: Callable[[Corrupt], None]) -> Steps:
+def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Callable[[Corrupt], None]) -> Steps:
     """Checks every row of the checkpoint, and that all leaves in the ledger are stored."""
     store = checkpointer.storage.store
     initial_leaf_ids = set(checkpointer.storage.ledger.leaf_refs)
     ledger = checkpointer.storage.ledger
     seen_leaf_ids: set[int] = set()
-    finished_batches: list[_Rows] = []
+    finished_batches: list[_RowBatchResult] = []
 
-    def finish(batch: _Rows) -> None:
-        checkpointer.end_read()  # before the pause between two steps, or no checkpoint would begin for a whole pass
+    def finish(batch: _RowBatchResult) -> None:
+        checkpointer.end_read()  # unlocks between steps, because checkpoints would otherwise wait for the entire pass
         finished_batches.append(batch)
 
     for table in TABLES:
@@ -247,60 +256,61 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, damaged: Callable
         while True:
             while not checkpointer.begin_read():
                 yield None
-            yield ScrubStep(partial(_read_rows, checkpointer, table, key), finish, checkpointer.end_read)
-            if not finished_batches:
+            yield ScrubStep(partial(_verify_row_batch, checkpointer, table, key), finish, checkpointer.end_read)
+            if not finished_batches:  # the step was cancelled
                 return
             batch = finished_batches.pop()
-            report.rows += batch.many
+            report.rows += batch.row_count
             report.row_bytes += batch.nbytes
-            seen_leaf_ids |= batch.leaves
-            for damage in batch.damages:
-                report.damages.append(damage)
-                damaged(damage)
-            if batch.last is None:
+            seen_leaf_ids |= batch.leaf_ids
+            for error in batch.damages:
+                report.damages.append(error)
+                on_corrupt(error)
+            if batch.last_key is None:
                 break
-            key = batch.last
+            key = batch.last_key
     if ledger is checkpointer.storage.ledger:
-        for identity in sorted((initial_leaf_ids & ledger.leaf_refs.keys()) - seen_leaf_ids):
-            damage = Corrupt(f"{store.path}#{LEAF}/{identity}", 0, "a leaf", "no such row")
-            report.damages.append(damage)
-            damaged(damage)
+        # A leaf that was in the ledger both before and after the pass must have a row.
+        for leaf_id in sorted((initial_leaf_ids & ledger.leaf_refs.keys()) - seen_leaf_ids):
+            error = Corrupt(f"{store.path}#{LEAF}/{leaf_id}", 0, "a leaf", "no such row")
+            report.damages.append(error)
+            on_corrupt(error)
 
 
-class _Rows(NamedTuple):
+class _RowBatchResult(NamedTuple):
     """The result of verifying a batch of rows. The next batch starts after `last_key`, which is None at the end."""
 
-    last: bytes | None
-    many: int
+    last_key: bytes | None
+    row_count: int
     nbytes: int
-    leaves: set[int]
+    leaf_ids: set[int]
     damages: list[Corrupt]
 
 
-def _read_rows(checkpointer: Checkpointer, table: str, after_key: bytes | None) -> _Rows:
+def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes | None) -> _RowBatchResult:
     store = checkpointer.storage.store
     errors: list[Corrupt] = []
-    leaves: set[int] = set()
+    leaf_ids: set[int] = set()
     nbytes = 0
     try:
         rows = store.rows_after(table, after_key, STEP_BYTES)
-    except Corrupt as damage:
-        return _Rows(None, 0, 0, leaves, [damage])
+    except Corrupt as error:
+        return _RowBatchResult(None, 0, 0, leaf_ids, [error])
     for row_key, sealed_value in rows:
         nbytes += len(row_key) + len(sealed_value)
         try:
             value = unseal(store.path, table, row_key, sealed_value)
             if table == LEAF:
-                where = f"{store.path}#{LEAF}/{row_key.hex()}"
-                check_leaf(where, unpack_leaf(value, where))
-        except Corrupt as damage:
-            errors.append(damage)
+                location = f"{store.path}#{LEAF}/{row_key.hex()}"
+                check_leaf(location, unpack_leaf(value, location))
+        except Corrupt as error:
+            errors.append(error)
         if table == LEAF and len(row_key) == U64.size:
-            leaves.add(U64.unpack(row_key)[0])
-    return _Rows(rows[-1][0] if rows else None, len(rows), nbytes, leaves, errors)
+            leaf_ids.add(U64.unpack(row_key)[0])
+    return _RowBatchResult(rows[-1][0] if rows else None, len(rows), nbytes, leaf_ids, errors)
 
 
-def check_leaf(where: str, leaf: StoredLeaf) -> None:
+def check_leaf(location: str, leaf: StoredLeaf) -> None:
     """Raises Corrupt unless the digest of a stored leaf matches the digests of its pages."""
     slots = np.frombuffer(leaf.block, np.uint32, LEAF_PAGES, 8 * LEAF_PAGES)
     digests = np.empty((LEAF_PAGES, DIGEST_BYTES), np.uint8)
@@ -308,4 +318,4 @@ def check_leaf(where: str, leaf: StoredLeaf) -> None:
     digests[slots != 0] = leaf.digests
     actual_digest = leaf_digest(digests.tobytes())
     if actual_digest != leaf.digest:
-        raise Corrupt(where, 0, f"leaf digest {leaf.digest.hex()}", actual_digest.hex())
+        raise Corrupt(location, 0, f"leaf digest {leaf.digest.hex()}", actual_digest.hex())

@@ -26,8 +26,9 @@ from lastgood_server.wal.disk import Disk, RealDisk, extend, is_disk_full
 MAP_BYTES: Final = 64 << 20
 MAP_GROWTH: Final = 2
 TABLES_MAX: Final = 32
-TREE_PAGES: Final = 16  # new pages of a table's tree above its leaves, and of the list of free pages
-ROW_BYTES: Final = 256  # bytes of a row besides twice its value: node header and key, in pages that may be half empty
+# These estimate the disk space for a commit. Values are counted twice, because pages may be half empty.
+TREE_PAGES: Final = 16  # per table: new branch pages of the B-tree, and new pages of the free list
+ROW_OVERHEAD_BYTES: Final = 256  # per row: the node header and the key
 
 Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
 
@@ -75,12 +76,12 @@ class CheckpointStore:
 
     def __init__(
         self,
-        folder: str,
+        directory: str,
         tables: Iterable[str],
         *,
         map_bytes: int = MAP_BYTES,
         readonly: bool = False,
-        may_lack: frozenset[str] = frozenset(),
+        optional_tables: frozenset[str] = frozenset(),
         fault: Callable[[str], None] = no_fault,
     ) -> None:
         """Opens or creates the file in `directory`. Raises Corrupt if it is not an LMDB file.
@@ -88,14 +89,14 @@ class CheckpointStore:
         In read-only mode, a missing table also raises Corrupt, unless it is in `optional_tables` and thus counts as
         empty.
         """
-        self.path = str(Path(folder) / "data.mdb")
+        self.path = str(Path(directory) / "data.mdb")
         self._fault = fault
         if not readonly:
-            RealDisk().makedirs(folder)
-        self._may_lack = may_lack
-        self._open(folder, tables, map_bytes, readonly=readonly)
+            RealDisk().makedirs(directory)
+        self._optional_tables = optional_tables
+        self._open(directory, tables, map_bytes, readonly=readonly)
         if not readonly:
-            RealDisk().fsync_dir(folder)
+            RealDisk().fsync_dir(directory)
             self._make_durable()
 
     def _make_durable(self) -> None:
@@ -110,11 +111,12 @@ class CheckpointStore:
             self._env.close()
             raise FailStop("the checkpoint cannot be made durable", path=self.path, error=str(error)) from error
 
-    def _open(self, folder: str, tables: Iterable[str], map_bytes: int, *, readonly: bool) -> None:
-        map_size = max(map_bytes, 2 * Path(self.path).stat().st_size if Path(self.path).exists() else 0)
+    def _open(self, directory: str, tables: Iterable[str], map_bytes: int, *, readonly: bool) -> None:
+        file_bytes = Path(self.path).stat().st_size if Path(self.path).exists() else 0
+        map_size = max(map_bytes, 2 * file_bytes)
         try:
             self._env = lmdb.open(
-                folder,
+                directory,
                 map_size=map_size,
                 max_dbs=TABLES_MAX,
                 readonly=readonly,
@@ -126,14 +128,14 @@ class CheckpointStore:
             self._tables = {
                 name: self._env.open_db(name.encode(), create=not readonly)
                 for name in tables
-                if not readonly or name not in self._may_lack or self._has(name)
+                if not readonly or name not in self._optional_tables or self._has_table(name)
             }
         except lmdb.Error as error:
             if hasattr(self, "_env"):
-                self._env.close()  # a second environment of one file in one process would not be safe
+                self._env.close()  # LMDB does not allow a process to open the same file twice
             raise Corrupt(self.path, 0, "an LMDB file", str(error)) from error
 
-    def _has(self, table: str) -> bool:
+    def _has_table(self, table: str) -> bool:
         with self._env.begin() as txn:
             return txn.get(table.encode()) is not None
 
@@ -156,12 +158,15 @@ class CheckpointStore:
         while True:
             try:
                 with _Transaction(self._env) as txn:
-                    fresh_bytes = touched = 0
+                    new_bytes = 0
+                    touched_pages = 0
                     for table, rows in writer():
-                        nbytes, count = self._fill(txn, table, rows)
-                        fresh_bytes, touched = fresh_bytes + nbytes, touched + count
+                        table_bytes, table_pages = self._write_rows(txn, table, rows)
+                        new_bytes += table_bytes
+                        touched_pages += table_pages
                         self._fault(f"written {table}")
-                    self._reserve(fresh_bytes + min(touched * self._page_bytes, self.used_bytes))
+                    copied_bytes = min(touched_pages * self._page_bytes, self.used_bytes)  # LMDB copies on write
+                    self._reserve(new_bytes + copied_bytes)
                     self._fault("before commit")
             except lmdb.MapFullError:
                 self._env.set_mapsize(self.map_bytes * MAP_GROWTH)
@@ -173,15 +178,16 @@ class CheckpointStore:
                 self._fault("committed")
                 return
 
-    def _fill(self, txn: Any, table: str, rows: Iterable[Row] | None) -> tuple[int, int]:
+    def _write_rows(self, txn: Any, table: str, rows: Iterable[Row] | None) -> tuple[int, int]:
         """Writes rows to a table. Returns upper bounds for the new bytes and the number of existing pages touched."""
         handle = self._tables[table]
-        new_bytes, touched_pages = TREE_PAGES * self._page_bytes, 0
+        new_bytes = TREE_PAGES * self._page_bytes
+        touched_pages = 0
         if rows is None:
             txn.drop(handle, delete=False)
             return new_bytes, touched_pages
         for key, value in rows:
-            new_bytes += ROW_BYTES
+            new_bytes += ROW_OVERHEAD_BYTES
             touched_pages += 1
             if value is None:
                 txn.delete(key, db=handle)
@@ -204,7 +210,7 @@ class CheckpointStore:
             os.close(fd)
 
     @contextmanager
-    def _reading(self, table: str) -> Iterator[Any]:
+    def _read_transaction(self, table: str) -> Iterator[Any]:
         """Opens a read transaction, and converts LMDB's errors to Corrupt."""
         try:
             with self._env.begin() as txn:
@@ -213,15 +219,15 @@ class CheckpointStore:
             raise Corrupt(self.path, 0, f"rows of table {table}", str(error)) from error
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        with self._reading(table) as txn:
+        with self._read_transaction(table) as txn:
             value = txn.get(key, db=self._tables[table])
         return bytes(value) if value is not None else None
 
     def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]:
         """Yields all rows of a table in key order. Raises Corrupt if LMDB cannot read them."""
-        if table not in self._tables and table in self._may_lack:
+        if table not in self._tables and table in self._optional_tables:
             return
-        with self._reading(table) as txn:
+        with self._read_transaction(table) as txn:
             yield from txn.cursor(db=self._tables[table])
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
@@ -230,13 +236,14 @@ class CheckpointStore:
         """
         rows: list[tuple[bytes, bytes]] = []
         nbytes = 0
-        with self._reading(table) as txn:
+        with self._read_transaction(table) as txn:
             cursor = txn.cursor(db=self._tables[table])
             has_row = cursor.first() if key is None else cursor.set_range(key + b"\0")
             while has_row and nbytes < bytes_max:
-                row = bytes(cursor.key()), bytes(cursor.value())
-                rows.append(row)
-                nbytes += len(row[0]) + len(row[1])
+                row_key = bytes(cursor.key())
+                value = bytes(cursor.value())
+                rows.append((row_key, value))
+                nbytes += len(row_key) + len(value)
                 has_row = cursor.next()
         return rows
 
@@ -245,10 +252,11 @@ class CheckpointStore:
 
         No rows are read from the old file, so it may be corrupt. Raises NoRoom or FailStop.
         """
-        folder = os.path.dirname(self.path)
-        temp_directory = folder + ".new"
+        directory = os.path.dirname(self.path)
+        temp_directory = directory + ".new"
         shutil.rmtree(temp_directory, ignore_errors=True)
-        tables, map_bytes = list(self._tables), self.map_bytes
+        tables = list(self._tables)
+        map_bytes = self.map_bytes
         new_store = CheckpointStore(temp_directory, tables, map_bytes=map_bytes)
         try:
             new_store.write(writer)
@@ -257,14 +265,14 @@ class CheckpointStore:
         self._fault("written anew")
         try:
             os.rename(new_store.path, self.path)
-            RealDisk().fsync_dir(folder)
+            RealDisk().fsync_dir(directory)
         except OSError as error:
             raise FailStop(
                 "the new checkpoint file cannot be put in place", path=self.path, error=str(error)
             ) from error
         shutil.rmtree(temp_directory, ignore_errors=True)
         self._env.close()
-        self._open(folder, tables, map_bytes, readonly=False)
+        self._open(directory, tables, map_bytes, readonly=False)
 
     def close(self) -> None:
         self._env.close()
@@ -295,7 +303,7 @@ class Ballast:
         self.path = path
         self.nbytes = nbytes
         self._disk = disk
-        self._lock = threading.Lock()  # apply, journal and checkpoint are in three threads
+        self._lock = threading.Lock()  # the apply, journal and checkpoint threads all use the ballast
 
     @property
     def held_bytes(self) -> int:
@@ -356,59 +364,59 @@ class Ballast:
                 file.close()
 
 
-# ------------------------------------------------------------ whether the file can be read at all
-# LMDB trusts its pages. A damaged page, or one beyond the end of a truncated file, can kill the reader by a signal, at
-# every start and without a message. So a child process first walks all pages, including the free list. This checks only
-# LMDB's structure: rows have their own checksums (node/checkpoint/rows.py).
-
-READ_BYTES_PER_S: Final = 20 << 20  # a slower child counts as caught in a cycle of damaged pages
-LEAST_S: Final = 20
-TEXT_BYTES_MAX: Final = 500
-UNREADABLE: Final = 3
+READ_BYTES_PER_S: Final = 20 << 20  # a slower child process is assumed to be stuck in a cycle of corrupt pages
+TIMEOUT_BASE_S: Final = 20
+ERROR_BYTES_MAX: Final = 500
+EXIT_UNREADABLE: Final = 3
 
 
-def probe_checkpoint(folder: str) -> None:
+def probe_checkpoint(directory: str) -> None:
     """Reads `data.mdb` in a forked child process and waits for it. Raises Corrupt if the child fails or is killed."""
-    path = Path(folder) / "data.mdb"
+    path = Path(directory) / "data.mdb"
     if not path.exists() or path.stat().st_size == 0:
         return
     read_fd, write_fd = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about fork with threads: the child needs none of them
+        # Python warns about forking a process that has threads, but the child does not depend on any of them.
+        warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
-        _read_all(folder, path.stat().st_size, write_fd)
+        _read_all(directory, path.stat().st_size, write_fd)
     os.close(write_fd)
     with os.fdopen(read_fd, "rb") as pipe:
-        child_error = pipe.read(TEXT_BYTES_MAX).decode(errors="replace")
+        child_error = pipe.read(ERROR_BYTES_MAX).decode(errors="replace")
     _, status = os.waitpid(pid, 0)
     exit_code = os.waitstatus_to_exitcode(status)
-    if exit_code != 0:
-        found = child_error or (
-            f"signal {signal.Signals(-exit_code).name} while it was read" if exit_code < 0 else f"status {exit_code}"
-        )
-        raise Corrupt(str(path), 0, "an LMDB file that can be read", found)
+    if exit_code == 0:
+        return
+    if child_error:
+        reason = child_error
+    elif exit_code < 0:
+        reason = f"signal {signal.Signals(-exit_code).name} while it was read"
+    else:
+        reason = f"status {exit_code}"
+    raise Corrupt(str(path), 0, "an LMDB file that can be read", reason)
 
 
-def _read_all(folder: str, file_bytes: int, write_fd: int) -> NoReturn:
+def _read_all(directory: str, file_bytes: int, write_fd: int) -> NoReturn:
     """Visits every page by copying the database to /dev/null, writes any error to `write_fd`, and exits the child."""
-    status = UNREADABLE
+    status = EXIT_UNREADABLE
     try:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(LEAST_S + file_bytes // READ_BYTES_PER_S)
-        env = lmdb.open(folder, readonly=True, lock=False, create=False, max_dbs=32)
+        signal.alarm(TIMEOUT_BASE_S + file_bytes // READ_BYTES_PER_S)
+        env = lmdb.open(directory, readonly=True, lock=False, create=False, max_dbs=32)
         devnull_fd = os.open(os.devnull, os.O_WRONLY)
         env.copyfd(devnull_fd, compact=True)
         status = 0
     except BaseException as error:
-        os.write(write_fd, str(error).encode()[:TEXT_BYTES_MAX])
+        os.write(write_fd, str(error).encode()[:ERROR_BYTES_MAX])
     finally:
         os._exit(status)
 
 
-def open_probed(folder: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
+def open_probed(directory: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
     """Probes and then opens the checkpoint, or raises Corrupt. The caller must hold the data directory's lock."""
-    lock = Path(folder) / "lock.mdb"
+    lock = Path(directory) / "lock.mdb"
     lock.unlink(missing_ok=True)  # a killed process may have left anything in LMDB's lock file
-    probe_checkpoint(folder)
-    return CheckpointStore(folder, tables, **options)
+    probe_checkpoint(directory)
+    return CheckpointStore(directory, tables, **options)

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from lastgood_server.node.checkpoint.recovery import (
     read_head,
 )
 from lastgood_server.node.checkpoint.rows import (
-    LATER_TABLES,
+    OPTIONAL_TABLES,
     LEAF,
     RETAINED,
     SNAPSHOT,
@@ -44,7 +44,7 @@ from lastgood_server.node.checkpoint.scrub import ScrubReport, check_leaf, undo_
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_digest
-from lastgood_server.node.pages.heap import U8, U32, fits
+from lastgood_server.node.pages.heap import U8, U32, match_digests
 from lastgood_server.node.state.image import BLOB, REPLICATED, SnapshotMeta
 from lastgood_server.node.state.packed import StoredPacked, check_packed, is_packed, load
 from lastgood_server.node.undo.record import Pieces
@@ -52,7 +52,7 @@ from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, File, read_or_nothing
 from lastgood_server.wal.frame import HEAD_BYTES, Purpose, SegmentHead, read_payload, unpack_segment_head
-from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_whole
+from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 
@@ -69,59 +69,66 @@ class VerifyReport(ScrubReport):
     archive_bytes: int = 0  # set by the caller, from node/archive/offline.py
 
 
-def verify(disk: Disk, folder: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:
+def verify(disk: Disk, directory: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:
     """Verifies a stopped node, and calls `progress` periodically. The caller must hold the lock on `directory`."""
-    return _Verifier(disk, Path(folder), progress).run()
+    return _Verifier(disk, Path(directory), progress).run()
+
+
+class _LeafSummary(NamedTuple):
+    page_size: int
+    digest: bytes
 
 
 class _Verifier:
     """Verifies the journal, the checkpoint and all data that it references, and collects the errors in `report`."""
 
-    def __init__(self, disk: Disk, folder: Path, progress: Callable[[VerifyReport], None] | None) -> None:
+    def __init__(self, disk: Disk, directory: Path, progress: Callable[[VerifyReport], None] | None) -> None:
         self.disk = disk
-        self.folder = folder
-        self.report = inspect_journal(disk, str(folder / JOURNAL_FOLDER))
+        self.directory = directory
+        self.report = inspect_journal(disk, str(directory / JOURNAL_FOLDER))
         self._progress = progress
         self._store: CheckpointStore | None = None
-        self._leaves: dict[int, tuple[int, bytes]] = {}  # id -> page size, digest
-        self._heaps: dict[int, File | None] = {}
+        self._leaves: dict[int, _LeafSummary] = {}  # by leaf id
+        self._heap_files: dict[int, File | None] = {}  # by page size; None if the file is missing
 
     def run(self) -> VerifyReport:
         report = self.report
-        checkpoint_directory = self.folder / CHECKPOINT_FOLDER
+        checkpoint_directory = self.directory / CHECKPOINT_FOLDER
         if (checkpoint_directory / "data.mdb").exists():
             try:
-                self._store = CheckpointStore(str(checkpoint_directory), TABLES, readonly=True, may_lack=LATER_TABLES)
-                self._checkpoint(self._store)
-            except Corrupt as damage:
-                report.damages.append(damage)
+                self._store = CheckpointStore(
+                    str(checkpoint_directory), TABLES, readonly=True, optional_tables=OPTIONAL_TABLES
+                )
+                self._verify_checkpoint(self._store)
+            except Corrupt as error:
+                report.damages.append(error)
             finally:
                 if self._store is not None:
                     self._store.close()
         return report
 
-    def _checkpoint(self, store: CheckpointStore) -> None:
+    def _verify_checkpoint(self, store: CheckpointStore) -> None:
         head = read_head(store)
         if head is None:
             return
         self.report.checkpoint_index = head.index
         self.report.rows += 1
-        for key, value in self._rows(LEAF):
-            self._guard(self._leaf, store.path, key, value)
+        for key, value in self._intact_rows(LEAF):
+            self._run_check(self._verify_leaf, store.path, key, value)
             if self._progress is not None and self.report.leaves % 256 == 0:
                 self._progress(self.report)
         for table, check in (
-            (SPACE, self._space),
-            (SNAPSHOT, self._snapshot),
-            (RETAINED, self._retained),
-            (WINDOW, self._plain(WindowRow)),
-            *((table.name, self._plain(table.kind)) for table in REPLICATED if table is not BLOB),
+            (SPACE, self._verify_space),
+            (SNAPSHOT, self._verify_snapshot),
+            (RETAINED, self._verify_retained_leaves),
+            (WINDOW, self._make_decode_check(WindowRow)),
+            *((table.name, self._make_decode_check(table.kind)) for table in REPLICATED if table is not BLOB),
         ):
-            for key, value in self._rows(table):
-                self._guard(check, f"{store.path}#{table}/{key.hex()}", key, value)
-        self._undo(store)
+            for key, value in self._intact_rows(table):
+                self._run_check(check, f"{store.path}#{table}/{key.hex()}", key, value)
+        self._verify_undo_log(store)
 
-    def _rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
+    def _intact_rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
         """Yields the rows with a valid checksum, and reports the others."""
         store = self._store
         if store is None:
@@ -130,19 +137,21 @@ class _Verifier:
             self.report.rows += 1
             try:
                 yield key, unseal(store.path, table, key, sealed_value)
-            except Corrupt as damage:
-                self.report.damages.append(damage)
+            except Corrupt as error:
+                self.report.damages.append(error)
 
-    def _guard(self, check: Callable[[str, bytes, memoryview], None], path: str, key: bytes, value: memoryview) -> None:
+    def _run_check(
+        self, check: Callable[[str, bytes, memoryview], None], path: str, key: bytes, value: memoryview
+    ) -> None:
         try:
             check(path, key, value)
-        except Corrupt as damage:
-            self.report.damages.append(damage)
+        except Corrupt as error:
+            self.report.damages.append(error)
         except (struct.error, ValueError) as error:
             self.report.damages.append(Corrupt(path, 0, "a row of the checkpoint", str(error)))
 
     @staticmethod
-    def _plain(kind: Any) -> Callable[[str, bytes, memoryview], None]:
+    def _make_decode_check(kind: Any) -> Callable[[str, bytes, memoryview], None]:
         def check(path: str, _key: bytes, value: memoryview) -> None:
             decode(value, kind, path)
 
@@ -150,79 +159,84 @@ class _Verifier:
 
     # ------------------------------------------------------------ pages
 
-    def _leaf(self, path: str, key: bytes, value: memoryview) -> None:
-        (identity,) = U64.unpack(key)
-        where = f"{path}#{LEAF}/{identity}"
-        leaf = unpack_leaf(value, where)
+    def _verify_leaf(self, path: str, key: bytes, value: memoryview) -> None:
+        (leaf_id,) = U64.unpack(key)
+        location = f"{path}#{LEAF}/{leaf_id}"
+        leaf = unpack_leaf(value, location)
         self.report.leaves += 1
-        self._leaves[identity] = (leaf.page_size, leaf.digest)
-        check_leaf(where, leaf)
-        self._pages(leaf.page_size, leaf.slots, leaf.digests)
+        self._leaves[leaf_id] = _LeafSummary(leaf.page_size, leaf.digest)
+        check_leaf(location, leaf)
+        self._verify_pages(leaf.page_size, leaf.slots, leaf.digests)
 
-    def _pages(self, page_size: int, slots: U32, digests: U8) -> None:
+    def _verify_pages(self, page_size: int, slots: U32, digests: U8) -> None:
         """Compares every page with its digest."""
-        path = str(self.folder / HEAP_FOLDER / f"pages-{page_size}")
-        if page_size not in self._heaps:
-            self._heaps[page_size] = self.disk.open(path) if self.disk.exists(path) else None
-        file = self._heaps[page_size]
+        path = str(self.directory / HEAP_FOLDER / f"pages-{page_size}")
+        if page_size not in self._heap_files:
+            self._heap_files[page_size] = self.disk.open(path) if self.disk.exists(path) else None
+        file = self._heap_files[page_size]
 
-        def stored(first: int, count: int) -> bytes:
-            return read_or_nothing(file, count * page_size, first * page_size) if file is not None else b""
+        def read_slots(first_slot: int, count: int) -> bytes:
+            return read_or_nothing(file, count * page_size, first_slot * page_size) if file is not None else b""
 
-        good = fits(stored, page_size, slots, digests)
-        self.report.pages += len(good)
-        self.report.page_bytes += len(good) * page_size
-        for at in np.flatnonzero(~good).tolist():
-            slot, expected = int(slots[at]), digests[at].tobytes().hex()
-            page = stored(slot, 1)
-            found = f"{page_digest(page).hex()} of {len(page)} bytes"
-            self.report.damages.append(Corrupt(path, slot * page_size, f"page digest {expected}", found))
+        is_intact = match_digests(read_slots, page_size, slots, digests)
+        self.report.pages += len(is_intact)
+        self.report.page_bytes += len(is_intact) * page_size
+        for row in np.flatnonzero(~is_intact).tolist():
+            slot = int(slots[row])
+            expected = digests[row].tobytes().hex()
+            page = read_slots(slot, 1)
+            actual = f"{page_digest(page).hex()} of {len(page)} bytes"
+            self.report.damages.append(Corrupt(path, slot * page_size, f"page digest {expected}", actual))
 
     # ------------------------------------------------------------ tables and roots
 
-    def _table(self, path: str, raw: bytes, page_size: int | None) -> list[tuple[int, bytes]]:
-        """Returns (leaf_no, digest) for a page table, all of whose leaves must exist."""
-        numbers, ids = unpack_table(raw)
-        found = []
-        for number, identity in zip(numbers, list_ids(ids), strict=True):
-            leaf = self._leaves.get(identity)
-            if leaf is None or (page_size is not None and leaf[0] != page_size):
-                raise Corrupt(
-                    path, 0, f"leaf {identity} at {number}", "no such leaf" if leaf is None else "another size"
-                )
-            found.append((number, leaf[1]))
-        return sorted(found)
+    def _verify_page_table(self, path: str, raw: bytes, page_size: int | None) -> list[tuple[int, bytes]]:
+        """Checks that all leaves of a page table exist. Returns their sorted (leaf number, digest) pairs."""
+        leaf_numbers, packed_ids = unpack_table(raw)
+        leaf_digests = []
+        for leaf_no, leaf_id in zip(leaf_numbers, list_ids(packed_ids), strict=True):
+            leaf = self._leaves.get(leaf_id)
+            if leaf is None:
+                raise Corrupt(path, 0, f"leaf {leaf_id} at {leaf_no}", "no such leaf")
+            if page_size is not None and leaf.page_size != page_size:
+                raise Corrupt(path, 0, f"leaf {leaf_id} at {leaf_no}", "another size")
+            leaf_digests.append((leaf_no, leaf.digest))
+        return sorted(leaf_digests)
 
-    def _space(self, path: str, _key: bytes, value: memoryview) -> None:
+    def _verify_space(self, path: str, _key: bytes, value: memoryview) -> None:
         if is_packed(value):
-            self._packed(path, load(bytes(value), path))
+            self._verify_packed_space(path, load(bytes(value), path))
             return
         row: SpaceRow = decode(value, SpaceRow, path)
         self.report.spaces += 1
-        self._table(path, row.leaves, row.meta.page_size)
+        self._verify_page_table(path, row.leaves, row.meta.page_size)
 
-    def _packed(self, path: str, space: StoredPacked) -> None:
+    def _verify_packed_space(self, path: str, space: StoredPacked) -> None:
         """Checks a packed space: its fields must be consistent, and its pages match their digests."""
         snapshots = check_packed(space, path)
         self.report.spaces += 1
         self.report.snapshots += len(snapshots)
         for meta, leaf_digests in snapshots:
-            self._root(path, space.page_size, meta, leaf_digests)
+            self._verify_root(path, space.page_size, meta, leaf_digests)
         slots = np.frombuffer(space.slots, np.uint32)
         digests = np.frombuffer(space.pages, np.uint8).reshape(-1, DIGEST_BYTES)
-        self._pages(space.page_size, slots[slots != 0], digests[slots != 0])
+        self._verify_pages(space.page_size, slots[slots != 0], digests[slots != 0])
 
-    def _snapshot(self, path: str, key: bytes, value: memoryview) -> None:
+    def _verify_snapshot(self, path: str, key: bytes, value: memoryview) -> None:
         row: SnapshotRow = decode(value, SnapshotRow, path)
         self.report.snapshots += 1
-        leaf_digests = self._table(path, row.leaves, None)
+        leaf_digests = self._verify_page_table(path, row.leaves, None)
         uid, _ = U64_PAIR.unpack(key)
         if row.meta.root is None:
             return
-        sizes = {self._leaves[identity][0] for identity in list_ids(unpack_table(row.leaves)[1])}
-        self._root(path, sizes.pop() if sizes else self._page_size_of(uid, path), row.meta, leaf_digests)
+        _, packed_ids = unpack_table(row.leaves)
+        page_sizes = {self._leaves[leaf_id].page_size for leaf_id in list_ids(packed_ids)}
+        page_size = page_sizes.pop() if page_sizes else self._page_size_of(uid, path)
+        self._verify_root(path, page_size, row.meta, leaf_digests)
 
-    def _root(self, path: str, page_size: int, meta: SnapshotMeta, leaf_digests: list[tuple[int, bytes]]) -> None:
+    def _verify_root(
+        self, path: str, page_size: int, meta: SnapshotMeta, leaf_digests: list[tuple[int, bytes]]
+    ) -> None:
         """Checks a snapshot's root digest, if it has been computed, against its leaves."""
         if meta.root is None:
             return
@@ -232,34 +246,35 @@ class _Verifier:
             raise Corrupt(path, 0, f"root {meta.root.hex()} of {meta.facts.space}", root.hex())
 
     def _page_size_of(self, uid: int, path: str) -> int:
-        store, key = self._store, U64.pack(uid)
+        store = self._store
+        key = U64.pack(uid)
         sealed_value = store.get(SPACE, key) if store is not None else None
         if store is None or sealed_value is None:
             raise Corrupt(path, 0, f"space {uid}", "no such row")
         row: SpaceRow = decode(unseal(store.path, SPACE, key, sealed_value), SpaceRow, path)
         return row.meta.page_size
 
-    def _retained(self, path: str, _key: bytes, value: memoryview) -> None:
-        self._table(path, bytes(value), None)
+    def _verify_retained_leaves(self, path: str, _key: bytes, value: memoryview) -> None:
+        self._verify_page_table(path, bytes(value), None)
 
     # ------------------------------------------------------------ undo log
 
-    def _undo(self, store: CheckpointStore) -> None:
+    def _verify_undo_log(self, store: CheckpointStore) -> None:
         """Checks every record of the undo log that the checkpoint refers to."""
-        folder = str(self.folder / UNDO_FOLDER)
+        directory = str(self.directory / UNDO_FOLDER)
         blobs: dict[int, Blob] = {}
 
-        def note(path: str, key: bytes, value: memoryview) -> None:
+        def load_blob(path: str, key: bytes, value: memoryview) -> None:
             blobs[U64.unpack(key)[0]] = Blob.of(decode(value, Pieces, path), live=1)
 
-        for key, value in self._rows(BLOB.name):
-            self._guard(note, store.path, key, value)
+        for key, value in self._intact_rows(BLOB.name):
+            self._run_check(load_blob, store.path, key, value)
         if not blobs:
             return
-        if not self.disk.exists(folder):
-            self.report.damages.append(Corrupt(folder, 0, "an undo log", "no folder"))
+        if not self.disk.exists(directory):
+            self.report.damages.append(Corrupt(directory, 0, "an undo log", "no folder"))
             return
-        log = UndoLog.open(self.disk, folder, UndoConfig())
+        log = UndoLog.open(self.disk, directory, UndoConfig())
         book = UndoBook(log, StateLimits())
         book.blobs = blobs
         for step in undo_steps(lambda: book, log, self.report, lambda _blob, _damage: None):
@@ -268,47 +283,49 @@ class _Verifier:
         log.close()
 
 
-# ------------------------------------------------------------------
-# Reads the journal of a stopped node without changing anything, and names every damage instead of stopping at one.
-
 HEADER_READ_BYTES = 4096
 
 
-def inspect_journal(disk: Disk, folder: str) -> VerifyReport:
+def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
     """Verifies every frame of the journal in `directory`. A missing directory counts as an empty journal."""
     report = VerifyReport()
-    if not disk.exists(folder):
+    if not disk.exists(directory):
         return report
-    names = [name for name in disk.listdir(folder) if name.endswith(SUFFIX)]
-    segments: list[tuple[File, SegmentHead | None]] = [_open(disk, f"{folder}/{name}", report) for name in names]
+    names = [name for name in disk.listdir(directory) if name.endswith(SUFFIX)]
+    segments: list[tuple[File, SegmentHead | None]] = [
+        _open_segment(disk, f"{directory}/{name}", report) for name in names
+    ]
     expected_id: int | None = None
     for position, (file, head) in enumerate(segments):
         segment_id = int(names[position][: -len(SUFFIX)], 16)
         if expected_id is not None and segment_id != expected_id:
-            path = f"{folder}/{expected_id:016x}{SUFFIX}"
+            path = f"{directory}/{expected_id:016x}{SUFFIX}"
             report.damages.append(Corrupt(path, 0, "a segment", "no file"))
         expected_id = segment_id + 1
         if head is not None:
-            following = segments[position + 1][1] if position + 1 < len(segments) else None
-            _read_segment(file, head, following, last=position == len(segments) - 1, report=report)
+            is_last = position == len(segments) - 1
+            next_head = None
+            if not is_last:
+                _, next_head = segments[position + 1]
+            _verify_segment(file, head, next_head, is_last=is_last, report=report)
         file.close()
     return report
 
 
-def _open(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHead | None]:
+def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHead | None]:
     report.journal_segments += 1
     file = disk.open(path)
     try:
         head = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
-        require_whole(file, head)
+        require_full_length(file, head)
         return file, head
-    except Corrupt as damage:
-        report.damages.append(damage)
+    except Corrupt as error:
+        report.damages.append(error)
         return file, None
 
 
-def _read_segment(
-    file: File, head: SegmentHead, following: SegmentHead | None, *, last: bool, report: VerifyReport
+def _verify_segment(
+    file: File, head: SegmentHead, next_head: SegmentHead | None, *, is_last: bool, report: VerifyReport
 ) -> None:
     """Verifies all frames of a segment. After a corrupt frame, it continues at the next intact one."""
     scan = SegmentScan(file, head)
@@ -316,30 +333,30 @@ def _read_segment(
         for frame in scan:
             report.journal_frames += 1
             report.journal_bytes += HEAD_BYTES + len(frame.payload)
-        if last:
+        if is_last:
             try:
                 report.torn = scan.check_end()
                 return
-            except Corrupt as damage:
-                report.damages.append(damage)
-        elif following is None or scan.next_seq < following.first_seq:
-            report.damages.append(_named(scan))
+            except Corrupt as error:
+                report.damages.append(error)
+        elif next_head is None or scan.next_seq < next_head.first_seq:
+            report.damages.append(_diagnose_frame(scan))
         else:
             return
-        if not _skip(scan):
+        if not _skip_to_intact_frame(scan):
             return
 
 
-def _named(scan: SegmentScan) -> Corrupt:
+def _diagnose_frame(scan: SegmentScan) -> Corrupt:
     """Returns the error for the frame at which the scan has stopped."""
     try:
         read_payload(scan.bytes[scan.end :], scan.path, scan.end, scan.head.salt)
-    except Corrupt as damage:
-        return damage
+    except Corrupt as error:
+        return error
     return Corrupt(scan.path, scan.end, f"frame {scan.next_seq}", "a frame with another number")
 
 
-def _skip(scan: SegmentScan) -> bool:
+def _skip_to_intact_frame(scan: SegmentScan) -> bool:
     """Advances the scan past a corrupt frame. Returns False if no intact frame follows."""
     for offset, head in scan.heads_from(scan.end + 1):
         try:
@@ -347,6 +364,7 @@ def _skip(scan: SegmentScan) -> bool:
         except Corrupt:
             continue
         if head.seq > scan.next_seq:
-            scan.end, scan.next_seq = offset, head.seq
+            scan.end = offset
+            scan.next_seq = head.seq
             return True
     return False

@@ -19,8 +19,8 @@ Buffer = bytes | bytearray | memoryview
 
 DIGEST_BYTES: Final = 16
 LEAF_PAGES: Final = 256
-CHUNK_BYTES: Final = 1024  # of BLAKE3
-BY_CHUNKS_BYTES_MAX: Final = 8 << 10
+CHUNK_BYTES: Final = 1024  # the size of a BLAKE3 chunk
+CHUNKED_UPDATE_BYTES_MAX: Final = 8 << 10
 _ROOT_HEAD: Final = Layout(">QQ")  # page_size, size
 _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
 
@@ -33,9 +33,9 @@ def domain(context: str) -> Callable[[Iterable[Buffer]], bytes]:
 def _digest(initial_hasher: blake3, parts: Iterable[Buffer]) -> bytes:
     hasher = initial_hasher.copy()
     for part in parts:
-        # Given several chunks, BLAKE3 releases the GIL, and a thread then waits for it far longer than it has hashed.
-        # It also takes AVX-512, after which a Skylake runs all code a third slower.
-        if 2 * CHUNK_BYTES <= len(part) <= BY_CHUNKS_BYTES_MAX:
+        # Small inputs are passed one chunk at a time. Given several, BLAKE3 releases the GIL, and reacquiring it takes
+        # far longer than hashing. It also uses AVX-512, which slows down all code on a Skylake CPU by a third.
+        if 2 * CHUNK_BYTES <= len(part) <= CHUNKED_UPDATE_BYTES_MAX:
             for offset in range(0, len(part), CHUNK_BYTES):
                 hasher.update(part[offset : offset + CHUNK_BYTES])
         else:
@@ -43,17 +43,18 @@ def _digest(initial_hasher: blake3, parts: Iterable[Buffer]) -> bytes:
     return hasher.digest(length=DIGEST_BYTES)
 
 
-_PAGE: Final = blake3(derive_key_context="lastgood v1 page")
-_leaf = domain("lastgood v1 leaf")
-_root = domain("lastgood v1 root")
-_zero_pages: dict[int, bytes] = {}
-_zero_leaves: dict[int, bytes] = {}
-_absent: dict[int, bytes] = {}
+_PAGE_HASHER: Final = blake3(derive_key_context="lastgood v1 page")
+_hash_leaf = domain("lastgood v1 leaf")
+_hash_root = domain("lastgood v1 root")
+# These caches are keyed by page size.
+_zero_page_cache: dict[int, bytes] = {}
+_zero_leaf_cache: dict[int, bytes] = {}
+_absent_digests_cache: dict[int, bytes] = {}
 
 
 def page_digest(page: Buffer) -> bytes:
     """Digest of one page's bytes."""
-    return _digest(_PAGE, (page,))
+    return _digest(_PAGE_HASHER, (page,))
 
 
 def page_digests(pages: Buffer, page_size: int) -> bytes:
@@ -64,7 +65,8 @@ def page_digests(pages: Buffer, page_size: int) -> bytes:
 
 def digests_of(pages: Iterable[Buffer]) -> bytes:
     """Returns the concatenated digests of `pages`. For many pages, this is faster than calling `page_digest`."""
-    hasher, digests = _PAGE.copy(), []
+    hasher = _PAGE_HASHER.copy()
+    digests = []
     for page in pages:
         hasher.reset()
         hasher.update(page)
@@ -74,30 +76,30 @@ def digests_of(pages: Iterable[Buffer]) -> bytes:
 
 def leaf_digest(page_digests: Buffer) -> bytes:
     """Returns the digest of a leaf, given those of its 256 pages (4,096 bytes)."""
-    return _leaf((page_digests,))
+    return _hash_leaf((page_digests,))
 
 
 def zero_page_digest(page_size: int) -> bytes:
     """Returns the digest of an absent page, which is that of a page of zeros."""
-    digest = _zero_pages.get(page_size)
+    digest = _zero_page_cache.get(page_size)
     if digest is None:
-        digest = _zero_pages[page_size] = page_digest(bytes(page_size))
+        digest = _zero_page_cache[page_size] = page_digest(bytes(page_size))
     return digest
 
 
 def absent_digests(page_size: int) -> bytes:
     """Returns the concatenated page digests of a leaf whose pages are all absent."""
-    digests = _absent.get(page_size)
+    digests = _absent_digests_cache.get(page_size)
     if digests is None:
-        digests = _absent[page_size] = zero_page_digest(page_size) * LEAF_PAGES
+        digests = _absent_digests_cache[page_size] = zero_page_digest(page_size) * LEAF_PAGES
     return digests
 
 
 def zero_leaf_digest(page_size: int) -> bytes:
     """Returns the digest of a leaf whose pages are all absent."""
-    digest = _zero_leaves.get(page_size)
+    digest = _zero_leaf_cache.get(page_size)
     if digest is None:
-        digest = _zero_leaves[page_size] = leaf_digest(absent_digests(page_size))
+        digest = _zero_leaf_cache[page_size] = leaf_digest(absent_digests(page_size))
     return digest
 
 
@@ -114,12 +116,13 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
     zero_digest = zero_leaf_digest(page_size)
     pack = _ROOT_LEAF.pack
     body = b"".join(pack(leaf_no, digest) for leaf_no, digest in leaves if digest != zero_digest)
-    return _root((_ROOT_HEAD.pack(page_size, size), body))
+    return _hash_root((_ROOT_HEAD.pack(page_size, size), body))
 
 
 def root_of_digests(digests: bytes, page_size: int, size: int) -> bytes:
     """Returns the root of a state of at most 256 pages, given their digests."""
-    return root_digest(page_size, size, [(0, leaf_digest(digests + absent_digests(page_size)[len(digests) :]))])
+    padded_digests = digests + absent_digests(page_size)[len(digests) :]
+    return root_digest(page_size, size, [(0, leaf_digest(padded_digests))])
 
 
 def root_of_data(data: bytes, page_size: int) -> bytes:
@@ -128,12 +131,6 @@ def root_of_data(data: bytes, page_size: int) -> bytes:
     digests = page_digest(pages) if len(pages) == page_size else page_digests(pages, page_size)
     return root_of_digests(digests, page_size, len(data))
 
-
-# ------------------------------------------------------------------
-# Digests of all spaces in the order of their uids: the input of the digest of a whole state.
-#
-# They are in one array, so a million of them take 32 MB. Hashing them all takes a few milliseconds, however few have
-# changed.
 
 ROW_BYTES: Final = 8 + DIGEST_BYTES  # uid u64 (big-endian), digest
 U8 = npt.NDArray[np.uint8]
@@ -146,7 +143,7 @@ class DigestTable:
     def __init__(self, uids: U64 | None = None, digests: bytes = b"") -> None:
         """`uids` must be in ascending order, and `digests` must be concatenated in the same order."""
         self._uids: U64 = np.empty(0, np.uint64) if uids is None else uids
-        self._rows = _rows(self._uids, digests)
+        self._rows = _build_rows(self._uids, digests)
 
     def copy(self) -> DigestTable:
         """Returns an independent copy."""
@@ -158,7 +155,7 @@ class DigestTable:
     def update(self, new_digests: Mapping[int, bytes], deleted_uids: Iterable[int] = ()) -> None:
         """Inserts or replaces `new_digests`, and then removes `deleted_uids`."""
         uids = np.array(sorted(new_digests), np.uint64)
-        rows = _rows(uids, b"".join([new_digests[uid] for uid in uids.tolist()]))
+        rows = _build_rows(uids, b"".join([new_digests[uid] for uid in uids.tolist()]))
         positions = np.searchsorted(self._uids, uids)
         exists = np.zeros(len(uids), bool)
         in_bounds = positions < len(self._uids)
@@ -171,14 +168,15 @@ class DigestTable:
         deleted_array = np.fromiter(deleted_uids, np.uint64)
         if len(deleted_array):
             is_retained = ~np.isin(self._uids, deleted_array)
-            self._uids, self._rows = self._uids[is_retained], self._rows[is_retained]
+            self._uids = self._uids[is_retained]
+            self._rows = self._rows[is_retained]
 
     def feed(self, hasher: blake3) -> None:
         """Passes all rows to a hasher."""
         hasher.update(self._rows.data if len(self._rows) else b"")
 
 
-def _rows(uids: U64, digests: bytes) -> U8:
+def _build_rows(uids: U64, digests: bytes) -> U8:
     rows = np.empty((len(uids), ROW_BYTES), np.uint8)
     rows[:, :8] = uids.astype(">u8").view(np.uint8).reshape(-1, 8)
     rows[:, 8:] = np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES)

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.older_copy import THERE, TOLD, run_older_copy
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.wal.journal import RaftJournal, Runs
+from lastgood_server.wal.journal import RaftJournal, RunLengthMap
 from tests.tiers import slow_after
 
 
@@ -25,7 +25,7 @@ def test_both_outcomes_occur(outcome: str) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "forgetful"),
-    [(RaftJournal, "record_commit", lambda self: None), (Runs, "newest", lambda self, count: ())],
+    [(RaftJournal, "record_commit", lambda self: None), (RunLengthMap, "newest", lambda self, count: ())],
     ids=["what was committed", "in which terms"],
 )
 def test_the_simulation_finds_a_journal_that_forgets(owner: type, name: str, forgetful: Any) -> None:

@@ -43,6 +43,6 @@ def check_references(heaps: HeapSet) -> None:
         expected[0] = heap.refs[0]  # slot 0 stands for an absent page
         wrong = np.flatnonzero(expected != heap.refs[: heap.slots])
         assert not len(wrong), f"slots {wrong} have {expected[wrong]} references, but counts of {heap.refs[wrong]}"
-        free = [*heap.free, *(slot for chunk in heap._free_rest for slot in chunk.tolist())]
+        free = [*heap.free, *(slot for chunk in heap._free_arrays for slot in chunk.tolist())]
         assert len(free) == heap.free_slots
         assert sorted(free) == np.flatnonzero(expected == 0).tolist()

@@ -11,7 +11,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, RecordKind
 from lastgood_server.wal.journal import RaftJournal
-from lastgood_server.wal.segments import SegmentFolder
+from lastgood_server.wal.segments import SegmentDirectory
 from tests.unit.wal.twin import SMALL
 
 ONE = "/j/0000000000000001.seg"
@@ -60,7 +60,7 @@ def test_a_compaction_record_that_makes_no_sense_is_damage():
     """Where something is damaged, the start looks whether a compaction has given it up: this one says nothing."""
     disk = SimDisk()
     journal = filled(disk, 5)
-    journal._record(RecordKind.COMPACT, b"short")
+    journal._append_record(RecordKind.COMPACT, b"short")
     journal.sync_now()
     with pytest.raises(Corrupt, match="a record of kind"):
         RaftJournal.open(disk, "/j", SMALL)
@@ -267,7 +267,7 @@ def test_crash_before_the_drop_leaves_nothing_behind(monkeypatch):
     journal = filled(disk, 300)
     journal.set_committed(300)
     journal.compact_to(299)
-    monkeypatch.setattr(SegmentFolder, "drop", lambda self, segment_id: None)
+    monkeypatch.setattr(SegmentDirectory, "drop", lambda self, segment_id: None)
     journal.sync_now()
     monkeypatch.undo()
     dropped = journal.segments[0].segment_id
@@ -347,6 +347,6 @@ def test_a_full_disk_asks_for_relief_before_it_stops(helped, full_errno):
                 journal.sync_now()
             except FailStop:
                 break
-    assert asked == [journal._folder.segment_bytes]
+    assert asked == [journal._directory.segment_bytes]
     if helped:
         assert RaftJournal.open(disk, "/j", SMALL).last_index == index

@@ -103,8 +103,8 @@ def test_a_journal_that_does_not_sync_is_found_out():
         disk = SimDisk(seed)
         story = Story(seed, disk, [Twin()])
         journal = RaftJournal.open(disk, "/j", SMALL)
-        journal._group._write_out = lambda writes: [  # type: ignore[method-assign]
-            write.segment.file.pwrite(b"".join(write.parts), write.offset) for write in writes if write.segment.file
+        journal._group_sync._write_and_sync = lambda writes: [  # type: ignore[method-assign]
+            write.segment.file.pwrite(b"".join(write.buffers), write.offset) for write in writes if write.segment.file
         ]
         for _ in range(10):
             story.step(journal)
@@ -151,7 +151,7 @@ def given_up(disk: SimDisk, damaged_at: int) -> tuple[RaftJournal, SyncMark]:
     disk.flip(rotten.path, damaged_at)
     assert journal.drop_through(rotten.segment_id)
     mark = journal.flush()
-    assert mark is not None and mark.writes[-1].parts
+    assert mark is not None and mark.writes[-1].buffers
     return journal, mark
 
 

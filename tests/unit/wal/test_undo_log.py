@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo_log import SHORT_BYTES, Content, UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import FULL_DISK_SEGMENT_BYTES, Content, UndoConfig, UndoLog
 
 SMALL = UndoConfig(segment_bytes=8192, buffer_bytes=1000)
 
@@ -240,9 +240,9 @@ def test_a_full_disk_gives_a_short_segment_before_it_hurts(full_errno):
         return True
 
     log.on_disk_full(free_disk)
-    disk.capacity_bytes = before + SHORT_BYTES
+    disk.capacity_bytes = before + FULL_DISK_SEGMENT_BYTES
     first = log.append(b"y" * 250_000)
-    assert asked == [] and disk.used_bytes() == before + SHORT_BYTES
+    assert asked == [] and disk.used_bytes() == before + FULL_DISK_SEGMENT_BYTES
     assert not log.make_room(250_000) and log.room_bytes() < 250_000
     second = log.append(b"z" * 300_000)
     assert asked == [300_000 + 32 + 4096]
@@ -269,12 +269,12 @@ def test_a_follower_reads_dead_records_too_and_keeps_their_segments():
     follower = log.follow(positions[20])
     for position, (_, record) in zip(positions, made, strict=True):
         log.release(position, len(record))
-    log.drop(log.unneeded(log.dead_segments()))
+    log.drop(log.filter_unreferenced(log.dead_segments()))
     assert followed(log, follower.position) == made[20:] and len(followed(log, 0)) < 40
     assert log.bytes_since(positions[20]) >= sum(len(record) for _, record in made[20:])
-    assert log.dead_segments() and not log.unneeded(log.dead_segments())
+    assert log.dead_segments() and not log.filter_unreferenced(log.dead_segments())
     del follower
-    assert log.unneeded(log.dead_segments()) == set(log.dead_segments()) and not log.is_followed
+    assert log.filter_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.is_followed
 
 
 def test_a_follower_gets_the_records_before_a_damaged_one_and_then_an_error():

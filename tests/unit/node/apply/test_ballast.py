@@ -10,7 +10,7 @@ from lastgood_server.node.checkpoint.recovery import open_storage
 from lastgood_server.node.checkpoint.store import Ballast
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo_log import SHORT_BYTES, UndoConfig
+from lastgood_server.wal.undo_log import FULL_DISK_SEGMENT_BYTES, UndoConfig
 
 
 class Tight(RealDisk):
@@ -55,7 +55,7 @@ def test_an_undo_record_that_finds_the_disk_full_gets_its_room_from_the_ballast(
     undo.append(b"x" * 1_000_000)
     disk.capacity_bytes = disk.used_bytes()
     positions = [undo.append(bytes([number]) * 200_000) for number in range(3)]
-    assert ballast.held_bytes == (1 << 20) - 3 * SHORT_BYTES
+    assert ballast.held_bytes == (1 << 20) - 3 * FULL_DISK_SEGMENT_BYTES
     undo.sync()
     assert [undo.read(position) for position in positions] == [bytes([number]) * 200_000 for number in range(3)]
     disk.capacity_bytes = None

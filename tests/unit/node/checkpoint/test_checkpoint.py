@@ -151,7 +151,7 @@ def test_only_differences_are_written(tmp_path):
     puts: list[int] = []
     node = DurableNode(str(tmp_path / "n"), [])
     store = node.storage.store
-    fill = store._fill
+    fill = store._write_rows
 
     def counted(txn, table, rows):
         if rows is not None:
@@ -159,7 +159,7 @@ def test_only_differences_are_written(tmp_path):
             puts.append((table, len(rows)))
         return fill(txn, table, rows)
 
-    store._fill = counted
+    store._write_rows = counted
     for number in range(50):
         node.apply(CreateSpaceOp(f"s{number:02}"), write(f"s{number:02}", 0, b"x"), now_ms=1)
     node.apply(write("s00", 0, b"y" * (1000 * 4096)), now_ms=1)
