@@ -20,7 +20,7 @@ from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.storage.node_storage import StorageSystem
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
-from lastgood_server.node.checkpoint.store import open_probed
+from lastgood_server.node.checkpoint.probe import open_probed
 from lastgood_server.wal.disk import RealDisk
 
 

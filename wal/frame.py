@@ -31,6 +31,11 @@ invariant(HEAD_BYTES == 32, "docs/format.md, table frame", size=HEAD_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
 
+# The layouts of the journal's payloads (see `RecordKind`).
+INDEX_TERM: Final = Struct(">QQ")  # starts an ENTRY; also holds the two numbers of a COMPACT
+INDEX: Final = Struct(">Q")  # TRUNCATE and MARK; also the term of a VOTE
+COUNT: Final = Struct(">I")  # RESET
+
 SEGMENT_MAGIC: Final = b"LGSG"
 SEGMENT_VERSION: Final = 2
 OWNER_BYTES: Final = 16

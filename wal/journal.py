@@ -16,22 +16,20 @@ opened, and lets callers wait for durability. The sequence number *seq* is store
 
 from __future__ import annotations
 
-import struct
-from array import array
-from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import pairwise
-from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
-import msgspec
 from isal.isal_zlib import crc32
 
-from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation, invariant
+from lastgood_server.wal.checks import FailStop, InvariantViolation, invariant
 from lastgood_server.wal.disk import Buffer, Disk, File
+from lastgood_server.wal.entry_index import Entry, RecentEntries, RunLengthMap, Segment
 from lastgood_server.wal.frame import (
+    COUNT,
     HEAD_BYTES,
+    INDEX,
+    INDEX_TERM,
     NO_OWNER,
     SEGMENT_HEADER_BYTES,
     Purpose,
@@ -40,25 +38,45 @@ from lastgood_server.wal.frame import (
     pack_head,
     read_payload,
 )
-from lastgood_server.wal.segments import ScannedFrame, SegmentDirectory, SegmentScan, TornTail, wipe
+from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncMark
+from lastgood_server.wal.journal_recovery import (
+    RecoveryReport,
+    recover_journal,
+)
+from lastgood_server.wal.segments import SegmentDirectory
 
-# The layouts of the journal's payloads (see `RecordKind`).
-INDEX_TERM: Final = Struct(">QQ")  # starts an ENTRY; also holds the two numbers of a COMPACT
-INDEX: Final = Struct(">Q")  # TRUNCATE and MARK; also the term of a VOTE
-COUNT: Final = Struct(">I")  # RESET
 ENTRY_FRAME_BYTES: Final = HEAD_BYTES + INDEX_TERM.size  # the size of an entry's frame without its command
 TERMS_KEPT: Final = 64  # terms remembered from compacted entries, to match the log of a follower that is far behind
 READ_BYTES_MAX: Final = 1 << 20  # the limit for one read of entries from a segment
 
+SEGMENT_BYTES_DEFAULT: Final = 64 << 20
+SEGMENT_BYTES_MIN: Final = 2 * SEGMENT_HEADER_BYTES
+
 
 @dataclass(frozen=True)
-class RecoveryReport:
-    """Counts what was read when the journal was opened. `torn` is the incomplete write that was discarded, if any."""
+class JournalConfig:
+    """The size limits of the journal. `segment_bytes` defaults to 64 MiB, but at most a quarter of `bytes_max`.
 
-    segments: int
-    records: int
-    nbytes: int
-    torn: TornTail | None
+    Up to `bytes_max` of segments are retained for followers. Entries that no checkpoint covers are always retained.
+    """
+
+    bytes_max: int = 64 << 20
+    segment_bytes: int | None = None
+    cache_bytes: int = 8 << 20
+
+    def __post_init__(self) -> None:
+        if self.bytes_max < 4 * SEGMENT_BYTES_MIN:
+            raise ValueError(f"bytes_max is {self.bytes_max}, but must be at least {4 * SEGMENT_BYTES_MIN}")
+        if self.segment_bytes is not None and not SEGMENT_BYTES_MIN <= self.segment_bytes <= self.bytes_max // 2:
+            raise ValueError(
+                f"segment_bytes is {self.segment_bytes}, but must be from {SEGMENT_BYTES_MIN} to half of bytes_max"
+            )
+
+    @property
+    def segment_size(self) -> int:
+        if self.segment_bytes is not None:
+            return self.segment_bytes
+        return min(SEGMENT_BYTES_DEFAULT, max(SEGMENT_BYTES_MIN, self.bytes_max // 4))
 
 
 class RaftJournal:
@@ -555,516 +573,3 @@ class RaftJournal:
                 if segment.file is not None:
                     segment.file.close()
             self._directory.close()
-
-
-SEGMENT_BYTES_DEFAULT: Final = 64 << 20
-SEGMENT_BYTES_MIN: Final = 2 * SEGMENT_HEADER_BYTES
-
-
-@dataclass(frozen=True)
-class JournalConfig:
-    """The size limits of the journal. `segment_bytes` defaults to 64 MiB, but at most a quarter of `bytes_max`.
-
-    Up to `bytes_max` of segments are retained for followers. Entries that no checkpoint covers are always retained.
-    """
-
-    bytes_max: int = 64 << 20
-    segment_bytes: int | None = None
-    cache_bytes: int = 8 << 20
-
-    def __post_init__(self) -> None:
-        if self.bytes_max < 4 * SEGMENT_BYTES_MIN:
-            raise ValueError(f"bytes_max is {self.bytes_max}, but must be at least {4 * SEGMENT_BYTES_MIN}")
-        if self.segment_bytes is not None and not SEGMENT_BYTES_MIN <= self.segment_bytes <= self.bytes_max // 2:
-            raise ValueError(
-                f"segment_bytes is {self.segment_bytes}, but must be from {SEGMENT_BYTES_MIN} to half of bytes_max"
-            )
-
-    @property
-    def segment_size(self) -> int:
-        if self.segment_bytes is not None:
-            return self.segment_bytes
-        return min(SEGMENT_BYTES_DEFAULT, max(SEGMENT_BYTES_MIN, self.bytes_max // 4))
-
-
-class SegmentWrite(msgspec.Struct):
-    """Buffers to be written to one segment at `offset`."""
-
-    segment: Segment
-    offset: int
-    buffers: list[Buffer]
-    new_segment_head: SegmentHead | None = None  # set if the segment's file must be created first
-
-
-class SyncMark(msgspec.Struct):
-    """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped` segments."""
-
-    number: int
-    lsn: int
-    seq: int
-    nbytes: int
-    writes: list[SegmentWrite]
-    dropped: list[Segment]
-
-
-INLINE_WRITE_BYTES_MAX: Final = 256 * 1024
-"""The event loop writes up to this size itself, because copying to the page cache is faster than waking a thread."""
-
-
-class GroupSync:
-    """Makes batches of records durable, in order. Only one thread may use it at a time."""
-
-    def __init__(self, directory: SegmentDirectory) -> None:
-        self.directory = directory
-        self.marks_synced = 0
-        self.failure: str | None = None
-
-    def sync(self, mark: SyncMark) -> None:
-        """Writes and syncs `mark`, and then removes its dropped segments. Raises FailStop if the disk fails."""
-        self._require_next_mark(mark)
-        try:
-            self._write_and_sync(mark.writes)
-            for segment in mark.dropped:
-                self.directory.drop(segment.segment_id)
-            self.directory.prepare_spare()
-        except OSError as error:
-            raise self._record_failure(mark, error) from error
-        self.marks_synced = mark.number
-
-    def write(self, mark: SyncMark) -> File | None:
-        """Writes a small mark that needs just one fdatasync, and returns the file to sync before calling `written`.
-
-        Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
-        fails.
-        """
-        write = mark.writes[0]
-        file = write.segment.file
-        is_small_append = len(mark.writes) == 1 and not mark.dropped and mark.nbytes <= INLINE_WRITE_BYTES_MAX
-        if not is_small_append or file is None or file.fileno() < 0 or not self.directory.is_spare_prepared:
-            return None
-        self._require_next_mark(mark)
-        try:
-            file.pwrite(b"".join(write.buffers), write.offset)
-        except OSError as error:
-            raise self._record_failure(mark, error) from error
-        return file
-
-    def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
-        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
-        try:
-            fdatasync()
-        except OSError as error:
-            raise self._record_failure(mark, error) from error
-        self.marks_synced = mark.number
-
-    def _require_next_mark(self, mark: SyncMark) -> None:
-        if self.failure is not None:
-            raise FailStop("the journal has failed before", first=self.failure)
-        if mark.number != self.marks_synced + 1:
-            raise InvariantViolation("marks are synced in order", number=mark.number)
-
-    def _record_failure(self, mark: SyncMark, error: OSError) -> FailStop:
-        self.failure = str(error)
-        return FailStop("the journal cannot be made durable", error=str(error), lsn=mark.lsn)
-
-    def _write_and_sync(self, writes: list[SegmentWrite]) -> None:
-        dirty_file: File | None = None
-        for write in writes:
-            segment = write.segment
-            if write.new_segment_head is not None:
-                if dirty_file is not None:
-                    dirty_file.fdatasync()  # a segment must be durable before the next one exists
-                segment.file = self.directory.create(write.new_segment_head, segment.capacity)
-            if write.buffers and segment.file is not None:
-                dirty_file = segment.file
-                dirty_file.pwritev(write.buffers, write.offset)
-        if dirty_file is not None:
-            dirty_file.fdatasync()
-
-
-class _RecordReplayer:
-    """Applies records to the journal's memory. Applies a reset only once all its entries have been read."""
-
-    def __init__(self, journal: RaftJournal) -> None:
-        self.journal = journal
-        self.oldest_segment = 0
-        self.records = 0
-        self.nbytes = 0
-        self._reset_frame: ScannedFrame | None = None
-        self._reset_entries: list[ScannedFrame] = []
-        self._reset_entries_missing = 0
-
-    @property
-    def unfinished_reset(self) -> ScannedFrame | None:
-        return self._reset_frame
-
-    def start_segment(self, path: str, head: SegmentHead, *, is_first: bool) -> None:
-        """Initializes the journal from the first segment's header, or checks a later header against the replayed state.
-
-        Raises Corrupt on a mismatch, which means that the segment is an older copy or belongs to another node.
-        """
-        journal = self.journal
-        self.oldest_segment = max(self.oldest_segment, head.oldest_segment)
-        if is_first:
-            self._restore_from_head(head)
-            return
-        replayed_state = (journal.term, journal.vote, journal.base, journal.last_index)
-        header_state = (head.term, head.vote, head.base, head.last_index)
-        if replayed_state != header_state:
-            expected = "a header of term {}, vote {}, base {}, last index {}".format(*replayed_state)
-            raise Corrupt(path, 0, expected, "term {}, vote {}, base {}, last index {}".format(*header_state))
-
-    def _restore_from_head(self, head: SegmentHead) -> None:
-        journal = self.journal
-        journal.term = head.term
-        journal.vote = head.vote
-        journal.base = head.base
-        journal.last_index = head.last_index
-        journal.last_term = head.last_term
-        journal.first_index = head.last_index + 1
-        if head.terms:
-            for index, term in head.terms:
-                journal.terms.set_from(index, term)
-        elif head.last_index:  # releases before 0.4 stored only the last term
-            journal.terms.set_from(head.last_index, head.last_term)
-        journal.seq = head.first_seq - 1
-
-    def apply(self, segment: Segment, frame: ScannedFrame) -> None:
-        self.records += 1
-        self.nbytes += HEAD_BYTES + frame.head.payload_bytes
-        try:
-            self._apply(segment, frame)
-        except (struct.error, ValueError) as error:
-            expected = f"a record of kind {frame.head.kind}"
-            raise Corrupt(segment.path, frame.offset, expected, f"{frame.head.payload_bytes} bytes: {error}") from error
-
-    def _apply(self, segment: Segment, frame: ScannedFrame) -> None:
-        if self._reset_frame is not None:
-            self._collect_reset_entry(segment, frame)
-        elif frame.head.kind == RecordKind.RESET:
-            (self._reset_entries_missing,) = COUNT.unpack(frame.payload)
-            self._reset_frame = frame
-            self._reset_entries = []
-            self._apply_reset_if_complete(segment)
-        else:
-            self._apply_record(segment, frame)
-
-    def _collect_reset_entry(self, segment: Segment, frame: ScannedFrame) -> None:
-        if frame.head.kind != RecordKind.ENTRY:
-            raise Corrupt(segment.path, frame.offset, "an entry of a reset", f"kind {frame.head.kind}")
-        self._reset_entries.append(frame)
-        self._reset_entries_missing -= 1
-        self._apply_reset_if_complete(segment)
-
-    def _apply_reset_if_complete(self, segment: Segment) -> None:
-        if self._reset_entries_missing:
-            return
-        journal = self.journal
-        journal.clear_entries()
-        journal.base = journal.committed = 0
-        for position, frame in enumerate(self._reset_entries):
-            self._apply_entry(segment, frame)
-            if position == 0:
-                journal.base = journal.committed = journal.first_index
-        self._reset_frame = None
-
-    def _apply_record(self, segment: Segment, frame: ScannedFrame) -> None:
-        journal = self.journal
-        payload = frame.payload
-        match frame.head.kind:
-            case RecordKind.ENTRY:
-                self._apply_entry(segment, frame)
-            case RecordKind.VOTE:
-                (journal.term,) = INDEX.unpack_from(payload)
-                journal.vote = bytes(payload[INDEX.size :]).decode() or None
-            case RecordKind.TRUNCATE:
-                (index,) = INDEX.unpack(payload)
-                if not 0 < index <= journal.last_index + 1:
-                    raise Corrupt(segment.path, frame.offset, f"up to {journal.last_index}", f"a cut at {index}")
-                journal.forget_from(index)
-                # Releases before 0.4 may have truncated entries that were recorded as committed.
-                journal.committed = min(journal.committed, index - 1)
-            case RecordKind.COMPACT:
-                journal.base, oldest_segment_id = INDEX_TERM.unpack(payload)
-                self.oldest_segment = max(self.oldest_segment, oldest_segment_id)
-            case RecordKind.MARK if payload:
-                (journal.committed,) = INDEX.unpack(payload)
-                if journal.committed > journal.last_index:
-                    expected = f"up to {journal.last_index}"
-                    raise Corrupt(segment.path, frame.offset, expected, f"entry {journal.committed} as committed")
-            case RecordKind.MARK:  # releases before 0.4 wrote no commit index
-                pass
-            case unknown_kind:
-                raise Corrupt(segment.path, frame.offset, "a record of the journal", f"kind {unknown_kind}")
-
-    def _apply_entry(self, segment: Segment, frame: ScannedFrame) -> None:
-        journal = self.journal
-        index, term = INDEX_TERM.unpack_from(frame.payload)
-        if journal.last_index >= journal.first_index:
-            if index != journal.last_index + 1 or term < journal.last_term:
-                expected = f"entry {journal.last_index + 1} of term {journal.last_term} or later"
-                raise Corrupt(segment.path, frame.offset, expected, f"entry {index} of term {term}")
-        else:
-            journal.first_index = index
-        segment.add(index, frame.offset, HEAD_BYTES + frame.head.payload_bytes)
-        if not journal.terms.values or journal.terms.values[-1] != term:
-            journal.terms.set_from(index, term)
-        journal.last_index = index
-        journal.last_term = term
-        journal.recent.add((bytes(frame.payload[INDEX_TERM.size :]), index, term))
-        journal.recent.evict(index)
-
-
-def recover_journal(create_empty: Callable[[], RaftJournal], directory: SegmentDirectory) -> RaftJournal:
-    """Rebuilds a journal from the segments in `directory`. Raises Corrupt or FailStop."""
-    journal = create_empty()
-    try:
-        replay(journal, directory)
-    except Corrupt:
-        # The corrupt segment may already have been dropped from the log. If so, retry without it.
-        oldest_id = _oldest_needed_segment_id(directory)
-        if oldest_id <= directory.ids()[0]:
-            raise
-        journal = create_empty()
-        replay(journal, directory, oldest_id)
-    return journal
-
-
-def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0) -> None:
-    """Fills `journal` from the segments from `oldest_id` on, syncs them, and removes obsolete segment files.
-
-    Raises Corrupt or FailStop.
-    """
-    all_ids = directory.ids()
-    segment_ids = [segment_id for segment_id in all_ids if segment_id >= oldest_id]
-    if not segment_ids:
-        return
-    replayer = _RecordReplayer(journal)
-    open_segments = [directory.open(segment_id) for segment_id in segment_ids]
-    _, newest_head = open_segments[-1]
-    obsolete_ids = [segment_id for segment_id in segment_ids if segment_id < newest_head.oldest_segment]
-    retained_segments = open_segments[len(obsolete_ids) :]
-    _require_consecutive(directory, segment_ids[len(obsolete_ids) :])
-    for file, _ in open_segments[: len(obsolete_ids)]:
-        file.close()
-
-    torn_tail = None
-    heads = [head for _, head in retained_segments]
-    for position, (file, head) in enumerate(retained_segments):
-        replayer.start_segment(file.path, head, is_first=position == 0)
-        next_head = heads[position + 1] if position + 1 < len(heads) else None
-        torn_tail = _replay_segment(replayer, file, head, next_head)
-    if replayer.oldest_segment < heads[0].segment_id:
-        raise Corrupt(directory.path(replayer.oldest_segment), 0, "a segment", "no file")
-
-    obsolete_ids += _drop_below(journal, replayer.oldest_segment)
-    obsolete_ids += all_ids[: len(all_ids) - len(segment_ids)]
-    # The process that created the newest segment may have stopped before it synced the rename.
-    directory.sync_directory()
-    for segment_id in obsolete_ids:
-        directory.drop(segment_id)
-    journal.durable_seq = journal.seq
-    journal._committed_recorded = journal.committed
-    journal.recovered = RecoveryReport(len(journal.segments), replayer.records, replayer.nbytes, torn_tail)
-
-
-def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:
-    """Returns the id of the oldest segment that is still needed, according to the last segment.
-
-    Older files can exist and be corrupt, if the power failed after `RaftJournal.drop_through` but before their removal.
-    """
-    file, head = directory.open(directory.ids()[-1])
-    compactions = [frame.payload for frame in SegmentScan(file, head) if frame.head.kind == RecordKind.COMPACT]
-    file.close()
-    oldest_id = head.oldest_segment
-    for payload in compactions:
-        if len(payload) == INDEX_TERM.size:  # replay reports any other size as corruption
-            _, segment_id = INDEX_TERM.unpack(payload)
-            oldest_id = max(oldest_id, segment_id)
-    return oldest_id
-
-
-def _require_consecutive(directory: SegmentDirectory, ids: list[int]) -> None:
-    for previous_id, segment_id in pairwise(ids):
-        if segment_id != previous_id + 1:
-            raise Corrupt(directory.path(previous_id + 1), 0, "a segment", "no file")
-
-
-def _replay_segment(
-    replayer: _RecordReplayer, file: File, head: SegmentHead, next_head: SegmentHead | None
-) -> TornTail | None:
-    """Replays one segment. For the last one, which has no `next_head`, also syncs it and erases any torn tail."""
-    journal = replayer.journal
-    scan = SegmentScan(file, head)
-    segment = Segment(head.segment_id, head.salt, file.path, file.size(), scan.end)
-    segment.file = file
-    journal.segments.append(segment)
-    offsets: list[int] = []
-    durable_seq = 0
-    for frame in scan:
-        replayer.apply(segment, frame)
-        offsets.append(frame.offset)
-        durable_seq = frame.head.synced
-    journal.seq = scan.next_seq - 1
-    segment.end = scan.end
-    unfinished_reset = replayer.unfinished_reset
-    if next_head is not None:
-        if scan.next_seq != next_head.first_seq or unfinished_reset is not None:
-            expected = f"frame {scan.next_seq} (durable, the next segment begins with {next_head.first_seq})"
-            raise Corrupt(file.path, scan.end, expected, "none")
-        return None
-    if unfinished_reset is None:
-        torn_tail = scan.check_end()
-    else:
-        torn_tail = scan.check_end(unfinished_reset.offset, unfinished_reset.head.seq)
-        journal.seq = unfinished_reset.head.seq - 1
-        segment.end = unfinished_reset.offset
-    durable_frame_count = max(0, durable_seq + 1 - head.first_seq)
-    try:
-        # The remaining frames may exist only in the page cache, which marks them as clean after a failed fdatasync.
-        # Syncing is therefore not enough: they must be written again.
-        if durable_frame_count < len(offsets) and offsets[durable_frame_count] < segment.end:
-            rewrite_start = offsets[durable_frame_count]
-            file.pwrite(scan.bytes[rewrite_start : segment.end], rewrite_start)
-        if torn_tail is not None:
-            wipe(file, torn_tail.offset)
-        else:
-            file.fdatasync()
-    except OSError as error:
-        raise FailStop("the journal cannot be made durable", path=file.path, error=str(error)) from error
-    return torn_tail
-
-
-def _drop_below(journal: RaftJournal, oldest_id: int) -> list[int]:
-    """Forgets the segments before `oldest_id`, whose removal a crash has interrupted, and returns their ids."""
-    dropped_segments = [segment for segment in journal.segments if segment.segment_id < oldest_id]
-    for segment in dropped_segments:
-        invariant(segment.stop_index <= journal.base or not segment.offsets, "only covered entries are dropped")
-        if segment.file is not None:
-            segment.file.close()
-    del journal.segments[: len(dropped_segments)]
-    first_nonempty = next((segment for segment in journal.segments if segment.offsets), None)
-    if dropped_segments and first_nonempty is not None:
-        journal.first_index = first_nonempty.first_index
-        journal.recent.forget_below(journal.first_index)
-        journal.terms.forget_below(journal.first_index - 1)
-    return [segment.segment_id for segment in dropped_segments]
-
-
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term: the shape that PySyncObj uses
-
-ENTRY_OVERHEAD_BYTES: Final = 128  # the memory that a cached entry needs in addition to its command
-
-
-class Segment:
-    """Locates the entries [first_index, stop_index) within one segment file."""
-
-    __slots__ = ("capacity", "end", "file", "first_index", "offsets", "path", "salt", "segment_id", "sizes")
-
-    def __init__(self, segment_id: int, salt: int, path: str, capacity: int, end: int) -> None:
-        self.segment_id = segment_id
-        self.salt = salt
-        self.path = path
-        self.capacity = capacity
-        self.end = end  # the offset after the last frame, including frames that are not yet written
-        self.file: File | None = None  # None until the sync thread has created it
-        self.first_index = 0
-        self.offsets = array("I")  # the file offset of each entry's frame
-        self.sizes = array("I")  # the size of each entry's frame, including its header
-
-    @property
-    def stop_index(self) -> int:
-        return self.first_index + len(self.offsets)
-
-    def add(self, index: int, offset: int, nbytes: int) -> None:
-        if not self.offsets:
-            self.first_index = index
-        self.offsets.append(offset)
-        self.sizes.append(nbytes)
-
-    def truncate_from(self, index: int) -> None:
-        """Removes entries from `index` on."""
-        retained_count = max(0, index - self.first_index)
-        del self.offsets[retained_count:]
-        del self.sizes[retained_count:]
-
-
-class RunLengthMap:
-    """Maps log indexes to values that rarely change, such as terms, by storing only the start of each run."""
-
-    __slots__ = ("extra_runs", "start_indexes", "values")
-
-    def __init__(self, extra_runs: int = 0) -> None:
-        self.extra_runs = extra_runs  # the number of older runs that `forget_below` retains
-        self.start_indexes: list[int] = []
-        self.values: list[int] = []
-
-    def set_from(self, index: int, value: int) -> None:
-        """Starts a new run at `index`, which must be after the start of the last run."""
-        invariant(not self.start_indexes or index > self.start_indexes[-1], "runs ascend", index=index)
-        self.start_indexes.append(index)
-        self.values.append(value)
-
-    def at(self, index: int) -> int:
-        """Returns the value at `index`, which must not precede the first run."""
-        return self.values[bisect_right(self.start_indexes, index) - 1]
-
-    def truncate_from(self, index: int) -> None:
-        while self.start_indexes and self.start_indexes[-1] >= index:
-            self.start_indexes.pop()
-            self.values.pop()
-
-    def forget_below(self, index: int) -> None:
-        """Drops the runs that end before `index`, except for the newest `extra_runs` of them."""
-        drop_count = bisect_right(self.start_indexes, index) - 1 - self.extra_runs
-        if drop_count > 0:
-            del self.start_indexes[:drop_count]
-            del self.values[:drop_count]
-
-    def newest(self, count: int) -> tuple[tuple[int, int], ...]:
-        """Returns the last `count` runs as (start index, value)."""
-        return tuple(zip(self.start_indexes[-count:], self.values[-count:], strict=True))
-
-
-class RecentEntries:
-    """Caches a contiguous range of entries at the end of the log. The oldest entries are evicted first."""
-
-    __slots__ = ("bytes_max", "entries", "first", "nbytes")
-
-    def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max
-        self.entries: dict[int, Entry] = {}
-        self.first = 0  # the lowest cached index; meaningless while the cache is empty
-        self.nbytes = 0
-
-    def add(self, entry: Entry) -> None:
-        command, index, _ = entry
-        if not self.entries:
-            self.first = index
-        self.entries[index] = entry
-        self.nbytes += len(command) + ENTRY_OVERHEAD_BYTES
-
-    def truncate_from(self, index: int, last_index: int) -> None:
-        for truncated_index in range(max(index, self.first), last_index + 1):
-            self._remove(truncated_index)
-
-    def evict(self, stop: int) -> None:
-        """Evicts entries below the index `stop` until the cache fits in `bytes_max`. The last entry always stays."""
-        while self.nbytes > self.bytes_max and self.first < stop and len(self.entries) > 1:
-            self._remove(self.first)
-            self.first += 1
-
-    def forget_below(self, index: int) -> None:
-        while self.entries and self.first < index:
-            self._remove(self.first)
-            self.first += 1
-
-    def clear(self) -> None:
-        self.entries.clear()
-        self.nbytes = 0
-
-    def _remove(self, index: int) -> None:
-        entry = self.entries.pop(index, None)
-        if entry is not None:
-            command, _, _ = entry
-            self.nbytes -= len(command) + ENTRY_OVERHEAD_BYTES

@@ -13,15 +13,8 @@ from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
-from lastgood_server.node.pages.heap import (
-    HASHED,
-    U8,
-    U32,
-    VERIFIED,
-    Heap,
-    runs_of,
-    sound,
-)
+from lastgood_server.node.pages.heap import HASHED, U8, U32, VERIFIED, Heap, runs_of
+from lastgood_server.node.pages.slot_verification import sound
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
 

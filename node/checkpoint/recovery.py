@@ -19,11 +19,12 @@ from typing import Any, Final
 
 import numpy as np
 
+from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.checkpointer import Storage
 from lastgood_server.node.checkpoint.ledger import (
     OWNER_LIVE_STATE,
-    OWNER_UNDO_RECORD,
     OWNER_SNAPSHOT,
+    OWNER_UNDO_RECORD,
     Ledger,
     Owner,
     SnapshotFields,
@@ -56,9 +57,9 @@ from lastgood_server.node.checkpoint.rows import (
     unpack_table,
     unseal,
 )
-from lastgood_server.node.checkpoint.store import Ballast, CheckpointStore, CheckpointTarget, no_fault
+from lastgood_server.node.checkpoint.store import CheckpointStore, CheckpointTarget, no_fault
 from lastgood_server.node.log.levels import THIS, Build, require_level
-from lastgood_server.node.pages.digest import DigestTable
+from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage

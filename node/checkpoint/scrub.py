@@ -17,7 +17,8 @@ import numpy as np
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, unseal
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
-from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet, sound
+from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet
+from lastgood_server.node.pages.slot_verification import sound
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt

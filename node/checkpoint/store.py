@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
-import threading
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, Protocol
 
 import lmdb
 
 from lastgood_server.wal.checks import Corrupt, FailStop
-from lastgood_server.wal.disk import Disk, RealDisk, extend, is_disk_full
+from lastgood_server.wal.disk import RealDisk, extend, is_disk_full
 
 MAP_BYTES: Final = 64 << 20
 MAP_GROWTH: Final = 2
@@ -294,129 +291,3 @@ class _Transaction:
             self._txn.commit()
         else:
             self._txn.abort()
-
-
-class Ballast:
-    """A file of up to `nbytes` that reserves disk space, and shrinks to make that space available."""
-
-    def __init__(self, disk: Disk, path: str, nbytes: int) -> None:
-        self.path = path
-        self.nbytes = nbytes
-        self._disk = disk
-        self._lock = threading.Lock()  # the apply, journal and checkpoint threads all use the ballast
-
-    @property
-    def held_bytes(self) -> int:
-        """Bytes that `release` would free."""
-        try:
-            file = self._disk.open(self.path)
-        except FileNotFoundError:
-            return 0
-        try:
-            return file.size()
-        finally:
-            file.close()
-
-    def hold(self) -> bool:
-        """Grows the file to its full size. Returns False if there is not enough disk space."""
-        with self._lock:
-            return self._hold()
-
-    def _hold(self) -> bool:
-        reserved_bytes = self.held_bytes
-        if reserved_bytes >= self.nbytes or self.nbytes == 0:
-            return True
-        file = self._disk.open(self.path, create=True)
-        try:
-            file.fallocate(self.nbytes)
-        except OSError as error:
-            file.truncate(reserved_bytes)
-            if not is_disk_full(error):
-                raise
-            return False
-        finally:
-            file.close()
-        return True
-
-    def give(self, nbytes: int) -> bool:
-        """Frees `nbytes` for an accepted entry, and keeps the rest for the checkpoint.
-
-        Returns False, without freeing anything, if less than `nbytes` is reserved.
-        """
-        with self._lock:
-            reserved_bytes = self.held_bytes
-            if reserved_bytes < nbytes:
-                return False
-            file = self._disk.open(self.path)
-            try:
-                file.truncate(reserved_bytes - nbytes)
-            finally:
-                file.close()
-        return True
-
-    def release(self) -> None:
-        """Frees all of the space."""
-        if self.held_bytes:
-            file = self._disk.open(self.path)
-            try:
-                file.truncate(0)
-            finally:
-                file.close()
-
-
-READ_BYTES_PER_S: Final = 20 << 20  # a slower child process is assumed to be stuck in a cycle of corrupt pages
-TIMEOUT_BASE_S: Final = 20
-ERROR_BYTES_MAX: Final = 500
-EXIT_UNREADABLE: Final = 3
-
-
-def probe_checkpoint(directory: str) -> None:
-    """Reads `data.mdb` in a forked child process and waits for it. Raises Corrupt if the child fails or is killed."""
-    path = Path(directory) / "data.mdb"
-    if not path.exists() or path.stat().st_size == 0:
-        return
-    read_fd, write_fd = os.pipe()
-    with warnings.catch_warnings():
-        # Python warns about forking a process that has threads, but the child does not depend on any of them.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        pid = os.fork()
-    if pid == 0:
-        _read_all(directory, path.stat().st_size, write_fd)
-    os.close(write_fd)
-    with os.fdopen(read_fd, "rb") as pipe:
-        child_error = pipe.read(ERROR_BYTES_MAX).decode(errors="replace")
-    _, status = os.waitpid(pid, 0)
-    exit_code = os.waitstatus_to_exitcode(status)
-    if exit_code == 0:
-        return
-    if child_error:
-        reason = child_error
-    elif exit_code < 0:
-        reason = f"signal {signal.Signals(-exit_code).name} while it was read"
-    else:
-        reason = f"status {exit_code}"
-    raise Corrupt(str(path), 0, "an LMDB file that can be read", reason)
-
-
-def _read_all(directory: str, file_bytes: int, write_fd: int) -> NoReturn:
-    """Visits every page by copying the database to /dev/null, writes any error to `write_fd`, and exits the child."""
-    status = EXIT_UNREADABLE
-    try:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(TIMEOUT_BASE_S + file_bytes // READ_BYTES_PER_S)
-        env = lmdb.open(directory, readonly=True, lock=False, create=False, max_dbs=32)
-        devnull_fd = os.open(os.devnull, os.O_WRONLY)
-        env.copyfd(devnull_fd, compact=True)
-        status = 0
-    except BaseException as error:
-        os.write(write_fd, str(error).encode()[:ERROR_BYTES_MAX])
-    finally:
-        os._exit(status)
-
-
-def open_probed(directory: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
-    """Probes and then opens the checkpoint, or raises Corrupt. The caller must hold the data directory's lock."""
-    lock = Path(directory) / "lock.mdb"
-    lock.unlink(missing_ok=True)  # a killed process may have left anything in LMDB's lock file
-    probe_checkpoint(directory)
-    return CheckpointStore(directory, tables, **options)

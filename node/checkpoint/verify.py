@@ -22,8 +22,8 @@ from lastgood_server.node.checkpoint.recovery import (
     read_head,
 )
 from lastgood_server.node.checkpoint.rows import (
-    OPTIONAL_TABLES,
     LEAF,
+    OPTIONAL_TABLES,
     RETAINED,
     SNAPSHOT,
     SPACE,
@@ -44,7 +44,8 @@ from lastgood_server.node.checkpoint.scrub import ScrubReport, check_leaf, undo_
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_digest
-from lastgood_server.node.pages.heap import U8, U32, match_digests
+from lastgood_server.node.pages.heap import U8, U32
+from lastgood_server.node.pages.slot_verification import match_digests
 from lastgood_server.node.state.image import BLOB, REPLICATED, SnapshotMeta
 from lastgood_server.node.state.packed import StoredPacked, check_packed, is_packed, load
 from lastgood_server.node.undo.record import Pieces

@@ -18,7 +18,8 @@ from blake3 import blake3
 
 from lastgood_server.node.log.levels import PACKED_SPACES
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.pages.digest import DIGEST_BYTES, DigestTable, facts_digest
+from lastgood_server.node.pages.digest import DIGEST_BYTES, facts_digest
+from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import RottenSlot
 from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Leaves
 from lastgood_server.node.state.image import SpaceImage, StateMeta, digested

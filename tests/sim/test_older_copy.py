@@ -8,7 +8,8 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.older_copy import THERE, TOLD, run_older_copy
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.wal.journal import RaftJournal, RunLengthMap
+from lastgood_server.wal.entry_index import RunLengthMap
+from lastgood_server.wal.journal import RaftJournal
 from tests.tiers import slow_after
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt
-from lastgood_server.wal.journal import JournalConfig, RaftJournal, SyncMark
+from lastgood_server.wal.group_sync import SyncMark
+from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from tests.unit.wal.twin import SMALL, Twin, differences, random_step
 
 

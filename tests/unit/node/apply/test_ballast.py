@@ -6,8 +6,8 @@ import errno
 from typing import Any
 
 from lastgood_server.chaos.sim.disk import SimDisk
+from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.recovery import open_storage
-from lastgood_server.node.checkpoint.store import Ballast
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import FULL_DISK_SEGMENT_BYTES, UndoConfig

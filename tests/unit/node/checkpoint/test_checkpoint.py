@@ -7,10 +7,11 @@ import errno
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk, SimFile
+from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.ledger import Ledger
 from lastgood_server.node.checkpoint.recovery import load_checkpoint
 from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, list_ids
-from lastgood_server.node.checkpoint.store import Ballast, CheckpointStore, NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointStore, NoRoom
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     JointTx,

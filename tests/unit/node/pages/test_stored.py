@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.pages.heap import HASHED, VERIFIED, Heap, readable, sound
+from lastgood_server.node.pages.heap import HASHED, VERIFIED, Heap
+from lastgood_server.node.pages.slot_verification import readable, sound
 from tests.unit.node.pages.heaps import PAGE, make_heap
 
 SLOTS = 700  # of which the heap gives out the last ones, or the first ones: they are neighbours anyway

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from lastgood_server.node.checkpoint.checkpointer import ContentDigest
+from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.checkpoint.rows import LEAF, SPACE, WINDOW
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,

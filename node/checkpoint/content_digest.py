@@ -1,0 +1,83 @@
+"""Computes the digest that identifies the content of a checkpoint.
+
+Equal replicated states have equal digests on every node. The digest covers the global counters, and the metadata,
+pages, snapshots and undo window bounds of each space.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+
+from lastgood_server.node.log.levels import PACKED_SPACES
+from lastgood_server.node.pages.digest import DIGEST_BYTES, DigestTable
+from lastgood_server.node.pages.page_table import Leaves
+from lastgood_server.node.state.audit import space_digest
+from lastgood_server.node.state.image import FrozenState, SpaceImage, digested
+from lastgood_server.node.state.packed import Packed, packed_digest, stored_images
+from lastgood_server.node.state.roots import hash_leaf
+
+_STATE_HASHER: Final = blake3(derive_key_context="lastgood v1 checkpoint")
+_SPACE_HASHER: Final = blake3(derive_key_context="lastgood v1 checkpoint space")
+_encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
+
+
+class ContentDigest:
+    """Computes the digests of a node's successive frozen states, rehashing only the spaces that have changed."""
+
+    def __init__(self, initial_digests: DigestTable | None = None) -> None:
+        """`initial_digests` covers the existing spaces, which incremental states omit until they change."""
+        self._space_digests = initial_digests or DigestTable()
+        self.packed: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
+
+    def of(self, frozen: FrozenState, *, again: bool = False) -> bytes:
+        """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
+
+        Pass `again` if the same state will be hashed again for a checkpoint. Packed spaces then cache their digests.
+        """
+        if frozen.whole:
+            self._space_digests = DigestTable()
+        self.packed = {}
+        digests = {}
+        level = frozen.meta.raised.needs.level
+        for uid, image in stored_images(frozen.spaces).items():
+            if isinstance(image, Packed):
+                digests[uid] = self.packed[uid] = packed_digest(image)
+                image.digest = image.digest if again else None
+            else:
+                _hash_all_leaves(image)
+                digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
+        self._space_digests.update(digests, frozen.gone_spaces)
+        hasher = _STATE_HASHER.copy()
+        hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
+        self._space_digests.feed(hasher)
+        return hasher.digest(DIGEST_BYTES)
+
+
+def _hash_all_leaves(image: SpaceImage) -> None:
+    """Hashes all leaves, because checkpoints store them with their digests."""
+    for leaves in (image.leaves, *(snapshot.leaves for snapshot in image.snapshots), *image.window.retained.values()):
+        for leaf in leaves.values():
+            hash_leaf(leaf.heap, leaf)
+
+
+def _legacy_space_digest(image: SpaceImage) -> bytes:
+    """Returns the digest of a space as releases below level PACKED_SPACES compute it."""
+    hasher = _SPACE_HASHER.copy()
+    hasher.update(_encode((*digested(image.meta), image.window.first_lvc, image.window.count)))
+    _hash_page_table(hasher, image.leaves)
+    for snapshot in image.snapshots:
+        # The root is derived, and one node may know it earlier than another.
+        hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)))
+        _hash_page_table(hasher, snapshot.leaves)
+    return hasher.digest(DIGEST_BYTES)
+
+
+def _hash_page_table(hasher: blake3, leaves: Leaves) -> None:
+    parts = [len(leaves).to_bytes(8, "big")]
+    for leaf_no in sorted(leaves):
+        leaf = leaves[leaf_no]
+        parts.append(leaf_no.to_bytes(8, "big") + hash_leaf(leaf.heap, leaf))
+    hasher.update(b"".join(parts))

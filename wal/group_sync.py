@@ -1,0 +1,115 @@
+"""Group commit for the journal: writes a batch of records (a `SyncMark`), with one fdatasync per segment.
+
+Marks must be synced in the order of their numbers. After an I/O error, every later mark fails too, because a second
+fdatasync would report success for bytes that the kernel has discarded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from lastgood_server.wal.checks import FailStop, InvariantViolation
+from lastgood_server.wal.disk import Buffer, File
+from lastgood_server.wal.entry_index import Segment
+from lastgood_server.wal.frame import (
+    SegmentHead,
+)
+from lastgood_server.wal.segments import SegmentDirectory
+
+
+class SegmentWrite(msgspec.Struct):
+    """Buffers to be written to one segment at `offset`."""
+
+    segment: Segment
+    offset: int
+    buffers: list[Buffer]
+    new_segment_head: SegmentHead | None = None  # set if the segment's file must be created first
+
+
+class SyncMark(msgspec.Struct):
+    """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped` segments."""
+
+    number: int
+    lsn: int
+    seq: int
+    nbytes: int
+    writes: list[SegmentWrite]
+    dropped: list[Segment]
+
+
+INLINE_WRITE_BYTES_MAX: Final = 256 * 1024
+"""The event loop writes up to this size itself, because copying to the page cache is faster than waking a thread."""
+
+
+class GroupSync:
+    """Makes batches of records durable, in order. Only one thread may use it at a time."""
+
+    def __init__(self, directory: SegmentDirectory) -> None:
+        self.directory = directory
+        self.marks_synced = 0
+        self.failure: str | None = None
+
+    def sync(self, mark: SyncMark) -> None:
+        """Writes and syncs `mark`, and then removes its dropped segments. Raises FailStop if the disk fails."""
+        self._require_next_mark(mark)
+        try:
+            self._write_and_sync(mark.writes)
+            for segment in mark.dropped:
+                self.directory.drop(segment.segment_id)
+            self.directory.prepare_spare()
+        except OSError as error:
+            raise self._record_failure(mark, error) from error
+        self.marks_synced = mark.number
+
+    def write(self, mark: SyncMark) -> File | None:
+        """Writes a small mark that needs just one fdatasync, and returns the file to sync before calling `written`.
+
+        Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
+        fails.
+        """
+        write = mark.writes[0]
+        file = write.segment.file
+        is_small_append = len(mark.writes) == 1 and not mark.dropped and mark.nbytes <= INLINE_WRITE_BYTES_MAX
+        if not is_small_append or file is None or file.fileno() < 0 or not self.directory.is_spare_prepared:
+            return None
+        self._require_next_mark(mark)
+        try:
+            file.pwrite(b"".join(write.buffers), write.offset)
+        except OSError as error:
+            raise self._record_failure(mark, error) from error
+        return file
+
+    def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
+        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
+        try:
+            fdatasync()
+        except OSError as error:
+            raise self._record_failure(mark, error) from error
+        self.marks_synced = mark.number
+
+    def _require_next_mark(self, mark: SyncMark) -> None:
+        if self.failure is not None:
+            raise FailStop("the journal has failed before", first=self.failure)
+        if mark.number != self.marks_synced + 1:
+            raise InvariantViolation("marks are synced in order", number=mark.number)
+
+    def _record_failure(self, mark: SyncMark, error: OSError) -> FailStop:
+        self.failure = str(error)
+        return FailStop("the journal cannot be made durable", error=str(error), lsn=mark.lsn)
+
+    def _write_and_sync(self, writes: list[SegmentWrite]) -> None:
+        dirty_file: File | None = None
+        for write in writes:
+            segment = write.segment
+            if write.new_segment_head is not None:
+                if dirty_file is not None:
+                    dirty_file.fdatasync()  # a segment must be durable before the next one exists
+                segment.file = self.directory.create(write.new_segment_head, segment.capacity)
+            if write.buffers and segment.file is not None:
+                dirty_file = segment.file
+                dirty_file.pwritev(write.buffers, write.offset)
+        if dirty_file is not None:
+            dirty_file.fdatasync()
