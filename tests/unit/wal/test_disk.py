@@ -1,4 +1,4 @@
-"""What only the simulated disk can do: lose power, fill up, fail to sync; and the helpers that must survive it."""
+"""The simulated disk models power failures, full disks and failed syncs, and `install_file` survives them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def cut(disk: SimDisk, **chances: float) -> None:
     disk.restart(**chances)
 
 
-def test_unsynced_bytes_may_go_synced_ones_stay():
+def test_power_failure_loses_only_unsynced_bytes():
     disk = SimDisk(seed=1)
     disk.makedirs("/d")
     file = disk.open("/d/a", create=True)
@@ -43,7 +43,7 @@ def test_a_write_can_tear_at_sectors():
     assert set(sectors) == {b"x" * 512, bytes(512)}
 
 
-def test_names_without_a_synced_folder_are_undone():
+def test_unsynced_directory_changes_can_be_lost():
     outcomes = set()
     for seed in range(20):
         disk = SimDisk(seed)
@@ -58,7 +58,7 @@ def test_names_without_a_synced_folder_are_undone():
     assert outcomes == {("gone", "old"), ("gone", "new"), ("new",)}
 
 
-def test_full_disk_and_failed_sync():
+def test_full_disk_raises_enospc_and_failed_sync_loses_data():
     disk = SimDisk(seed=1, capacity_bytes=100)
     disk.makedirs("/d")
     file = disk.open("/d/a", create=True)
@@ -105,7 +105,7 @@ def test_after_a_failed_sync_a_mapped_page_counts_as_clean_until_it_is_written_a
     assert disk.open("/d/a").pread(3 * 4096, 0) == bytes(4096) + pages[1] + b"\0" + pages[2][1:]
 
 
-def test_install_file_survives_a_cut_anywhere():
+def test_install_file_is_atomic_under_power_failure():
     cuts = 0
     while True:
         disk = SimDisk(seed=cuts)

@@ -1,4 +1,4 @@
-"""The bytes on disk are those of docs/format.md, whatever the code becomes. Files: tests/golden/wal."""
+"""Journal and undo segments match docs/format.md and the golden files in tests/golden/wal."""
 
 from __future__ import annotations
 
@@ -54,15 +54,15 @@ def undo_file() -> bytes:
     return disk.open("/u/0000000000000001.seg").pread((log.tail & 0xFFFFFFFF), 0)
 
 
-def test_journal_segment():
+def test_journal_segment_matches_golden_file():
     golden("journal-every-kind.bin", journal_file())
 
 
-def test_undo_segment():
+def test_undo_segment_matches_golden_file():
     golden("undo-two-records.bin", undo_file())
 
 
-def test_frame_by_hand():
+def test_frame_matches_documented_layout():
     """docs/format.md read by a second implementation: the first entry of the golden journal."""
     raw = (GOLDEN / "journal-every-kind.bin").read_bytes()
     at = SEGMENT_HEADER_BYTES + 32 + 8 + 2  # after the vote
@@ -85,7 +85,7 @@ def test_golden_journal_opens():
     assert journal.entries(1, 99) == [(b"installed", 40, 8), (b"", 41, 8)]
 
 
-def test_segment_header_round_trip_and_refusals():
+def test_segment_header_round_trips_and_invalid_headers_are_rejected():
     head = SegmentHead(Purpose.JOURNAL, 0, 3, 0xDEADBEEF, 99, 2, 5, 40, 77, 4, "n1", 8192, b"incarnation of 1")
     assert unpack_segment_head(pack_segment_head(head), "p", Purpose.JOURNAL) == head
     head = head._replace(terms=((1, 0), (2, 3), (70, 4)))

@@ -1,4 +1,4 @@
-"""Reading a stopped node's journal: every damage is named, nothing is changed, a torn tail is no damage."""
+"""Offline inspection reports all corruption in a journal without changing it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def filled(disk: SimDisk, count: int) -> RaftJournal:
     return journal
 
 
-def test_whole():
+def test_intact_journal_has_no_errors_and_is_not_modified():
     disk = SimDisk()
     journal = filled(disk, 200)
     journal.close()
@@ -28,7 +28,7 @@ def test_whole():
     assert report.journal_bytes == sum(segment.end - 4096 for segment in journal.segments)
 
 
-def test_every_damage_is_named():
+def test_every_corrupt_frame_and_segment_is_reported():
     disk = SimDisk()
     journal = filled(disk, 200)
     journal.close()
@@ -46,7 +46,7 @@ def test_every_damage_is_named():
     assert 140 < report.journal_frames < 160
 
 
-def test_torn_tail_and_nothing_at_all():
+def test_torn_tail_and_missing_journal_are_not_corruption():
     disk = SimDisk()
     journal = filled(disk, 3)
     disk.flip(journal.segments[0].path, journal.segments[0].offsets[-1] + 40)

@@ -1,4 +1,4 @@
-"""The journal against its naive twin, and each of its promises by itself."""
+"""The journal matches a simple model, and keeps its guarantees about durability, truncation and size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def open_sim(disk: SimDisk, config: JournalConfig = SMALL) -> RaftJournal:
 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 1 << 32), steps=st.integers(1, 120))
-def test_agrees_with_a_list(seed, steps):
+def test_random_operations_match_model(seed, steps):
     rng, twin, disk = Random(seed), Twin(), SimDisk(seed)
     journal = open_sim(disk)
     for _ in range(steps):
@@ -39,7 +39,7 @@ def test_agrees_with_a_list(seed, steps):
         assert differences(twin, journal) is None
 
 
-def test_real_files(tmp_path):
+def test_journal_on_real_disk_matches_model_after_reopening(tmp_path):
     rng, twin = Random(5), Twin()
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), SMALL)
     for step in range(400):
@@ -53,7 +53,7 @@ def test_real_files(tmp_path):
     again.close()
 
 
-def test_numbers_of_records_and_durability():
+def test_durable_lsn_advances_only_after_sync():
     journal = open_sim(SimDisk())
     assert journal.flush() is None
     journal.set_term(1, "n1")
@@ -88,7 +88,7 @@ def test_marks_are_synced_in_order():
         journal.sync(journal.flush())
 
 
-def test_numbers_count_this_run_only():
+def test_lsn_restarts_when_journal_is_reopened():
     disk = SimDisk()
     journal = open_sim(disk)
     for index in range(1, 4):
@@ -103,7 +103,7 @@ def test_numbers_count_this_run_only():
     assert [journal.lsn_of(index) for index in (2, 3, 4)] == [0, 4, 0]
 
 
-def test_a_sync_runs_beside_appends():
+def test_appends_and_reads_continue_during_sync():
     """fdatasync is held; the loop thread appends, flushes and reads meanwhile."""
     disk = SimDisk()
     journal = open_sim(disk)
@@ -166,7 +166,7 @@ def test_committed_entries_are_not_truncated():
 
 
 @pytest.mark.parametrize("told", ["by the next entry", "by itself", "at a clean stop"])
-def test_what_was_committed_is_not_truncated_after_a_restart(told):
+def test_committed_entries_are_not_truncated_after_restart(told):
     disk = SimDisk()
     journal = open_sim(disk)
     for index in range(1, 10):
@@ -191,7 +191,7 @@ def test_what_was_committed_is_not_truncated_after_a_restart(told):
     again.truncate_from(6)
 
 
-def test_terms_and_votes_do_not_go_back():
+def test_lower_term_changed_vote_and_index_gap_are_rejected():
     journal = open_sim(SimDisk())
     journal.set_term(3, None)
     journal.set_term(3, "n1")
@@ -219,7 +219,7 @@ def test_compaction_keeps_history_within_the_bound():
     assert len(journal.entries(journal.first_index, 301)) == 301 - journal.first_index
 
 
-def test_what_no_checkpoint_covers_is_kept_beyond_the_bound():
+def test_entries_without_checkpoint_are_retained_beyond_size_limit():
     disk = SimDisk()
     journal = open_sim(disk)
     for index in range(1, 501):
@@ -261,7 +261,7 @@ def test_a_large_entry_gets_a_segment_of_its_size():
     assert [len(entry[0]) for entry in journal.entries(1, 9)] == [1, 50_000, 1]
 
 
-def test_room_is_known_before_it_is_needed():
+def test_available_capacity_reflects_full_disk_before_append_fails():
     """A full disk shows in `room_bytes` before a record could fail; room comes back when the disk has some again."""
     disk = SimDisk()
     journal = open_sim(disk)
@@ -279,7 +279,7 @@ def test_room_is_known_before_it_is_needed():
     assert journal.room_bytes > 4200
 
 
-def test_config_is_checked_as_a_whole():
+def test_config_validates_sizes_and_derives_segment_size():
     with pytest.raises(ValueError):
         JournalConfig(bytes_max=8192)
     with pytest.raises(ValueError):

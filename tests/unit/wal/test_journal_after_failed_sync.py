@@ -1,4 +1,4 @@
-"""After a failed fdatasync the cache shows bytes that the platter never got: the next opening must write them again."""
+"""After a failed fdatasync, recovery must rewrite the bytes that exist only in the page cache."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lastgood_server.wal.journal import JournalConfig, RaftJournal
 SMALL = JournalConfig(bytes_max=64 * 1024)
 
 
-def test_what_a_reopened_journal_calls_durable_survives_a_power_cut() -> None:
+def test_entries_recovered_after_failed_sync_survive_power_failure() -> None:
     disk = SimDisk(1)
     journal = RaftJournal.open(disk, "journal", SMALL)
     for index in range(1, 6):

@@ -1,4 +1,4 @@
-"""Torn tails are cut, damage is named, a failing disk stops the journal for ever."""
+"""The journal discards torn tails, reports corruption, and stops permanently if the disk fails."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def copy_of(disk: SimDisk, path: str, to: SimDisk, content: bytes | None = None)
     to.fsync_dir("/j")
 
 
-def test_torn_at_every_byte_of_the_last_record():
+def test_last_record_torn_at_any_byte_is_discarded():
     disk = SimDisk()
     journal = filled(disk, 5)
     segment = journal.segments[0]
@@ -56,7 +56,7 @@ def test_torn_at_every_byte_of_the_last_record():
         assert again.entries(4, 9) == [(b"004" * 10, 4, 1), (b"new", 5, 2)]
 
 
-def test_a_compaction_record_that_makes_no_sense_is_damage():
+def test_malformed_compaction_record_is_corrupt():
     """Where something is damaged, the start looks whether a compaction has given it up: this one says nothing."""
     disk = SimDisk()
     journal = filled(disk, 5)
@@ -66,7 +66,7 @@ def test_a_compaction_record_that_makes_no_sense_is_damage():
         RaftJournal.open(disk, "/j", SMALL)
 
 
-def test_a_file_that_is_shorter_than_it_was_made_is_damaged_not_torn():
+def test_truncated_segment_file_is_corrupt():
     """Segments are allocated as a whole before they get their name: what is missing at the end may be acknowledged."""
     disk = SimDisk()
     segment = filled(disk, 5).segments[0]
@@ -78,7 +78,7 @@ def test_a_file_that_is_shorter_than_it_was_made_is_damaged_not_torn():
         assert (damage.value.path, damage.value.offset) == (ONE, nbytes)
 
 
-def test_a_segment_of_another_data_folder_is_refused():
+def test_segment_of_another_data_directory_is_rejected():
     disk = SimDisk()
     mine, theirs = b"incarnation of 1", b"incarnation of 2"
     RaftJournal.open(disk, "/j", SMALL, mine).close()
@@ -88,7 +88,7 @@ def test_a_segment_of_another_data_folder_is_refused():
     assert theirs.hex() in str(damage.value) and mine.hex() in str(damage.value)
 
 
-def test_a_later_frame_of_the_lost_write_does_not_come_back():
+def test_later_frames_of_torn_write_are_never_replayed():
     """One write of three frames; the disk kept the second and third but not the first. Same sizes come after."""
     disk = SimDisk()
     journal = filled(disk, 3)
@@ -122,7 +122,7 @@ def test_every_flipped_bit_in_durable_records_is_found():
     RaftJournal.open(disk, "/j", SMALL)
 
 
-def test_a_clean_close_vouches_for_the_last_record():
+def test_corrupt_last_record_is_detected_after_clean_close():
     disk = SimDisk()
     journal = filled(disk, 3)
     last = journal.segments[0].offsets[-1]
@@ -133,7 +133,7 @@ def test_a_clean_close_vouches_for_the_last_record():
     assert damage.value.offset == last
 
 
-def test_damage_to_headers_and_missing_segments():
+def test_corrupt_headers_and_missing_segments_are_reported():
     disk = SimDisk()
     journal = filled(disk, 300)
     journal.close()
@@ -154,7 +154,7 @@ def test_damage_to_headers_and_missing_segments():
     RaftJournal.open(disk, "/j", SMALL)
 
 
-def test_the_end_of_a_sealed_segment_is_vouched_for_by_the_next():
+def test_corrupt_end_of_closed_segment_is_detected():
     disk = SimDisk()
     journal = filled(disk, 300)
     last = journal.segments[1].offsets[-1]
@@ -164,7 +164,7 @@ def test_the_end_of_a_sealed_segment_is_vouched_for_by_the_next():
     assert (damage.value.path, damage.value.offset) == (journal.segments[1].path, last)
 
 
-def test_rot_is_found_when_an_old_entry_is_read():
+def test_reading_corrupt_old_entry_raises():
     disk = SimDisk()
     journal = filled(disk, 300)
     disk.flip(ONE, journal.segments[0].offsets[4] + 60)
@@ -191,7 +191,7 @@ def test_frames_of_a_recycled_segment_are_not_replayed():
     assert again.entries(1, 999) == journal.entries(1, 999)
 
 
-def test_failed_fsync_stops_for_ever():
+def test_failed_fsync_is_never_retried():
     disk = SimDisk()
     journal = filled(disk, 3)
     journal.append(b"x", 4, 1)
@@ -211,7 +211,7 @@ def test_failed_fsync_stops_for_ever():
     assert journal.durable_lsn == 3
 
 
-def test_a_disk_that_fails_while_one_closes_leaves_nothing_open():
+def test_close_releases_files_even_if_sync_fails():
     disk = SimDisk()
     journal = filled(disk, 3)
     files = [segment.file for segment in journal.segments if segment.file is not None]
@@ -226,7 +226,7 @@ def test_a_disk_that_fails_while_one_closes_leaves_nothing_open():
     assert RaftJournal.open(disk, "/j", SMALL).last_index >= 3
 
 
-def test_a_full_disk_stops_only_who_ignores_the_room():
+def test_appending_beyond_disk_capacity_stops_without_losing_durable_entries():
     disk = SimDisk()
     journal = filled(disk, 3)
     disk.capacity_bytes = disk.used_bytes()
@@ -239,7 +239,7 @@ def test_a_full_disk_stops_only_who_ignores_the_room():
     assert again.last_index >= journal.durable_lsn
 
 
-def test_an_error_while_opening_stops(monkeypatch):
+def test_failed_sync_during_open_raises_fail_stop(monkeypatch):
     disk = SimDisk()
     filled(disk, 3)
     disk.fail_sync = lambda path: True
@@ -247,7 +247,7 @@ def test_an_error_while_opening_stops(monkeypatch):
         RaftJournal.open(disk, "/j", SMALL)
 
 
-def test_half_a_reset_never_happened():
+def test_incomplete_reset_is_discarded():
     disk = SimDisk()
     journal = filled(disk, 5)
     start = journal.segments[0].end
@@ -261,7 +261,7 @@ def test_half_a_reset_never_happened():
     assert RaftJournal.open(disk, "/j", SMALL).last_index == 6
 
 
-def test_crash_before_the_drop_leaves_nothing_behind(monkeypatch):
+def test_recovery_removes_files_of_dropped_segments(monkeypatch):
     """The record that gives segments up is durable, the files are still there: the next open removes them."""
     disk = SimDisk()
     journal = filled(disk, 300)
@@ -278,7 +278,7 @@ def test_crash_before_the_drop_leaves_nothing_behind(monkeypatch):
     assert again.entries(1, 999) == journal.entries(1, 999)
 
 
-def test_after_a_failed_fsync_a_restart_does_not_believe_the_cache():
+def test_restart_after_failed_fsync_rewrites_cached_records():
     """The process stops, the machine does not: the page cache still has the bytes, and calls them clean."""
     disk = SimDisk()
     journal = filled(disk, 3)
@@ -295,7 +295,7 @@ def test_after_a_failed_fsync_a_restart_does_not_believe_the_cache():
     assert RaftJournal.open(disk, "/j", SMALL).last_index == believed
 
 
-def test_after_a_failed_fsync_a_restart_does_not_build_on_the_spare():
+def test_restart_after_failed_fsync_does_not_reuse_spare_file():
     """Seeds 695 and 1398 of whole clusters of five nodes: a spare whose length was lost became a segment."""
     disk = SimDisk()
     journal = filled(disk, 3)
@@ -320,7 +320,7 @@ def test_after_a_failed_fsync_a_restart_does_not_build_on_the_spare():
 
 @pytest.mark.parametrize("full_errno", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("helped", [True, False])
-def test_a_full_disk_asks_for_relief_before_it_stops(helped, full_errno):
+def test_full_disk_calls_free_disk_before_stopping(helped, full_errno):
     """Entries were judged to fit, then somebody else took the room: nothing is written yet, so a second try is safe."""
     disk = SimDisk()
     disk.full_errno = full_errno

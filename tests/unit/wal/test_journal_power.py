@@ -1,4 +1,4 @@
-"""The power goes after every single effect on the disk; whatever was acknowledged as durable must be there."""
+"""Records that were reported as durable survive a power failure after any disk operation."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def recover(disk: SimDisk, story: Story) -> Twin:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_cut_after_every_effect(seed):
+def test_durable_records_survive_power_failure_at_every_operation(seed):
     total = SimDisk(seed)
     Story(seed, total, [Twin()]).run(45)
     assert total.effects > 60
@@ -70,7 +70,7 @@ def test_cut_after_every_effect(seed):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_cuts_again_and_again(seed):
+def test_durable_records_survive_repeated_power_failures(seed):
     """Ten lives of one disk, each cut somewhere, also during recovery itself."""
     disk = SimDisk(seed)
     rng = Random(seed)
@@ -97,7 +97,7 @@ def test_cuts_again_and_again(seed):
         disk.cut_after = None
 
 
-def test_a_journal_that_does_not_sync_is_found_out():
+def test_power_failure_check_detects_missing_sync():
     """The canary: with fdatasync doing nothing, the same test must fail."""
     lost = 0
     for seed in range(5):
@@ -121,7 +121,7 @@ def test_a_journal_that_does_not_sync_is_found_out():
 
 
 @pytest.mark.parametrize("cut_at", range(60))
-def test_what_a_killed_process_named_is_durable_before_anything_is_promised_on_it(cut_at):
+def test_recovery_syncs_segment_rename_of_killed_process(cut_at):
     """Killed between a segment's rename and the sync of it; the next process promised entries in that segment."""
     disk = SimDisk(cut_at)
     journal = RaftJournal.open(disk, "/j", SMALL)
@@ -157,7 +157,7 @@ def given_up(disk: SimDisk, damaged_at: int) -> tuple[RaftJournal, SyncMark]:
 
 
 @pytest.mark.parametrize("damaged_at", [10, 6_000], ids=["header", "entry"])
-def test_a_rotten_segment_that_was_given_up_does_not_come_back(damaged_at):
+def test_dropped_corrupt_segment_does_not_prevent_recovery(damaged_at):
     """The record was durable, its file still there: the node did not start any more."""
     cut_at, whole = 0, False
     while not whole:
@@ -176,7 +176,7 @@ def test_a_rotten_segment_that_was_given_up_does_not_come_back(damaged_at):
 
 
 @pytest.mark.parametrize("cut_at", range(12))
-def test_what_is_given_up_goes_only_once_the_record_of_that_is_durable(cut_at):
+def test_segment_is_removed_only_after_compaction_record_is_durable(cut_at):
     """The process was killed before it had synced it. The next one dropped the segments first, and the power went."""
     disk = SimDisk(cut_at)
     journal, mark = given_up(disk, damaged_at=10)

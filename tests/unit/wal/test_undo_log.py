@@ -1,4 +1,4 @@
-"""The undo log: positions stay valid, damage is named, recovery starts from a stored position, dead segments go."""
+"""The undo log keeps positions valid, reports corruption, recovers to a position and drops dead segments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def open_log(disk: SimDisk) -> UndoLog:
 
 @settings(max_examples=50)
 @given(records=st.lists(st.binary(max_size=3000), max_size=40), keep=st.floats(0, 1))
-def test_agrees_with_a_dict(records, keep):
+def test_appends_and_truncation_match_model(records, keep):
     disk = SimDisk()
     log = open_log(disk)
     twin = {}
@@ -47,7 +47,7 @@ def test_agrees_with_a_dict(records, keep):
     assert fresh >= tail and again.read(fresh) == b"fresh"
 
 
-def test_real_files(tmp_path):
+def test_records_on_real_disk_survive_reopening(tmp_path):
     log = UndoLog.open(RealDisk(), str(tmp_path / "u"), SMALL)
     positions = [log.append(b"%d" % number * 50) for number in range(100)]
     tail = log.tail
@@ -65,12 +65,12 @@ def test_a_record_may_be_larger_than_a_segment():
     assert log.read(large) == b"l" * 50_000 and log.read(small) == b"s"
 
 
-def test_memoryviews_are_records():
+def test_memoryview_can_be_appended():
     log = open_log(SimDisk())
     assert log.read(log.append(memoryview(b"view")[1:])) == b"iew"
 
 
-def test_damage_is_named():
+def test_corrupt_record_is_reported_with_path_and_offset():
     disk = SimDisk()
     log = open_log(disk)
     first, second = log.append(b"a" * 100), log.append(b"b" * 100)
@@ -88,7 +88,7 @@ def test_damage_is_named():
             log.read(nowhere)
 
 
-def test_what_is_synced_survives_and_the_rest_is_cut_by_position():
+def test_recovery_keeps_synced_records_and_truncates_the_rest():
     for seed in range(30):
         disk = SimDisk(seed)
         log = open_log(disk)
@@ -107,7 +107,7 @@ def test_what_is_synced_survives_and_the_rest_is_cut_by_position():
         assert not set(replayed) & set(durable) and len(lost) == 60
 
 
-def test_a_cut_anywhere_keeps_what_lives():
+def test_live_records_survive_power_failure_at_every_operation():
     """Segments are recycled all the time; the power goes before every effect, with several outcomes each."""
 
     def work(disk: SimDisk, synced: list[tuple[int, list[int]]]) -> None:
@@ -162,7 +162,7 @@ def test_appending_and_dropping_never_wait_for_the_disk():
     assert disk.syncs > syncs and disk.history[-1].startswith("fsync_dir")
 
 
-def test_dead_segments_go_thin_ones_are_named():
+def test_dead_segments_are_dropped_and_thin_segments_are_listed():
     disk = SimDisk()
     log = open_log(disk)
     positions = [log.append(b"x" * 968) for _ in range(40)]  # four to a segment
@@ -183,7 +183,7 @@ def test_dead_segments_go_thin_ones_are_named():
         log.release(positions[-1], 968)
 
 
-def test_recovery_announces_what_lives():
+def test_only_retained_records_are_live_after_recovery():
     disk = SimDisk()
     log = open_log(disk)
     positions = [log.append(b"x" * 968) for _ in range(12)]
@@ -198,7 +198,7 @@ def test_recovery_announces_what_lives():
         again.retain(99 << 32, 10)
 
 
-def test_a_failed_sync_stops_for_ever():
+def test_failed_sync_is_never_retried():
     disk = SimDisk()
     log = open_log(disk)
     log.append(b"x")
@@ -210,7 +210,7 @@ def test_a_failed_sync_stops_for_ever():
         log.sync()
 
 
-def test_a_full_disk_shows_in_the_room_before_it_hurts():
+def test_available_capacity_reflects_full_disk_before_append_fails():
     disk = SimDisk()
     log = open_log(disk)
     log.append(b"x")
@@ -226,7 +226,7 @@ def test_a_full_disk_shows_in_the_room_before_it_hurts():
 
 
 @pytest.mark.parametrize("full_errno", [errno.ENOSPC, errno.EDQUOT])
-def test_a_full_disk_gives_a_short_segment_before_it_hurts(full_errno):
+def test_full_disk_falls_back_to_smaller_segment(full_errno):
     """The rest of the disk first, then what relief gives, and only as much as the record needs."""
     disk, asked = SimDisk(), []
     disk.full_errno = full_errno
@@ -262,7 +262,7 @@ def followed(log: UndoLog, position: int) -> list[tuple[int, bytes]]:
     return found
 
 
-def test_a_follower_reads_dead_records_too_and_keeps_their_segments():
+def test_cursor_reads_dead_records_and_retains_their_segments():
     log = UndoLog.open(SimDisk(), "/u", SMALL)
     made = [(Content(number % 4), bytes([number]) * (number * 97 % 3_000 + 1)) for number in range(40)]
     positions = [log.append(record, content) for content, record in made]
@@ -277,7 +277,7 @@ def test_a_follower_reads_dead_records_too_and_keeps_their_segments():
     assert log.filter_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.is_followed
 
 
-def test_a_follower_gets_the_records_before_a_damaged_one_and_then_an_error():
+def test_extent_returns_records_before_corrupt_frame_and_then_raises():
     log = UndoLog.open(SimDisk(), "/u", SMALL)
     positions = [log.append(bytes([number]) * 100) for number in range(5)]
     (extent,) = log.extents(0)

@@ -1,4 +1,4 @@
-"""The journal as a list: short, slow, obviously right. What wal.journal must agree with."""
+"""A simple list-based model of the journal, with which the real implementation must agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that comes back from its checkpoint and its log is the node that never went away."""
+"""A node that recovers from its checkpoint and log has the same state as one that never restarted."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def write(name: str, offset: int, text: bytes) -> Tx:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
-def test_recovers_what_a_fresh_replay_gives(tmp_path, seed):
+def test_recovered_state_equals_full_replay(tmp_path, seed):
     """Checkpoints at random moments, crashes at random moments; each life goes on where the last one stopped."""
     random_log = RandomLog(seed).start()
     log = []
@@ -67,7 +67,7 @@ class Cut(BaseException):
 
 
 @pytest.mark.parametrize("step", slow_except(STEPS[::4], STEPS))
-def test_the_power_goes_at_every_step(tmp_path, step):
+def test_state_survives_power_failure_at_every_checkpoint_step(tmp_path, step):
     """Heaps and undo log lose what was not synced, LMDB has what it has committed; writes go on meanwhile."""
     random_log = RandomLog(7).start()
     log = []
@@ -104,7 +104,7 @@ def test_the_power_goes_at_every_step(tmp_path, step):
     node.close()
 
 
-def test_a_checkpoint_that_syncs_nothing_is_found_out(tmp_path):
+def test_power_failure_check_detects_missing_sync(tmp_path):
     """The canary: without the sync of heaps and undo log the same cut loses pages, and recovery or reading says so."""
     found = 0
     for seed in range(4):
@@ -193,7 +193,7 @@ def test_the_map_grows_on_demand(tmp_path):
     assert list(again.rows(LEAF)) == rows[:1]
 
 
-def test_a_file_that_is_no_checkpoint_is_named(tmp_path):
+def test_invalid_lmdb_file_is_reported_as_corrupt(tmp_path):
     (tmp_path / "c").mkdir()
     (tmp_path / "c" / "data.mdb").write_bytes(b"something else" * 1000)
     with pytest.raises(Corrupt) as damage:
@@ -201,7 +201,7 @@ def test_a_file_that_is_no_checkpoint_is_named(tmp_path):
     assert damage.value.path.endswith("data.mdb")
 
 
-def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
+def test_full_disk_releases_ballast_and_retries_checkpoint(tmp_path):
     """The disk is full until the ballast goes."""
     random_log = RandomLog(4).start()
     node = DurableNode(str(tmp_path / "n"), [])
@@ -225,7 +225,7 @@ def test_ballast_is_given_up_before_a_checkpoint_fails(tmp_path):
     assert ballast.held_bytes == 100_000
 
 
-def test_no_room_leaves_the_checkpoint_before_and_the_next_one_is_whole(tmp_path):
+def test_full_disk_keeps_previous_checkpoint_and_next_one_is_complete(tmp_path):
     random_log = RandomLog(3).start()
     log = []
     full = False
@@ -269,7 +269,7 @@ def test_a_failed_sync_ends_the_process(tmp_path):
     assert node.storage.base is None
 
 
-def test_an_error_of_writing_back_ends_the_process_though_the_sync_after_it_succeeds(tmp_path, monkeypatch):
+def test_write_back_error_is_fatal_even_if_sync_would_succeed(tmp_path, monkeypatch):
     """The kernel reports it once: to whoever asks first."""
     node = DurableNode("/n", [], disk=SimDisk(), checkpoint_folder=str(tmp_path / "lmdb"))
     node.apply(CreateSpaceOp("a"), write("a", 0, b"x"), now_ms=1)
@@ -283,7 +283,7 @@ def test_an_error_of_writing_back_ends_the_process_though_the_sync_after_it_succ
     assert node.storage.base is None
 
 
-def test_nothing_new_no_checkpoint(tmp_path):
+def test_checkpoint_is_skipped_without_new_entries(tmp_path):
     node = DurableNode(str(tmp_path / "n"), [], level=1)  # has no entry yet
     assert not node.checkpointer.start()
     node.apply(CreateSpaceOp("a"), now_ms=1)
@@ -292,7 +292,7 @@ def test_nothing_new_no_checkpoint(tmp_path):
     assert node.durable == [1] and not node.checkpointer.start()
 
 
-def test_two_nodes_name_equal_states_equally(tmp_path):
+def test_equal_states_have_equal_digests(tmp_path):
     """Whatever was checkpointed when, and whether a node was restarted: the digest is that of the content."""
     random_log = RandomLog(5).start()
     log = []
@@ -343,7 +343,7 @@ def test_an_install_replaces_everything(tmp_path):
     same(DurableNode(str(tmp_path / "copy"), copy.log), DurableNode(str(tmp_path / "fresh"), copy.log))
 
 
-def test_a_session_that_only_replays_is_still_used(tmp_path):
+def test_checkpoint_records_session_use_by_retry(tmp_path):
     log = []
     node = DurableNode(str(tmp_path / "n"), log)
     node.apply(CreateSpaceOp("a"), OpenSessionOp(), now_ms=1)
@@ -375,7 +375,7 @@ def test_thin_undo_segments_are_copied_forward(tmp_path):
     assert node.machine.read("quiet", 0, None).data == b"first"
 
 
-def test_a_long_window_is_joined_from_its_pieces(tmp_path):
+def test_undo_window_is_recovered_from_its_chunks(tmp_path):
     log = []
     node = DurableNode(str(tmp_path / "n"), log)
     node.apply(CreateSpaceOp("a"), write("a", UNPACKED_OFFSET, b"x"), now_ms=1)
@@ -398,7 +398,7 @@ def facts(ledger: Ledger) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_ledger_in_memory_is_what_is_stored(tmp_path, seed):
+def test_ledger_matches_stored_rows(tmp_path, seed):
     random_log = RandomLog(seed + 50).start()
     node = DurableNode(str(tmp_path / "n"), [])
     for _ in range(15):
@@ -410,7 +410,7 @@ def test_the_ledger_in_memory_is_what_is_stored(tmp_path, seed):
         del loaded
 
 
-def test_damage_and_other_versions_are_named(tmp_path):
+def test_corrupt_row_is_reported_with_its_table(tmp_path):
     node = DurableNode(str(tmp_path / "n"), [])
     node.apply(CreateSpaceOp("a"), write("a", UNPACKED_OFFSET, b"x"), TakeSnapshotsOp(["a"]), now_ms=1)
     node.checkpoint()
@@ -426,7 +426,7 @@ def test_damage_and_other_versions_are_named(tmp_path):
     assert load_checkpoint(store, node.heaps).head.checkpoint_version == CHECKPOINT_VERSION
 
 
-def test_a_refusal_has_one_text_before_and_after_a_restart(tmp_path):
+def test_rejection_message_is_identical_after_restart(tmp_path):
     """It is kept under a key, so it is replicated state: a policy of whole numbers comes back as one of fractions."""
     log: list[bytes] = []
     node = DurableNode(str(tmp_path / "n"), log)
@@ -442,7 +442,7 @@ def test_a_refusal_has_one_text_before_and_after_a_restart(tmp_path):
     assert before == after and "policy.interval_s 0.0" in before[0].detail
 
 
-def test_an_install_without_room_leaves_the_stored_state_as_it_is(tmp_path):
+def test_install_on_full_disk_leaves_stored_state_intact(tmp_path):
     """It shares leaves with the state here, which goes on if the log is faster: its checkpoints could not be read."""
     log: list[bytes] = []
     full = False
@@ -470,7 +470,7 @@ def test_an_install_without_room_leaves_the_stored_state_as_it_is(tmp_path):
     assert again.machine.read("a", 0, None, snapshot="1").data == b"one"
 
 
-def test_a_read_of_the_past_begins_again_when_an_install_brings_another_state(tmp_path, monkeypatch):
+def test_history_read_restarts_after_install(tmp_path, monkeypatch):
     """Its undo records had gone, which was taken for damage: the node gave the state up that had just come."""
     monkeypatch.setattr(window, "JOINED_BYTES", 10_000)
     node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits())
@@ -489,7 +489,7 @@ def test_a_read_of_the_past_begins_again_when_an_install_brings_another_state(tm
     assert pinned.lvc == 100 and pinned.size == 99 * 10 + 300
 
 
-def test_an_install_is_made_in_its_thread_and_only_swapped_on_the_loop(tmp_path, monkeypatch):
+def test_install_builds_spaces_on_worker_thread(tmp_path, monkeypatch):
     """However many spaces it has: none is made while the loop stands."""
     log: list[bytes] = []
     source = DurableNode(str(tmp_path / "source"), log)

@@ -1,4 +1,4 @@
-"""Rows of the checkpoint are those of docs/format.md. File: tests/golden/node/checkpoint-rows.txt."""
+"""Checkpoint rows match docs/format.md and the golden files tests/golden/node/checkpoint-*.txt."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def listing(node: DurableNode, tables: Iterable[str] = TABLES) -> str:
     return "\n".join(lines) + "\n"
 
 
-def test_rows(tmp_path):
+def test_level_1_rows_match_golden_file(tmp_path):
     node = every_kind_of_row(tmp_path / "n")
     found = listing(node)
     assert {line.split()[0] for line in found.splitlines()} == set(TABLES) - {
@@ -104,7 +104,7 @@ def test_rows(tmp_path):
     assert found == GOLDEN.read_text(), "the checkpoint is written differently now: that needs a new version"
 
 
-def test_rows_of_keys(tmp_path):
+def test_key_rows_match_golden_file(tmp_path):
     node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(2, "0.2.0")), now_ms=1_000)
     node.apply(KvOp([KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("set", "c", b"1")]), now_ms=1_001)
@@ -114,7 +114,7 @@ def test_rows_of_keys(tmp_path):
     assert listing(node, ("kv", "kv_log")) == expected, "keys are written differently now: that needs a new version"
 
 
-def test_rows_of_marks(tmp_path):
+def test_bulk_operation_rows_match_golden_file(tmp_path):
     node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits(update_spaces_max=1), level=1)
     node.apply(RaiseLevel(Build(3, "0.3.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
@@ -125,7 +125,7 @@ def test_rows_of_marks(tmp_path):
     assert listing(node, ("mark",)) == expected, "bulk operations are written differently now: that needs a new version"
 
 
-def test_rows_of_the_clock(tmp_path):
+def test_clock_rows_match_golden_file(tmp_path):
     """And when a space was deleted, came back, and was deleted again."""
     node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(DELETION_HISTORY, "0.4.0")), now_ms=1_000)
@@ -138,7 +138,7 @@ def test_rows_of_the_clock(tmp_path):
     assert listing(node, ("clock", "space")) == expected, "times are written differently now: that needs a new version"
 
 
-def test_rows_of_rollbacks(tmp_path):
+def test_rollback_rows_match_golden_file(tmp_path):
     """A packed space and a large one remember a rollback of the whole state, of a part, and of some members."""
     node, names = DurableNode(str(tmp_path / "n"), [], level=1), {1: "a", 2: "b"}
     node.apply(RaiseLevel(Build(ROLLBACK_HISTORY, "0.5.0")), now_ms=1_000)
@@ -157,7 +157,7 @@ def test_rows_of_rollbacks(tmp_path):
     assert listing(node, (SPACE, "mark")) == expected, "rollbacks are written differently now: that needs a new version"
 
 
-def test_rows_of_last_changes(tmp_path):
+def test_last_change_rows_match_golden_file(tmp_path):
     """A packed space and a large one have the place and time of their last change, and the head those of the level."""
     node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(LAST_CHANGE_TIMES, "0.6.0")), now_ms=1_000)
@@ -171,7 +171,7 @@ def test_rows_of_last_changes(tmp_path):
     assert (packed[0], unpack_from("<QQQ", packed, stamp_stop - 24)) == (2, (3, 1_001_002, 0))
 
 
-def test_the_row_of_a_blob_with_holes(tmp_path):
+def test_blob_row_with_holes_matches_golden_file(tmp_path):
     """Of five records of 194 bytes, the second and the fourth are still in their windows."""
     node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(SPARSE_UNDO_BLOBS, "0.6.0")), now_ms=1)
@@ -187,7 +187,7 @@ def test_the_row_of_a_blob_with_holes(tmp_path):
     assert [(position != 0, nbytes) for position, nbytes in pieces] == [(False, 194), (True, 194)] * 2
 
 
-def test_a_leaf_by_hand(tmp_path):
+def test_leaf_matches_documented_layout(tmp_path):
     """docs/format.md read by a second implementation."""
     rows = [line.split() for line in GOLDEN.read_text().splitlines()]
     key, stored = next((bytes.fromhex(key), bytes.fromhex(value)) for table, key, value in rows if table == LEAF)
@@ -200,7 +200,7 @@ def test_a_leaf_by_hand(tmp_path):
     assert leaf.page_size == 4096 and len(leaf.slots) == 2 and leaf.digest == value[-16:]
 
 
-def test_a_leaf_that_does_not_compress(tmp_path):
+def test_incompressible_leaf_round_trips(tmp_path):
     disk = RealDisk()
     disk.makedirs(str(tmp_path / "h"))
     heap = HeapSet(disk, str(tmp_path / "h"), **HEAP_OPTIONS).get(4096)
@@ -215,7 +215,7 @@ def test_a_leaf_that_does_not_compress(tmp_path):
     assert raw[1] in (RAW_BLOCK, LZ4_BLOCK) and len(stored.digests) == 256
 
 
-def test_rows_of_packed_spaces(tmp_path):
+def test_packed_space_rows_match_golden_file(tmp_path):
     """From level PACKED_SPACES on a small space is one row, with its snapshots and all that its undo records hold."""
     node = DurableNode(str(tmp_path / "n"), [], level=1)
     node.apply(RaiseLevel(Build(PACKED_SPACES, "0.3.0")), now_ms=1_000)
@@ -228,7 +228,7 @@ def test_rows_of_packed_spaces(tmp_path):
     assert listing(node, (SPACE,)) == expected, "spaces are packed differently now: that needs a new version"
 
 
-def test_a_packed_space_by_hand(tmp_path):
+def test_packed_space_matches_documented_layout(tmp_path):
     """docs/format.md read by a second implementation."""
     _, key, stored = (GOLDEN.parent / "checkpoint-packed.txt").read_text().split()
     raw = bytes.fromhex(stored)
@@ -265,7 +265,7 @@ def test_a_packed_space_by_hand(tmp_path):
 
 @settings(max_examples=200)
 @given(st.binary(max_size=20), st.binary(max_size=200), st.data())
-def test_a_sealed_value_shows_every_change(key, value, data):
+def test_row_checksum_detects_any_flipped_bit(key, value, data):
     stored = bytearray(seal(key, value))
     assert unseal("p", "t", key, bytes(stored)) == value
     assert are_sealed([key, key], [bytes(stored), bytes(stored)])

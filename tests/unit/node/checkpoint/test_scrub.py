@@ -1,4 +1,4 @@
-"""The scrub finds any damaged byte of what a running node has stored, holds nothing afterwards, and disturbs nobody."""
+"""Scrubbing detects corruption on a running node, tolerates concurrent writes and leaks no references."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def node(tmp_path):
     made.close()
 
 
-def test_pages_are_compared_and_rotten_ones_told():
+def test_corrupt_page_is_reported():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x" * 300 * PAGE)]), TakeSnapshotsOp(["a"]))
     rig.apply(Tx("a", [(0, b"y")]))
@@ -58,7 +58,7 @@ def test_pages_are_compared_and_rotten_ones_told():
     check_references(rig.heaps)
 
 
-def test_pages_that_change_while_they_are_read_are_not_taken_for_rotten():
+def test_concurrently_written_pages_are_not_reported_as_corrupt():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x" * 30 * PAGE)]), TakeSnapshotsOp(["a"]))
     rig.root(rig.machine.registry.by_name["a"].uid, 1)
@@ -81,7 +81,7 @@ def test_pages_that_change_while_they_are_read_are_not_taken_for_rotten():
     check_references(rig.heaps)
 
 
-def test_closed_segments_of_the_journal(tmp_path):
+def test_corrupt_journal_segment_is_reported_and_can_be_dropped(tmp_path):
     config = JournalConfig(bytes_max=1 << 20, segment_bytes=1 << 16)
     journal = RaftJournal.open(RealDisk(), str(tmp_path), config)
     rng = Random(1)
@@ -113,7 +113,7 @@ def test_closed_segments_of_the_journal(tmp_path):
     again.close()
 
 
-def test_records_of_the_undo_log(node, tmp_path):
+def test_corrupt_undo_record_is_reported(node, tmp_path):
     book = node.machine.registry.book
     report, told = ScrubReport(), []
 
@@ -132,7 +132,7 @@ def test_records_of_the_undo_log(node, tmp_path):
     assert [blob for blob, _ in told] == [number] and told[0][1].path == str(segment)
 
 
-def test_rows_of_the_checkpoint_and_a_new_one_from_memory(node, tmp_path):
+def test_corrupt_rows_are_reported_and_repaired_by_rewrite(node, tmp_path):
     report, told = ScrubReport(), []
     run(row_steps(node.checkpointer, report, told.append))
     assert not told and report.rows > 50 and report.row_bytes > 10_000
@@ -168,7 +168,7 @@ def everything_of(log: list[bytes], folder: Path) -> dict[str, object]:
         twin.close()
 
 
-def test_a_missing_leaf_is_named(node):
+def test_missing_leaf_is_reported(node):
     store, told = node.storage.store, []
     key, _ = next(iter(store.rows("leaf")))
     store.write(lambda: [("leaf", [(key, None)])])
@@ -176,7 +176,7 @@ def test_a_missing_leaf_is_named(node):
     assert [damage.found for damage in told] == ["no such row"]
 
 
-def test_a_checkpoint_and_a_look_at_its_rows_take_turns(node):
+def test_checkpoint_and_row_scrub_exclude_each_other(node):
     node.apply(Tx("kept", [(5, memoryview(b"more"))]), now_ms=91_000)
     steps = row_steps(node.checkpointer, ScrubReport(), lambda damage: None)
     step = next(steps)
@@ -187,7 +187,7 @@ def test_a_checkpoint_and_a_look_at_its_rows_take_turns(node):
     node.work()
 
 
-def test_a_cut_before_the_new_checkpoint_is_in_place_leaves_the_old_one(tmp_path):
+def test_crash_during_rewrite_keeps_old_checkpoint(tmp_path):
     class Cut(BaseException):
         pass
 

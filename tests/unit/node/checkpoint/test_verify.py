@@ -1,4 +1,4 @@
-"""`verify` reads everything of a stopped node, and names each damage: no bit of what is stored can rot unseen."""
+"""`verify` reads all data of a stopped node and reports any corruption."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def content(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
-def test_a_whole_node(stopped, folder):
+def test_intact_node_has_no_errors_and_is_not_modified(stopped, folder):
     before = content(folder)
     calls = []
     report = verify(RealDisk(), str(folder), progress=calls.append)
@@ -64,7 +64,7 @@ def test_a_whole_node(stopped, folder):
     assert report.undo_records > 5 and report.undo_bytes > 1000
 
 
-def test_nothing_there(tmp_path):
+def test_empty_directory_has_no_errors(tmp_path):
     report = verify(RealDisk(), str(tmp_path))
     assert (report.rows, report.pages, report.damages) == (0, 0, [])
 
@@ -125,7 +125,7 @@ def test_rows_of_the_checkpoint_are_checked(folder):
     assert verify(RealDisk(), str(folder)).damages == []
 
 
-def test_a_checkpoint_of_before_there_were_updates_is_whole(folder):
+def test_only_optional_tables_may_be_missing(folder):
     """Only a table that came later may be missing; any other is damage."""
     env = lmdb.open(str(folder / "checkpoint"), max_dbs=32)
     for table, whole in (("update", True), ("key", False)):
@@ -137,7 +137,7 @@ def test_a_checkpoint_of_before_there_were_updates_is_whole(folder):
     env.close()
 
 
-def test_a_missing_or_short_heap_is_named(folder):
+def test_missing_or_truncated_heap_is_reported(folder):
     heap = folder / "heap" / "pages-4096"
     pages = verify(RealDisk(), str(folder)).pages
     raw = heap.read_bytes()

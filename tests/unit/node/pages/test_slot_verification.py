@@ -1,4 +1,4 @@
-"""Many pages looked at together are judged as each of them alone."""
+"""Verifying slots in batches gives the same results as verifying them individually."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def held(heap: Heap) -> list[int]:
 
 
 @pytest.mark.parametrize("count", [1, 5, 300, SLOTS])
-def test_rotten_pages_are_found_among_any_others(heap: Heap, count: int) -> None:
+def test_batch_verification_finds_exactly_the_corrupt_slots(heap: Heap, count: int) -> None:
     rng = Random(count)
     rotten = set(rng.sample(held(heap), 40))
     for slot in rotten:
@@ -45,19 +45,19 @@ def test_rotten_pages_are_found_among_any_others(heap: Heap, count: int) -> None
     assert [heap.flag_of[slot] == HASHED | VERIFIED for slot in slots.tolist()] == right
 
 
-def test_a_sector_that_cannot_be_read_costs_its_own_page_only(heap: Heap, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_sector_affects_only_its_page(heap: Heap, monkeypatch: pytest.MonkeyPatch) -> None:
     read, slots = heap.stored, np.array(held(heap), np.uint32)
     lost = int(slots[77])
     monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot <= lost < slot + count else read(slot, count))
     assert slots[~sound(heap, slots)].tolist() == [lost]
 
 
-def test_a_slot_that_is_named_twice_takes_nobody_s_place(heap: Heap) -> None:
+def test_duplicate_slots_do_not_shift_results(heap: Heap) -> None:
     first, between, last = held(heap)[10:13]
     heap.view[last * PAGE] ^= 1
     assert sound(heap, np.array([first, first, last], np.uint32)).tolist() == [True, True, False]
     assert sound(heap, np.array([first, between, between], np.uint32)).all()
 
 
-def test_none_are_none(heap: Heap) -> None:
+def test_empty_batch_returns_empty_result(heap: Heap) -> None:
     assert sound(heap, np.empty(0, np.uint32)).tolist() == []
