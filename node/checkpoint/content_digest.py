@@ -12,7 +12,8 @@ import msgspec
 from blake3 import blake3
 
 from lastgood_server.node.log.levels import PACKED_SPACES
-from lastgood_server.node.pages.digest import DIGEST_BYTES, DigestTable
+from lastgood_server.node.pages.digest import DIGEST_BYTES
+from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.page_table import Leaves
 from lastgood_server.node.state.audit import space_digest
 from lastgood_server.node.state.image import FrozenState, SpaceImage, digested

@@ -67,7 +67,7 @@ def test_a_full_disk_leaves_records_where_they_are(tmp_path):
     before = undo.thin_segments(0.25)
     assert before and node.checkpointer.start()
     node.work()
-    assert undo.failed is None and undo.thin_segments(0.25) == before and counted(node) == living(node)
+    assert undo.failure is None and undo.thin_segments(0.25) == before and counted(node) == living(node)
     disk.capacity_bytes = None
     node.apply(write("busy", b"y" * 100), now_ms=1)
     node.checkpoint()
