@@ -14,9 +14,7 @@ import msgspec
 from lastgood_server.wal.checks import FailStop, InvariantViolation
 from lastgood_server.wal.disk import Buffer, File
 from lastgood_server.wal.entry_index import Segment
-from lastgood_server.wal.frame import (
-    SegmentHead,
-)
+from lastgood_server.wal.frame import SegmentHead
 from lastgood_server.wal.segments import SegmentDirectory
 
 

@@ -39,10 +39,7 @@ from lastgood_server.wal.frame import (
     read_payload,
 )
 from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncMark
-from lastgood_server.wal.journal_recovery import (
-    RecoveryReport,
-    recover_journal,
-)
+from lastgood_server.wal.journal_recovery import RecoveryReport, recover_journal
 from lastgood_server.wal.segments import SegmentDirectory
 
 ENTRY_FRAME_BYTES: Final = HEAD_BYTES + INDEX_TERM.size  # the size of an entry's frame without its command
@@ -83,9 +80,9 @@ class RaftJournal:
     """Stores a node's Raft log, from `first_index` to `last_index`. It is empty if `last_index` is the lower one."""
 
     def __init__(self, directory: SegmentDirectory, config: JournalConfig) -> None:
-        """Makes an empty journal. Use `open` instead."""
+        """Creates an empty journal. Use `open` instead."""
         self.config = config
-        self._kept_from: int | None = None
+        self._kept_from: int | None = None  # set by `keep_from`
         self.first_index = 1
         self.last_index = 0
         self.last_term = 0

@@ -15,14 +15,7 @@ from typing import TYPE_CHECKING
 from lastgood_server.wal.checks import Corrupt, FailStop, invariant
 from lastgood_server.wal.disk import File
 from lastgood_server.wal.entry_index import Segment
-from lastgood_server.wal.frame import (
-    COUNT,
-    HEAD_BYTES,
-    INDEX,
-    INDEX_TERM,
-    RecordKind,
-    SegmentHead,
-)
+from lastgood_server.wal.frame import COUNT, HEAD_BYTES, INDEX, INDEX_TERM, RecordKind, SegmentHead
 from lastgood_server.wal.segments import ScannedFrame, SegmentDirectory, SegmentScan, TornTail, wipe
 
 if TYPE_CHECKING:

@@ -36,10 +36,10 @@ from lastgood_server.wal.frame import (
     RecordKind,
     SegmentHead,
     pack_head,
+    read_intact_frames,
     read_payload,
     unpack_head,
     unpack_segment_head,
-    read_intact_frames,
 )
 from lastgood_server.wal.segments import SegmentDirectory, SegmentScan, require_owner
 
@@ -135,7 +135,7 @@ class UndoLog:
     """Stores the before-images of one node. All methods except `sync` must be called on the event loop."""
 
     def __init__(self, directory: SegmentDirectory, config: UndoConfig) -> None:
-        """Makes an empty log. Use `open` instead."""
+        """Creates an empty log. Use `open` instead."""
         self._holds: WeakSet[UndoHold] = WeakSet()
         self._cursors: WeakSet[UndoFollower] = WeakSet()
         self.durable_tail = 0  # the tail at the newest durable checkpoint; later positions are reused after a crash

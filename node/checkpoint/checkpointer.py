@@ -21,9 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from lastgood_server.node.checkpoint.ballast import Ballast
-from lastgood_server.node.checkpoint.content_digest import (
-    ContentDigest,
-)
+from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
 from lastgood_server.node.checkpoint.store import CheckpointTarget, NoRoom, no_fault

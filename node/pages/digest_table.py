@@ -13,9 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from lastgood_server.node.pages.digest import (
-    DIGEST_BYTES,
-)
+from lastgood_server.node.pages.digest import DIGEST_BYTES
 
 ROW_BYTES: Final = 8 + DIGEST_BYTES  # uid u64 (big-endian), digest
 U8 = npt.NDArray[np.uint8]
