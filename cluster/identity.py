@@ -89,7 +89,7 @@ def stage(disk: Disk, folder: str, *, cluster_id: str, node_id: str) -> Identity
         left = load(disk, folder, cluster_id=cluster_id, node_id=node_id, name=STAGED)
     identity = left or Identity(cluster_id, node_id, disk.entropy(INCARNATION_BYTES).hex())
     # A staged identity is written again, because a killed process may have left it only in the page cache.
-    # tests/unit/cluster/consensus/test_identity.py::test_what_a_killed_start_left_survives_a_power_cut_later
+    # tests/unit/cluster/consensus/test_identity.py::test_identity_from_a_killed_start_survives_a_later_power_cut
     file = disk.open(posixpath.join(folder, STAGED), create=True)
     try:
         if left is None:

@@ -79,13 +79,13 @@ class _Ears:
     def on_hello(self, link: PeerSession, hello: raft.Hello) -> None:
         link.peer = "n2"
 
-    def on_succeeded(self, link: PeerSession, cluster_id: str) -> None:
+    def on_cluster_replaced(self, link: PeerSession, cluster_id: str) -> None:
         """Nothing to do."""
 
     def on_message(self, link: PeerSession, message: dict[str, Any]) -> None:
         invariant(link.peer is not None, "no message before a hello")
 
-    def on_life(self, link: PeerSession, in_message: bool) -> None:
+    def on_bytes_received(self, link: PeerSession, in_message: bool) -> None:
         invariant(link.peer is not None, "no life before a hello")
 
     def on_lost(self, link: PeerSession, reason: str) -> None:

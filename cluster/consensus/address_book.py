@@ -1,4 +1,7 @@
-"""Present addresses of the members: from the log for added or updated ones, else from this node's own file."""
+"""The current addresses of the members.
+
+Those of added or updated members come from the log. All others come from this node's configuration file.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,14 @@ log = get_log("cluster.members")
 
 
 class AddressBook:
-    """Address book of the members. Has only the addresses of the node's file until `attach`. Changed on the loop
-    thread, read by any."""
+    """Looks up the addresses of members. Until `attach` is called, it knows only those in the configuration file.
+
+    Only the event loop's thread modifies it, but any thread may read it.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._file = {peer.id: peer for peer in (*config.others, config.advertised)}
+        self._configured_peers = {peer.id: peer for peer in (*config.others, config.advertised)}
         self._peers: dict[str, Peer] = {peer.id: peer for peer in config.others}
         self.me = config.advertised  # addresses under which others reach this node
         self._contacts: Callable[[], Mapping[str, MemberRecord | None]] = dict
@@ -28,7 +33,7 @@ class AddressBook:
         contacts: Callable[[], Mapping[str, MemberRecord | None]],
         configuration: Callable[[], Configuration | None],
     ) -> None:
-        """Follows the consensus from now on. `refresh` has to be called after each change of members."""
+        """Starts to use the addresses in the log. Call `refresh` after every membership change."""
         self._contacts, self._configuration = contacts, configuration
         self.refresh()
 
@@ -36,11 +41,11 @@ class AddressBook:
         self._peers = {
             name: peer
             for name, member in sorted(self._contacts().items())
-            if (peer := self._place(name, member)) is not None
+            if (peer := self._resolve(name, member)) is not None
         }
         found = self._configuration()
         before = self.me
-        self.me = self._place(self._config.id, found.find(self._config.id) if found else None) or self.me
+        self.me = self._resolve(self._config.id, found.find(self._config.id) if found else None) or self.me
         if self.me != before and self._config.advertised in self._config.peers and self.me != self._config.advertised:
             known = f"{self.me.raft}, {self.me.bulk} and {self.me.http}"
             remedy = f"if it has moved, run `lastgood members update {self.me.id} …`"
@@ -48,16 +53,16 @@ class AddressBook:
                 "member.other_addresses", reason=f"the cluster knows this node at {known}, unlike `peers`; {remedy}"
             )
 
-    def _place(self, name: str, member: MemberRecord | None) -> Peer | None:
-        own = self._file.get(name)
+    def _resolve(self, name: str, member: MemberRecord | None) -> Peer | None:
+        own = self._configured_peers.get(name)
         if member is None or not member.raft or (own is not None and not member.since):
             return own
         return Peer(name, member.raft, member.bulk, member.http)
 
     # ---------------------------------------------------------------- answers
     def known(self) -> list[Peer]:
-        """All members that the node's own file names, including itself."""
-        return list(self._file.values())
+        """Returns all members in the configuration file, including this node."""
+        return list(self._configured_peers.values())
 
     @property
     def others(self) -> list[Peer]:

@@ -1,4 +1,7 @@
-"""State that the parts of the consensus core share. It names none of them: each is given the others that it uses."""
+"""The state that all components of the consensus core share.
+
+It refers to none of them. Each component receives the others that it uses as arguments.
+"""
 
 from __future__ import annotations
 
@@ -37,28 +40,33 @@ class CoreState:
         self.full = False  # no command that takes disk space can be applied: another node should lead
         self.append_refused_at = float("-inf")  # when it last had no disk space for the leader's entries
         self.news: News | None = None  # report about this node; sent to the leader with the next acknowledgement
-        self._term_opened = (0, 0)  # term and index of the command of `open_term`
+        self._term_opening_entry = (0, 0)  # term and index of the command of `open_term`
 
     def peer(self, peer_id: str) -> Progress:
-        """Progress of that node; a new one if it is not known yet."""
-        found = self.peers.get(peer_id)
-        if found is None:
-            found = self.peers[peer_id] = Progress(peer_id)
-        return found
+        """Returns the `Progress` of a node, which is created on first use."""
+        progress = self.peers.get(peer_id)
+        if progress is None:
+            progress = self.peers[peer_id] = Progress(peer_id)
+        return progress
 
     def visible_commit(self) -> int:
-        """Index of the last entry that is committed and, on a leader, also on its own disk. A sole voter is a majority,
-        but has to wait for its own fsync too."""
+        """Returns the index of the last entry that is committed and, on a leader, also durable locally.
+
+        A sole voter is a quorum, so the engine commits its entries before they are synced.
+        """
         commit = self.engine.commit
         if commit > self.journal.durable_index and self.engine.is_leader:
             return min(commit, max(self.journal.durable_index, self.engine.applied))
         return commit
 
     def has_committed_in_its_term(self) -> bool:
+        """True once an entry of the current term is committed, including the command of `open_term` if any."""
         commit = self.visible_commit()
-        return self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opened
+        return (
+            self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opening_entry
+        )
 
-    def put(self, peer: Progress, message: Message) -> None:
+    def send_immediately(self, peer: Progress, message: Message) -> None:
         """Sends a message that promises nothing durable, ahead of those that wait for this node's disk."""
-        if peer.cid is not None:
-            self.io.send(peer.id, peer.cid, message)
+        if peer.connection_id is not None:
+            self.io.send(peer.id, peer.connection_id, message)

@@ -1,11 +1,13 @@
-"""Gives names to the private attributes of PySyncObj's core. No other file touches them.
+"""The wrapper around PySyncObj, called the *engine*. No other file accesses the library's private state.
 
-The engine decides elections, terms and votes, and takes the appends that don't simply continue a follower's log. The
-usual append and commit bypass it: `ConsensusCore._append_more`, `Engine.advance_commit`. `Progress`, the state of one
-member and its connection, is here too.
+The engine maintains roles, terms and votes, and handles appends that do not simply extend a follower's log. Ordinary
+appends and commits bypass it (see `ConsensusCore._try_fast_append` and `Engine.advance_commit`).
 
-Overridden are: who may stand for election (PreVote), the apply loop (bounded, one call per command, jobs), the command
-queue (no command is forwarded), and which members get an append now (flow control, members that need a snapshot).
+`Overrides` replaces four of its behaviours:
+- A node campaigns only after PreVote.
+- Apply runs in bounded slices, and executes each command once.
+- Appends are subject to flow control, and members that need a snapshot receive none.
+- Commands are never forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -44,8 +46,10 @@ NEVER: Final = 1 << 60
 
 
 class DumpStub:
-    """Replaces the engine's Serializer. The project makes its own checkpoints, so a dump is just the base of a state
-    that is already in the machine."""
+    """Replaces the engine's Serializer, which writes and loads snapshots ("dumps").
+
+    lastgood has its own checkpoints, so a dump is only the log position of a state that is already installed.
+    """
 
     def __init__(self) -> None:
         self.base: Base | None = None
@@ -65,8 +69,7 @@ class DumpStub:
         return serialized is not None and self.base is not None
 
     def deserialize(self) -> tuple[Any, ...]:
-        """Returns (state, last entry, entry before it, members). Only the entries matter, because the machine has the
-        state."""
+        """Returns (state, last entry, previous entry, members). Only the entries are used."""
         if self.base is None:
             raise FailStop("a dump is loaded that nobody installed")
         entry = (b"", self.base.index, self.base.term)
@@ -76,32 +79,32 @@ class DumpStub:
 class Overrides(NamedTuple):
     """Functions that the engine calls in place of its own."""
 
-    may_stand: Callable[[], bool]
+    may_campaign: Callable[[], bool]
     apply: Callable[[], None]
     send_appends: Callable[[Callable[[], None]], None]  # gets the engine's own way to send them
-    journal_proposals: Callable[[], None]
+    append_proposals: Callable[[], None]
 
 
 class Engine:
-    """Wraps one SyncObj with the adapter's overrides, and shows its private state as plain properties."""
+    """Wraps one SyncObj, and exposes its private state as properties and methods."""
 
     def __init__(
         self,
         settings: CoreSettings,
         io: CoreIO,
         journal: JournalAdapter,
-        others: list[PeerNode],
+        other_nodes: list[PeerNode],
         wire: Transport,
         overrides: Overrides,
     ) -> None:
-        me = PeerNode(settings.node_id)
+        own_node = PeerNode(settings.node_id)
         module = guard.load_engine(now=io.now, random=io.random, journal=journal)
         self.dump = DumpStub()
-        self._me, self._journal = me, journal
-        self._disks: dict[PeerNode, str] = {}
+        self._own_node, self._journal = own_node, journal
+        self._incarnations: dict[PeerNode, str] = {}
         self.raw: Any = _engine_class(module, io, journal, overrides)(
-            me,
-            others,
+            own_node,
+            other_nodes,
             transport=wire,
             conf=SyncObjConf(
                 autoTick=False,
@@ -127,8 +130,8 @@ class Engine:
 
     # ---------------------------------------------------------------- state
     @property
-    def standing(self) -> tuple[object, object, object]:
-        """Role, leader and term in the engine's own form, only to be compared."""
+    def raw_state(self) -> tuple[object, object, object]:
+        """The role, leader and term in the library's representation, for detecting changes cheaply."""
         raw = self.raw
         return raw._SyncObj__raftState, raw._SyncObj__raftLeader, raw._SyncObj__raftCurrentTerm
 
@@ -141,8 +144,8 @@ class Engine:
         return _ROLES[self.raw._SyncObj__raftState] is RaftRole.LEADER
 
     @property
-    def votes_alone(self) -> bool:
-        """True if this node leads and is a majority by itself."""
+    def is_sole_voter(self) -> bool:
+        """True if this node is the leader and the only voter."""
         return self.is_leader and not self.raw._SyncObj__otherNodes
 
     @property
@@ -171,8 +174,8 @@ class Engine:
         self.raw._SyncObj__raftLastApplied = index
 
     @property
-    def behind(self) -> bool:
-        """True if any committed entry is not applied yet. Asked several times in every tick of an idle node."""
+    def has_unapplied(self) -> bool:
+        """True if a committed entry has not been applied yet. Even an idle node reads this several times per tick."""
         raw = self.raw
         return bool(raw._SyncObj__raftCommitIndex > raw._SyncObj__raftLastApplied)
 
@@ -182,7 +185,8 @@ class Engine:
         return nodes
 
     @property
-    def transfer_asked(self) -> bool:
+    def takeover_requested(self) -> bool:
+        """True if the leader has sent TimeoutNow to this node."""
         return bool(self.raw._SyncObj__transferInProgress)
 
     # ---------------------------------------------------------------- actions
@@ -190,26 +194,31 @@ class Engine:
         self.raw._SyncObj__onMessageReceived(node, message)
 
     def advance_commit(self) -> None:
-        """Applies the engine's commit rule, otherwise a part of its tick. Leader only.
+        """Applies Raft's commit rule on the leader, without waiting for the engine's next tick.
 
-        Commits up to the highest entry that a majority has, if it is of the leader's term. Terms never decrease in a
-        log, so if that entry is of an older term, all before it are too.
+        It commits up to the highest entry that a quorum has, provided that the entry is from the current term. Terms
+        never decrease in a log, so if that entry is from an older term, all earlier ones are too.
         """
         raw, journal = self.raw, self._journal
-        match = sorted(map(raw._SyncObj__raftMatchIndex.__getitem__, raw._SyncObj__otherNodes))
+        match_indexes = sorted(map(raw._SyncObj__raftMatchIndex.__getitem__, raw._SyncObj__otherNodes))
         # Together with this node, more than half of all have this entry.
-        index = match[len(match) // 2] if match else journal.last_index
-        if index > raw._SyncObj__raftCommitIndex and journal.term_at(index) == raw._SyncObj__raftCurrentTerm:
-            raw._SyncObj__raftCommitIndex = raw._SyncObj__leaderCommitIndex = index
-            journal.setRaftCommitIndex(index)
+        quorum_index = match_indexes[len(match_indexes) // 2] if match_indexes else journal.last_index
+        if (
+            quorum_index > raw._SyncObj__raftCommitIndex
+            and journal.term_at(quorum_index) == raw._SyncObj__raftCurrentTerm
+        ):
+            raw._SyncObj__raftCommitIndex = raw._SyncObj__leaderCommitIndex = quorum_index
+            journal.setRaftCommitIndex(quorum_index)
 
-    def bump(self, node: PeerNode, term: int) -> None:
-        """Steps down to a higher term, by a vote request that can never be granted."""
+    def adopt_term(self, node: PeerNode, term: int) -> None:
+        """Becomes a follower in a higher term, by simulating a vote request from `node` that cannot be granted."""
         self.receive(node, {"type": "request_vote", "term": term, "last_log_index": -1, "last_log_term": -1})
 
-    def hears(self, node: PeerNode, now: float) -> bool:
-        """Restarts the election timer if `node` is the leader that this node follows, and returns True. Returns False
-        if it is not, or if it has asked this node to take over."""
+    def accept_leader_contact(self, node: PeerNode, now: float) -> bool:
+        """Restarts the election timer and returns True if `node` is this follower's leader.
+
+        It returns False for any other node, and after the leader has sent TimeoutNow.
+        """
         raw = self.raw
         if (
             self.role is not RaftRole.FOLLOWER
@@ -221,14 +230,14 @@ class Engine:
         return True
 
     def learn_commit(self, index: int) -> None:
-        """Takes over the leader's commit index, for entries that this node's log has from that leader."""
+        """Adopts the leader's commit index. The local log must match the leader's up to `index`."""
         self.raw._SyncObj__leaderCommitIndex = index
         if index > self.raw._SyncObj__raftCommitIndex:
             self.raw._SyncObj__raftCommitIndex = index
             self._journal.setRaftCommitIndex(index)
 
-    def acknowledged(self, node: PeerNode, index: int, now: float) -> None:
-        """Records that a follower has everything up to `index` on disk, as it said in this term. Leader only."""
+    def record_ack(self, node: PeerNode, index: int, now: float) -> None:
+        """Records on the leader that a follower has acknowledged all entries up to `index` in this term."""
         raw = self.raw
         raw._SyncObj__lastResponseTime[node] = now
         if index > raw._SyncObj__raftMatchIndex[node]:
@@ -237,30 +246,30 @@ class Engine:
 
     def learn_term(self, term: int) -> None:
         """Moves to `term`, without knowing its leader."""
-        self.bump(self._me, term)
+        self.adopt_term(self._own_node, term)
 
     def skip_terms(self, term: int) -> None:
-        """Makes the next candidacy use at least `term`. Called right before this node stands for election."""
+        """Makes the next campaign use at least `term`. Call it immediately before the node becomes a candidate."""
         self.raw._SyncObj__raftCurrentTerm = max(self.raw._SyncObj__raftCurrentTerm, term - 1)
 
     def step_down(self) -> None:
-        """Stops leading or standing, by moving to a new term in which this node has never claimed to lead."""
+        """Becomes a follower by moving to the next term, in which this node has never been the leader."""
         self.learn_term(self.term + 1)
 
     def forget_leader(self) -> None:
-        """Clears the known leader. The term stays, so a leader that is heard again in it leads again."""
+        """Clears the known leader but keeps the term, so that the same leader is recognized if it returns."""
         self.raw._SyncObj__raftLeader = None
 
     def send_appends(self) -> None:
         self.raw._SyncObj__sendAppendEntries()
 
-    def appends_sent(self, now: float) -> None:
+    def postpone_heartbeat(self, now: float) -> None:
         """Postpones the engine's next heartbeat, after all followers were sent an append without the engine."""
         self.raw._SyncObj__newAppendEntriesTime = now + self.raw.conf.appendEntriesPeriod
 
     def restart_election_timer(self) -> None:
         """Restarts the election timer, unless the leader has asked this node to take over."""
-        if not self.transfer_asked:
+        if not self.takeover_requested:
             self.raw._SyncObj__raftElectionDeadline = (
                 self.raw._lastgood_now() + self.raw._SyncObj__generateRaftTimeout()
             )
@@ -271,8 +280,8 @@ class Engine:
     def postpone_election(self, deadline: float) -> None:
         self.raw._SyncObj__raftElectionDeadline = max(self.raw._SyncObj__raftElectionDeadline, deadline)
 
-    def answered_at(self, node: PeerNode) -> float:
-        """Time of a follower's last answer in this term. Leader only."""
+    def last_response_at(self, node: PeerNode) -> float:
+        """Returns, on the leader, the time of a follower's last response in this term."""
         return float(self.raw._SyncObj__lastResponseTime.get(node, LONG_AGO))
 
     def set_members(self, voters: dict[PeerNode, str], learners: dict[PeerNode, str]) -> None:
@@ -281,32 +290,32 @@ class Engine:
 
         Voters are asked for votes and count in commits. Learners only get entries (the engine's read-only nodes).
         """
-        raw, disks = self.raw, voters | learners
-        for node in [node for node, disk in self._disks.items() if disks.get(node) != disk]:
+        raw, incarnations = self.raw, voters | learners
+        for node in [node for node, disk in self._incarnations.items() if incarnations.get(node) != disk]:
             for known in (raw._SyncObj__raftNextIndex, raw._SyncObj__raftMatchIndex, raw._SyncObj__lastResponseTime):
                 known.pop(node, None)
-        for node in disks:
+        for node in incarnations:
             raw._SyncObj__raftNextIndex.setdefault(node, raw._SyncObj__getCurrentLogIndex() + 1)
             raw._SyncObj__raftMatchIndex.setdefault(node, 0)
             raw._SyncObj__lastResponseTime.setdefault(node, raw._lastgood_now())
         raw._SyncObj__otherNodes, raw._SyncObj__readonlyNodes = set(voters), set(learners)
-        self._disks = disks
+        self._incarnations = incarnations
 
-    def heard_from(self, node: PeerNode, now: float) -> None:
-        """Counts an answer of a member, for the rule that a leader steps down without a majority."""
+    def record_contact(self, node: PeerNode, now: float) -> None:
+        """Records that a member is responsive. A leader steps down unless it has recent contact with a quorum."""
         if self.is_leader:
             self.raw._SyncObj__lastResponseTime[node] = now
 
-    def transfer(self, node: PeerNode) -> bool:
-        """Asks `node` to take over the leadership. Returns False if it has not caught up, or this node does not
-        lead."""
-        answers: list[int] = []
-        self.raw.transferLeadership(node, lambda _result, error: answers.append(error))
-        return answers == [0]
+    def transfer_leadership(self, node: PeerNode) -> bool:
+        """Sends TimeoutNow to `node`. Returns False if it has not caught up, or if this node is not the leader."""
+        error_codes: list[int] = []
+        self.raw.transferLeadership(node, lambda _result, error: error_codes.append(error))
+        return error_codes == [0]
 
 
 def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: Overrides) -> Any:
-    may_stand, apply, send_appends, journal_proposals = overrides
+    """Creates a subclass of the SyncObj in this core's private copy of the library."""
+    may_campaign, apply, send_appends, append_proposals = overrides
 
     class HardenedSyncObj(module.SyncObj):  # type: ignore[misc]  # made at run time, see guard.load_engine
         _lastgood_now = staticmethod(io.now)
@@ -315,10 +324,10 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
             return journal.log.last_index  # called a dozen times for every entry
 
         def _SyncObj__getEntries(self, index: int, count: int | None = None, bytes_max: int | None = None) -> Any:
-            """Returns a single entry without its command, because the engine needs only its term.
+            """Omits the command if a single entry is requested, because the engine then needs only the term.
 
-            It asks for the entry before an append, and a new leader for all that may be committed. These can be all
-            since the last checkpoint, so they are not read from disk.
+            A new leader requests every entry that might be committed in this way. Those can be all entries since the
+            last checkpoint, which would take too long to read from disk.
             """
             if count != 1:
                 return super()._SyncObj__getEntries(index, count, bytes_max)
@@ -326,9 +335,8 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
             return [] if term is None else [(b"", index, term)]
 
         def _SyncObj__connectedToAnyone(self) -> bool:
-            """Asks PreVote whether this node may stand. The engine calls this only after the election timer has
-            fired."""
-            return may_stand()
+            """Hooks in PreVote. The engine calls this only after an election timeout, and campaigns if it is true."""
+            return may_campaign()
 
         def _SyncObj__applyLogEntries(self) -> bool:
             apply()
@@ -341,7 +349,7 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
             send_appends(super()._SyncObj__sendAppendEntries)
 
         def _checkCommandsToApply(self) -> None:
-            journal_proposals()
+            append_proposals()
 
         def _SyncObj__tryLogCompaction(self) -> None: ...  # the core cuts the journal after its own checkpoints
 
@@ -359,10 +367,10 @@ DISK_FULL_RETRY_MAX_S: Final = 1.0
 
 
 class PeerNode(Node, int):  # type: ignore[misc]  # the library has no types
-    """Name of a member in the engine. It is also a number, because it is a key in every dictionary of the hot path, and
-    numbers are hashed without a call.
+    """Identifies a member in the engine.
 
-    The hash is the same in every process, so the engine's sets have the same order in every run of a simulation's seed.
+    It is also an int, because it is a dictionary key on the hot path and ints are hashed without a Python call. The
+    hash is the same in every process, so the engine's sets have a reproducible order in the simulation.
     """
 
     def __new__(cls, id: str) -> PeerNode:
@@ -395,8 +403,8 @@ class Progress:
     """
 
     __slots__ = (
-        "cid",
         "clock_ahead_ms",
+        "connection_id",
         "disk_full_refusals",
         "heartbeat_at",
         "hello_received",
@@ -423,7 +431,7 @@ class Progress:
     def __init__(self, peer_id: str) -> None:
         self.id = peer_id
         self.node = PeerNode(peer_id)
-        self.cid: int | None = None  # id of the current connection, or None while disconnected
+        self.connection_id: int | None = None  # id of the current connection, or None while disconnected
         self.incarnation: str | None = None  # identifies the member's data directory
         self.reported_members: Configuration | None = None  # the configuration in its hello message
         self.hello_received = False  # since it was last added as a member (see Membership._await_hello)
@@ -431,15 +439,15 @@ class Progress:
         self.last_sent_seq = 0
         self.reset()
 
-    def connected(self, cid: int, incarnation: str | None, reported_members: Configuration | None) -> None:
-        self.cid, self.incarnation, self.reported_members = cid, incarnation, reported_members
+    def on_connect(self, connection_id: int, incarnation: str | None, reported_members: Configuration | None) -> None:
+        self.connection_id, self.incarnation, self.reported_members = connection_id, incarnation, reported_members
         self.hello_received = True
         self.outbox.clear()
         self.last_sent_seq = 0
         self.reset()
 
-    def disconnected(self) -> None:
-        self.cid = None
+    def on_disconnect(self) -> None:
+        self.connection_id = None
         self.outbox.clear()
 
     def reset(self) -> None:
@@ -480,10 +488,10 @@ class Progress:
         """Removes all appends up to `seq` from the window and returns their total size."""
         self.progress_at = now
         self.last_acked_seq = max(self.last_acked_seq, seq)
-        before = self.inflight_bytes
+        bytes_before = self.inflight_bytes
         while self.inflight and self.inflight[0][0] <= seq:
             self.inflight_bytes -= self.inflight.popleft()[1]
-        return before - self.inflight_bytes
+        return bytes_before - self.inflight_bytes
 
     def record_disk_full(self, now: float) -> None:
         """Backs off exponentially after the follower has refused entries for lack of disk space."""

@@ -1,8 +1,8 @@
-"""Checks the installed PySyncObj and loads a private copy of its module.
+"""Verifies the installed PySyncObj, and loads private copies of its main module.
 
-Every core executes its own copy of `pysyncobj/syncobj.py`, with its own clock, randomness and journal in the module's
-globals. So the library that other code imports is not patched. Before that, the installed library must be exactly the
-one that this adapter was written and tested for: version, hash, and every private name.
+Each core executes its own copy of `pysyncobj/syncobj.py`, whose globals hold that core's clock, randomness and journal.
+The library that other code imports is therefore not patched. The adapter relies on private names, so the library's
+version and hash must be exactly those that it was tested with.
 """
 
 from __future__ import annotations
@@ -58,12 +58,11 @@ GLOBALS: Final = ("monotonicTime", "random", "time", "pickle", "createJournal", 
 
 
 class WrongEngine(Exception):
-    """Raised if the installed PySyncObj is not the one that this adapter was made for. The text names the
-    difference."""
+    """Raised if the installed PySyncObj is not the supported one. The message describes the difference."""
 
 
-class _Refusing:
-    """Replaces the engine's pickle module, and fails on any use: the adapter sends and journals raw bytes only."""
+class _ForbiddenPickle:
+    """Replaces the engine's pickle module and fails on any use, because only raw bytes may be sent or stored."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise FailStop("the engine asked for pickle", function=name)
@@ -80,22 +79,23 @@ class _NoPoller:
 
 
 def check_source(source: bytes, version: str) -> None:
-    """Raises WrongEngine unless version, hash and private names are those that the adapter knows."""
+    """Raises WrongEngine unless the version, the private names and the hash are the expected ones."""
     if version != VERSION:
         raise WrongEngine(f"{PACKAGE} {version} is installed, this adapter is made for exactly {VERSION}")
     text = source.decode()
-    missing = [name for name in PRIVATE_METHODS if f"def {name}(self" not in text]
-    missing += [name for name in PRIVATE_ATTRIBUTES if f"self.{name}" not in text]
-    missing += [name for name in GLOBALS if name not in text]
-    if missing:
-        raise WrongEngine(f"{PACKAGE} {version} lacks {', '.join(missing)}")
-    found = hashlib.sha256(source).hexdigest()
-    if found != SOURCE_SHA256:
-        raise WrongEngine(f"{PACKAGE}/syncobj.py has sha256 {found}, this adapter is made for {SOURCE_SHA256}")
+    missing_names = [name for name in PRIVATE_METHODS if f"def {name}(self" not in text]
+    missing_names += [name for name in PRIVATE_ATTRIBUTES if f"self.{name}" not in text]
+    missing_names += [name for name in GLOBALS if name not in text]
+    if missing_names:
+        raise WrongEngine(f"{PACKAGE} {version} lacks {', '.join(missing_names)}")
+    source_sha256 = hashlib.sha256(source).hexdigest()
+    if source_sha256 != SOURCE_SHA256:
+        raise WrongEngine(f"{PACKAGE}/syncobj.py has sha256 {source_sha256}, this adapter is made for {SOURCE_SHA256}")
 
 
 @lru_cache(maxsize=1)
 def _checked_code() -> tuple[CodeType, str]:
+    """Verifies and compiles syncobj.py, and returns its code and path."""
     package = importlib.util.find_spec(PACKAGE)
     if package is None or not package.submodule_search_locations:
         raise WrongEngine(f"{PACKAGE} is not installed")
@@ -121,7 +121,7 @@ def load_engine(*, now: Callable[[], float], random: Callable[[], float], journa
     engine.monotonicTime = now
     engine.random = SimpleNamespace(random=random)
     engine.time = SimpleNamespace(time=now, sleep=_never_sleep)
-    engine.pickle = _Refusing()
+    engine.pickle = _ForbiddenPickle()
     engine.createJournal = lambda _path: journal
     engine.createPoller = lambda _kind: _NoPoller()
     engine.PIPE_NOTIFIER_ENABLED = False

@@ -1,9 +1,14 @@
-"""Snapshots between members: a follower that needs entries that the journal no longer has gets the state of a
-checkpoint.
+"""Raft's InstallSnapshot, for followers that need compacted entries and for nodes whose own state is invalid.
 
-The leader only names the checkpoint (its base). The follower copies the state by other means. The engine learns of it
-when everything is verified, durable and in the machine; until then the node is just a follower that lags, in terms of
-Raft (S1, S3, S15, S17).
+The leader sends only the *base* of its checkpoint: its log position and digest. The follower fetches the data with a
+snapshot transfer (cluster/transfer). The receiving node is in one of three states:
+
+- Idle: no snapshot is needed.
+- Fetching: `_fetching` is set, and a transfer is running. There is at most one at a time.
+- Installed: the state machine has the snapshot at `_installed_base`, but the log does not continue from it yet.
+
+The engine learns of a snapshot only after it is verified, durable and installed. Until then, the node is an ordinary
+lagging follower (see S1, S3, S15 and S17 in docs/raft.md).
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from lastgood_server.cluster.consensus.seams import (
     Base,
     Message,
 )
-from lastgood_server.cluster.consensus.wire import Answering
+from lastgood_server.cluster.consensus.wire import AppendContext
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.journal import TERMS_KEPT
 
@@ -29,77 +34,83 @@ HAND_OVER_S: Final = 2.0  # a leader without a state tries for so long to hand o
 
 
 class Installer:
-    """Offers checkpoints to followers, and replaces this node's state by another one's. One copy at a time."""
+    """Offers snapshots to followers on the leader, and installs snapshots on the other nodes."""
 
     def __init__(self, core: ConsensusCore) -> None:
         self._core = core
         self._fetching: Base | None = None
-        self._offered_in = 0  # term of the leader that offered it
-        self._ready: Base | None = None  # the base that the machine has, but not yet the log
-        self._leave_at: float | None = None
-        self._asked_at = -1e9
+        self._offer_term = 0  # term of the leader that offered it
+        self._installed_base: Base | None = None  # the base that the machine has, but not yet the log
+        self._step_down_at: float | None = None
+        self._hand_over_requested_at = -1e9
 
     @property
     def fetching(self) -> Base | None:
         return self._fetching
 
     def copy_state_from(self, source: str, index: int) -> None:
-        """Copies a state that has entry `index`, which this node can't apply. Its own state stays valid until then."""
+        """Fetches a snapshot that includes entry `index`, which this node cannot apply.
+
+        The local state remains valid during the transfer.
+        """
         if self._fetching is None:
             self._fetching = Base(index, 0, 0, 0, b"")
-            self._core.io.fetch(self._fetching, source, self._fetched)
+            self._core.io.fetch(self._fetching, source, self._on_fetched)
 
     # ---------------------------------------------------------------- an invalid state
     def copy_state_again(self) -> None:
-        """Discards the machine's state, so that another one is copied and the journal applied to it.
+        """Marks the state as invalid, so that a snapshot is fetched and the journal is replayed on it.
 
-        The journal is whole, so this node goes on voting and acknowledging. It does not stand for election, apply or
-        answer.
+        The journal is intact, so this node continues to vote and acknowledge. It does not campaign, apply entries or
+        serve reads.
         """
         self._core.state_invalid = True
-        self._ready = None  # it belonged to the discarded state
+        self._installed_base = None  # it belonged to the discarded state
         self._core.reads.close()
         self.advance()
 
     def advance(self) -> None:
-        """Replaces an invalid state: copies one, and then connects the log to it. Called in every tick."""
+        """Takes the next step in replacing an invalid state. It is called on every tick."""
         if not self._core.state_invalid:
             return
         core = self._core
         if core.engine.is_leader:
             self._hand_over()
-        elif self._ready is not None:
-            if core.journal.term_at(self._ready.index) == self._ready.term:
-                self.load(None)
-        elif self._fetching is None and (not core.applier.job_running or core.applier.job_waits):
+        elif self._installed_base is not None:
+            if core.journal.term_at(self._installed_base.index) == self._installed_base.term:
+                self._attach_log(None)
+        elif self._fetching is None and (not core.applier.job_running or core.applier.job_awaits_repair):
             log = core.journal.log
             self._fetching = Base(max(1, log.first_index, log.base), 0, 0, 0, b"")
-            core.io.fetch(self._fetching, core.engine.leader or "", self._fetched)
+            core.io.fetch(self._fetching, core.engine.leader or "", self._on_fetched)
 
     def _hand_over(self) -> None:
-        """Hands the leadership over, because a leader without a state can't answer. If no follower has caught up in
-        time, it steps down, and an election decides."""
+        """Transfers leadership, because a leader with an invalid state cannot serve requests.
+
+        If no follower catches up in time, the leader steps down and leaves the choice to an election.
+        """
         core, now = self._core, self._core.io.now()
-        if self._leave_at is None:
-            self._leave_at = now + HAND_OVER_S
-        if now >= self._leave_at and core.membership.followers:
-            self._leave_at = None
-            core.engine.bump(core.membership.followers[0].node, core.engine.term + 1)
-        elif now - self._asked_at > 4 * core.settings.heartbeat_s:
-            self._asked_at = now
-            core.transfer()
+        if self._step_down_at is None:
+            self._step_down_at = now + HAND_OVER_S
+        if now >= self._step_down_at and core.membership.followers:
+            self._step_down_at = None
+            core.engine.adopt_term(core.membership.followers[0].node, core.engine.term + 1)
+        elif now - self._hand_over_requested_at > 4 * core.settings.heartbeat_s:
+            self._hand_over_requested_at = now
+            core.transfer_leadership()
 
     # ---------------------------------------------------------------- the leader's side
     def is_needed_by(self, peer: Progress) -> bool:
+        """True on the leader if the follower's next entry has been compacted."""
         core = self._core
         return core.engine.is_leader and core.engine.next_index.get(peer.node, 0) <= core.journal.first_index
 
     def offer(self, peer: Progress) -> None:
-        """Offers this node's checkpoint to a follower. Repeated about once per heartbeat until the follower has it."""
+        """Offers this node's checkpoint to a follower, at most once per heartbeat interval."""
         core = self._core
         now = core.io.now()
         if now - peer.snapshot_offered_at < core.settings.heartbeat_s:
-            return core.flow.heartbeat(peer)
+            return core.flow.send_heartbeat(peer)
         base = core.machine.checkpoint_base()
         if base is None or base.index < core.journal.first_index:
             raise FailStop("the journal was cut before the checkpoint was durable", first=core.journal.first_index)
@@ -126,33 +137,34 @@ class Installer:
             return core.rewind_detector.on_contradicted(peer, journal.commit)
         if base.index <= max(journal.commit, core.engine.applied) or journal.term_at(base.index) == base.term:
             # Log matching: a log that has this entry has everything before it.
-            return core.deliver_append(peer, message, Answering(message["seq"], verified=base.index), (), base.index)
+            return core.deliver_append(
+                peer, message, AppendContext(message["seq"], verified_index=base.index), (), base.index
+            )
         known = max(journal.commit, core.engine.applied)
-        if self._ready is None and message.get("first", base.index) <= known:
+        if self._installed_base is None and message.get("first", base.index) <= known:
             # This offer was sent before an earlier install ended, and names a newer checkpoint that is not needed.
-            return core.deliver_append(peer, message, Answering(message["seq"], verified=known), (), known)
+            return core.deliver_append(peer, message, AppendContext(message["seq"], verified_index=known), (), known)
         core.on_heartbeat(peer, message)
-        if self._ready is not None:
-            return self.load(peer)
+        if self._installed_base is not None:
+            return self._attach_log(peer)
         if self._fetching is None:
-            self._fetching, self._offered_in = base, message["term"]
-            core.io.fetch(base, peer.id, self._fetched)
-        elif not self._core.state_invalid and base.index < self._fetching.index and message["term"] > self._offered_in:
+            self._fetching, self._offer_term = base, message["term"]
+            core.io.fetch(base, peer.id, self._on_fetched)
+        elif not self._core.state_invalid and base.index < self._fetching.index and message["term"] > self._offer_term:
             # The node that offered the newer one does not lead any more, and may be lost with its disk: perhaps no
             # other has it.
-            self._fetching, self._offered_in = base, message["term"]
-            core.io.fetch(base, peer.id, self._fetched)
+            self._fetching, self._offer_term = base, message["term"]
+            core.io.fetch(base, peer.id, self._on_fetched)
         return None
 
-    def _fetched(self, base: Base) -> None:
-        """Takes note that the machine has the state at `base`. The log follows at once, or with the leader's next
-        message."""
+    def _on_fetched(self, base: Base) -> None:
+        """Handles a completed transfer. The log is attached now if possible, and otherwise on a later offer or tick."""
         core = self._core
         self._fetching = None
         if base.index <= core.engine.applied and not self._core.state_invalid:
             return
-        self._ready = base
-        core.applier.jumped()
+        self._installed_base = base
+        core.applier.on_state_replaced()
         if base.term > core.journal.term:
             # The node that sent the state follows a newer leader than this one has heard of. The leader known here has
             # other entries there, or none:
@@ -163,33 +175,35 @@ class Installer:
             return
         leader = core.peers.get(core.engine.leader or "")
         if leader is not None and not core.engine.is_leader:
-            self.load(leader)
-        core.settle()
+            self._attach_log(leader)
+        core.finish_event()
 
-    def load(self, peer: Progress | None) -> None:
-        """Makes the log begin at the base that the machine has. `peer`: the leader of this term; None if the log has
-        the base."""
+    def _attach_log(self, leader: Progress | None) -> None:
+        """Makes the log continue from the installed snapshot.
+
+        `leader` is the leader of the current term. It may be None if the log contains the snapshot's last entry.
+        """
         core = self._core
-        base, self._ready = self._ready, None
+        base, self._installed_base = self._installed_base, None
         if base is None or (base.index <= core.engine.applied and not self._core.state_invalid):
             return
         core.engine.dump.base = base
         message = {"type": "append_entries", "term": core.journal.term, "commit_index": base.index, "serialized": True}
-        core.wire.answering = Answering(0, verified=base.index)
+        core.wire.append_context = AppendContext(0, verified_index=base.index)
         try:
             if core.journal.term_at(base.index) == base.term:
                 core.engine.applied = base.index  # the log continues from there and keeps all its entries
                 core.journal.setRaftCommitIndex(base.index)
                 core.engine.commit = max(core.engine.commit, base.index)
-            elif peer is not None:
+            elif leader is not None:
                 with core.journal.install(base):
-                    core.engine.receive(peer.node, message)
+                    core.engine.receive(leader.node, message)
         finally:
-            core.wire.answering = None
+            core.wire.append_context = None
             core.engine.dump.base = None
         # The engine ignores every error while loading, and acknowledges anyway: S3.
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
         if self._core.state_invalid:
-            self._core.state_invalid, self._leave_at = False, None
+            self._core.state_invalid, self._step_down_at = False, None
             core.membership.restore()

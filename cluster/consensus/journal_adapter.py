@@ -1,8 +1,12 @@
-"""Shows the journal to the engine as a list of (command, index, term).
+"""Presents `RaftJournal` to the engine as a list of (command, index, term).
 
-Position 0 is the entry that an append can follow: the last one that was dropped if its term is known, else the first
-one kept. Everything is stored by `wal.journal.RaftJournal`. This file adds the highest entry on this node's disk,
-slices of bounded size, and the rule that only the installation of a snapshot may clear the log.
+Position 0 is the oldest entry that an append can follow: the last compacted entry if its term is known, and otherwise
+the first stored entry.
+
+Invariants:
+- The term and the commit index never decrease, and committed entries are never truncated.
+- All entries up to `durable_index` are synced to the local disk.
+- Only the installation of a snapshot may clear the log.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ SNAPSHOT: Final = b"\x04"  # stands for an entry that only a state covers; never
 
 
 class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
-    """Implements PySyncObj's Journal with this project's own."""
+    """Implements PySyncObj's Journal interface, which dictates the camel-case names, on top of `RaftJournal`."""
 
     def __init__(self, log: RaftJournal, *, message_bytes: int) -> None:
         self.log = log
@@ -29,9 +33,9 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         self.term, self._vote = log.term, log.vote
         self.durable_index = (
             log.last_index
-        )  # on this node's own disk, as of the last note_durable(); opening a journal syncs its content
-        self._installing: Base | None = None
-        self._installed_adds = 0
+        )  # on this node's own disk, as of the last update_durable_index(); opening a journal syncs its content
+        self._snapshot_base: Base | None = None
+        self._adds_to_ignore = 0
         self.observer: Any = None  # observes appended and truncated entries: `core.Membership`
 
     # ---------------------------------------------------------------- reading
@@ -54,35 +58,37 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         return self.log.last_index - self.first_index + 1
 
     def __getitem__(self, item: int | slice) -> Any:
-        """Returns an entry, or a list. An open slice has about `message_bytes`, but at least two entries if there are
-        so many."""
+        """Returns the entry at a position, or the entries of a slice.
+
+        An open-ended slice is limited to about `message_bytes`, but includes at least two entries if they exist.
+        """
         log = self.log
-        first, last = self.first_index, log.last_index
+        first_index, last_index = self.first_index, log.last_index
         if item == -1:
-            return log.entry(last)
+            return log.entry(last_index)
         if isinstance(item, int):
-            index = last + 1 + item if item < 0 else first + item
-            if not first <= index <= last:
+            index = last_index + 1 + item if item < 0 else first_index + item
+            if not first_index <= index <= last_index:
                 raise IndexError(item)
             return log.entry(index) if index >= log.first_index else (SNAPSHOT, index, log.term_at(index))
         invariant(item.step is None and (item.start or 0) >= 0, "the engine takes forward slices", item=item)
-        start = first + (item.start or 0)
+        start = first_index + (item.start or 0)
         if item.stop is not None:
-            stop = min(first + item.stop, last + 1)
+            stop = min(first_index + item.stop, last_index + 1)
             return log.entries(start, stop) if start < stop else []
-        if start > last:
+        if start > last_index:
             return []
-        if start == last:
+        if start == last_index:
             return [log.entry(start)]
-        found = log.entries(start, last + 1, self.message_bytes)
+        entries = log.entries(start, last_index + 1, self.message_bytes)
         # The engine looks at the second entry to find out whether it must truncate, so a large first one must not hide
         # it.
-        return found if len(found) > 1 else log.entries(start, start + 2)
+        return entries if len(entries) > 1 else log.entries(start, start + 2)
 
     # ---------------------------------------------------------------- writing
     def add(self, command: bytes, index: int, term: int) -> None:
-        if self._installed_adds:
-            self._installed_adds -= 1  # the engine repeats the entries that clear() has written
+        if self._adds_to_ignore:
+            self._adds_to_ignore -= 1  # the engine repeats the entries that clear() has written
             return
         self.log.append(command, index, term)
         if self.observer is not None:
@@ -104,17 +110,17 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         raise FailStop("the engine compacts by itself", position=position)
 
     def clear(self) -> None:
-        base = self._installing
+        base = self._snapshot_base
         if base is None:
             raise FailStop("the engine clears the log outside an install")
         self.log.reset([(SNAPSHOT, base.index, base.term)])
-        self._installed_adds = 2
+        self._adds_to_ignore = 2
         self.durable_index = 0
         if self.observer is not None:
             self.observer.on_reset(base.index)
 
     def install(self, base: Base) -> InstallWindow:
-        """Context in which the engine may clear the log, which then begins with `base`."""
+        """Returns a context in which the engine may clear the log, which then begins at `base`."""
         return InstallWindow(self, base)
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
@@ -139,12 +145,12 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
     def _destroy(self) -> None: ...
 
     # ---------------------------------------------------------------- durability
-    def note_durable(self) -> None:
-        """Updates `durable_index`: the highest entry that is on this node's disk together with all before it."""
+    def update_durable_index(self) -> None:
+        """Advances `durable_index` after a sync."""
         log, index = self.log, self.durable_index
-        last, durable = log.last_index, log.durable_lsn
+        last_index, durable_lsn = log.last_index, log.durable_lsn
         index = max(index, log.first_index - 1)
-        while index < last and log.lsn_of(index + 1) <= durable:
+        while index < last_index and log.lsn_of(index + 1) <= durable_lsn:
             index += 1
         self.durable_index = index
 
@@ -156,8 +162,8 @@ class InstallWindow:
         self._adapter, self._base = adapter, base
 
     def __enter__(self) -> None:
-        self._adapter._installing = self._base
+        self._adapter._snapshot_base = self._base
 
     def __exit__(self, *_: object) -> None:
-        self._adapter._installing = None
-        self._adapter._installed_adds = 0
+        self._adapter._snapshot_base = None
+        self._adapter._adds_to_ignore = 0

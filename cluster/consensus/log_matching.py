@@ -1,7 +1,8 @@
-"""Decides what a follower does with an append: a pure function of its log, before the engine sees the message.
+"""The consistency check of AppendEntries: a pure function of the follower's log that runs before the engine does.
 
-The engine truncates after `prevLogIdx` even if the entries match (S2), takes the commit index without comparing logs
-(S1), and answers a mismatch with a hint that may never converge (S14, S16). So it gets only new entries.
+The engine is given only new entries, because of three defects that docs/raft.md lists. It truncates after `prevLogIdx`
+even if the entries match (S2), adopts the commit index without comparing logs (S1), and responds to a mismatch with a
+hint that may never converge (S14, S16).
 """
 
 from __future__ import annotations
@@ -18,24 +19,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Decision to pass `entries` to the engine, which follow `prev`. Entries up to `verified` were compared with the
-    leader's: only these may be acknowledged and committed."""
+    """The decision to pass `entries`, which follow `prev_index`, to the engine.
 
-    prev: int
+    The log then matches the leader's up to `verified_index`. No later entry may be acknowledged or committed.
+    """
+
+    prev_index: int
     entries: Sequence[Any]
-    verified: int
+    verified_index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Reject:
-    """Decision to refuse, because the logs differ at `prev`. The leader should go on at `hint`."""
+    """The decision to reject the request, because the logs differ at the entry before it."""
 
     hint: int
 
 
 @dataclass(frozen=True, slots=True)
 class Contradicted:
-    """Decision to stop following: the leader lacks the entry that is committed here at `index`, or has another one."""
+    """The decision to stop following, because the leader lacks the entry that this node has committed at `index`."""
 
     index: int
 
@@ -43,25 +46,25 @@ class Contradicted:
 Decision: TypeAlias = Deliver | Reject | Contradicted
 
 
-def decide(log: JournalAdapter, prev: int, prev_term: int, entries: Sequence[Any]) -> Decision:
+def decide(log: JournalAdapter, prev_index: int, prev_term: int, entries: Sequence[Any]) -> Decision:
     """Decides about an append of `entries` (command, index, term), which follow the entry (`prev`, `prev_term`)."""
     first, last = log.first_index, log.last_index
-    top = entries[-1][1] if entries else prev
-    if prev < first:
+    top = entries[-1][1] if entries else prev_index
+    if prev_index < first:
         # Compacted entries were committed, so the leader's log has the same.
-        _, index, term = entries[min(first - prev, len(entries)) - 1] if entries else (b"", prev, prev_term)
+        _, index, term = entries[min(first - prev_index, len(entries)) - 1] if entries else (b"", prev_index, prev_term)
         if contradicts(log, index, term):
             return Contradicted(index)
         if top <= first:
             return Deliver(last, (), top)
-        entries = entries[first - prev :]
-        prev, prev_term = first, log.term_at(first) or 0
-    if prev > last:
+        entries = entries[first - prev_index :]
+        prev_index, prev_term = first, log.term_at(first) or 0
+    if prev_index > last:
         return Reject(last + 1)
-    if contradicts(log, prev, prev_term):
-        return Contradicted(prev)
-    if log.term_at(prev) != prev_term:
-        return Reject(_start_of_term(log, prev))
+    if contradicts(log, prev_index, prev_term):
+        return Contradicted(prev_index)
+    if log.term_at(prev_index) != prev_term:
+        return Reject(_start_of_term(log, prev_index))
     new = 0
     while new < len(entries) and entries[new][1] <= last and log.term_at(entries[new][1]) == entries[new][2]:
         new += 1
@@ -80,7 +83,7 @@ def contradicts(log: JournalAdapter, index: int, term: int) -> bool:
 
 
 def _start_of_term(log: JournalAdapter, index: int) -> int:
-    """First index of the term that `index` has in the log, but none before the commit index."""
+    """Returns the first uncommitted index that has the same term as the entry at `index`."""
     term = log.term_at(index)
     while index - 1 > max(log.commit, log.first_index) and log.term_at(index - 1) == term:
         index -= 1

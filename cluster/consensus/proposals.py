@@ -1,4 +1,8 @@
-"""Commands from proposal to outcome. Each `done` is called exactly once, also if the leader is lost."""
+"""Tracks commands from their proposal to their outcome.
+
+A command is first *queued*, and then *pending* from when it is appended to the log until it is applied. Its `done`
+callback is called exactly once, even if leadership is lost.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,11 @@ from lastgood_server.cluster.consensus.seams import (
 
 
 class CommandTooLarge(ValueError):
-    """Raised for a command of a size that can't be proposed: above a quarter of the append batch (finding S7), or below
-    2 bytes."""
+    """Raised for a command of more than `command_bytes_max` (see S7 in docs/raft.md) or fewer than 2 bytes."""
 
 
 class Proposals:
-    """Commands that wait to be journalled, and callbacks of those that wait to be applied."""
+    """Appends proposed commands to the leader's log, and reports their outcomes."""
 
     def __init__(self, core: CoreState) -> None:
         self._core = core
@@ -35,21 +38,21 @@ class Proposals:
         return len(self.queue) + len(self._pending)
 
     @property
-    def undecided(self) -> int:
-        """Commands that are queued, or journalled but not committed. The next leader may not have them."""
+    def uncommitted_count(self) -> int:
+        """The number of commands that are not committed yet, and that the next leader might therefore lack."""
         commit = self._core.visible_commit()
         return len(self.queue) + sum(index > commit for index in self._pending)
 
-    def check(self, command: bytes) -> None:
-        """Raises CommandTooLarge for a command of an impossible size. Entries of one byte are the engine's own."""
-        most = self._core.settings.command_bytes_max
-        if not 1 < len(command) <= most:
-            raise CommandTooLarge(f"{len(command)} bytes, allowed are 2 to {most}")
+    def check_size(self, command: bytes) -> None:
+        """Raises CommandTooLarge if the size is invalid. One-byte entries are reserved for the engine."""
+        bytes_max = self._core.settings.command_bytes_max
+        if not 1 < len(command) <= bytes_max:
+            raise CommandTooLarge(f"{len(command)} bytes, allowed are 2 to {bytes_max}")
 
     def propose(self, command: bytes, done: Done) -> None:
-        """Queues a command. `done` may be called at once (NotLeader, NotSubmitted). Raises CommandTooLarge."""
+        """Queues a command, or immediately calls `done` with NotLeader or NotSubmitted. Raises CommandTooLarge."""
         settings = self._core.settings
-        self.check(command)
+        self.check_size(command)
         if not self._core.engine.is_leader:
             done(NotLeader(self._core.engine.leader))
         elif self.bytes + len(command) > settings.pending_bytes_max:
@@ -59,7 +62,7 @@ class Proposals:
             self.queue.append((command, done))
 
     def drain(self) -> None:
-        """Journals and sends all queued commands. Called by the engine at the end of a tick, and by the core."""
+        """Appends all queued commands to the log, and sends them to the followers."""
         if not self.queue:
             return None
         engine, journal = self._core.engine, self._core.journal
@@ -75,20 +78,19 @@ class Proposals:
         return None
 
     def complete(self, index: int, term: int, result: Any) -> None:
-        """Reports the outcome of entry `index`, which was applied here in `term`."""
-        waiting = self._pending.pop(index, None)
-        if waiting is None:
+        """Reports the outcome of the proposal at `index`, if any, after the entry with this `term` was applied."""
+        proposal = self._pending.pop(index, None)
+        if proposal is None:
             return
-        proposed_in, size, done = waiting
-        self.bytes -= size
-        if proposed_in == term:
+        proposal_term, size_bytes, done = proposal
+        self.bytes -= size_bytes
+        if proposal_term == term:
             done(EntryCommitted(index, result))
         else:
             done(Unknown("another leader's entry took this place in the log"))
 
     def on_role_lost(self) -> None:
-        """Answers all callers when this node stops leading. Journalled commands may still be committed; queued ones
-        were never submitted."""
+        """Fails all proposals after a loss of leadership. Pending ones may still be committed; queued ones cannot."""
         pending, self._pending = self._pending, {}
         queue, self.queue = self.queue, deque()
         self.bytes = 0

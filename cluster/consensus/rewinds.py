@@ -1,13 +1,13 @@
-"""Detects a disk that was set back, by promises that its node has forgotten.
+"""Detects a *rewind*: a node that runs on an outdated copy of its disk.
 
-A journal that was replaced by an older copy, or has lost its last segment, looks whole from inside. But each member
-remembers what every other one has promised from a durable journal: votes and acknowledgements with their term, and a
-leader's commit index. It sends that record first on each new connection. A member that has less than it once promised
-stops voting and acknowledging.
+A journal that was restored from an older copy, or has lost its last segment, looks intact to its own node. Each member
+therefore remembers the highest *promise* of every peer: a vote, an acknowledgement or a leader's commit index, all of
+which are sent only once they are durable. It reports that promise in the first message of each connection. A node whose
+journal lacks what it once promised stops voting and acknowledging.
 
-These records are only in memory. If all members were down at once, one with an older disk may win a majority without
-entries that it had acknowledged. A member that still has them knows from its own journal that they were committed. It
-keeps them and does not follow that majority.
+Promises are kept only in memory. If all members were down at the same time, a node with an outdated disk can win an
+election without entries that it had acknowledged. A member that still has them knows from its own journal that they
+were committed. It keeps them and does not follow that leader.
 """
 
 from __future__ import annotations
@@ -25,49 +25,49 @@ TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
 
 
 class RewindDetector:
-    """Highest (term, index) that each peer has promised, and a check of what the others remember of this node."""
+    """Records the promises of this node and its peers, and checks this node against what the peers remember."""
 
     def __init__(self, core: CoreState, membership: Membership) -> None:
         self._core = core
         self._membership = membership
-        self._seen: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
+        self._peer_promises: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
         log = core.journal
         self._start_term = log.term
         # Term -> highest index promised in this run; begins with the journal's end at start.
-        self._promised = {log.term: log.last_index}
+        self._own_promises = {log.term: log.last_index}
 
     # ---------------------------------------------------------------- of others
-    def note(self, peer: Progress, term: int, index: int) -> None:
+    def record_peer_promise(self, peer: Progress, term: int, index: int) -> None:
         """Remembers a promise. The peer sent it only after its journal was durable up to `index`."""
-        seen, known = (peer.incarnation or "", term, index), self._seen.get(peer.id)
+        seen, known = (peer.incarnation or "", term, index), self._peer_promises.get(peer.id)
         if known is None or known[0] != seen[0] or known < seen:
-            self._seen[peer.id] = seen
+            self._peer_promises[peer.id] = seen
 
-    def tell(self, peer: Progress) -> None:
-        """Tells a peer, first of all on a new connection, what this node remembers of it."""
-        incarnation, term, index = self._seen.get(peer.id, ("", 0, 0))
+    def send_witness(self, peer: Progress) -> None:
+        """Sends a newly connected peer the highest promise that its incarnation has made to this node."""
+        incarnation, term, index = self._peer_promises.get(peer.id, ("", 0, 0))
         if term and incarnation == peer.incarnation:
-            self._core.put(peer, {"type": "witness", "term": term, "index": index})
+            self._core.send_immediately(peer, {"type": "witness", "term": term, "index": index})
 
     # ---------------------------------------------------------------- of ourselves
-    def promises(self, term: int, index: int) -> None:
+    def record_own_promise(self, term: int, index: int) -> None:
         """Remembers a promise of this node, which is sent once the journal is durable up to `index`."""
-        known = self._promised.get(term)
-        if known is None or known < index:
-            self._promised[term] = index
-            if len(self._promised) > TERMS_MAX:
-                del self._promised[min(self._promised)]
-                self._start_term = min(self._promised)
+        previous_index = self._own_promises.get(term)
+        if previous_index is None or previous_index < index:
+            self._own_promises[term] = index
+            if len(self._own_promises) > TERMS_MAX:
+                del self._own_promises[min(self._own_promises)]
+                self._start_term = min(self._own_promises)
 
-    def on_told(self, peer: Progress, message: Message) -> None:
+    def on_witness(self, peer: Progress, message: Message) -> None:
         """Compares what another member remembers of this node with what it has promised in this run, and with its
         journal at start. If something is missing, the disk was set back."""
         core = self._core
         term, index = message["term"], message["index"]
         if self._membership.rewound is not None or term < self._start_term:
             return
-        have = self._promised.get(term)
-        if have is not None and index <= have:
+        promised_index = self._own_promises.get(term)
+        if promised_index is not None and index <= promised_index:
             return
         name, log = core.settings.node_id, core.journal
         self._membership.rewound = (
@@ -78,10 +78,10 @@ class RewindDetector:
             f"or, if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an "
             "empty directory."
         )
-        self._membership.resign()
+        self._membership.step_down_if_ineligible()
 
     def on_contradicted(self, leader: Progress, index: int) -> None:
-        """Stops following a leader whose log lacks the entry that is committed here at `index`, or has another one."""
+        """Stops following a leader whose log lacks the entry that this node has committed at `index`."""
         name, core = self._core.settings.node_id, self._core
         if self._membership.opened_at is None and not core.state_invalid:
             self._membership.rewound = (
@@ -89,7 +89,7 @@ class RewindDetector:
                 f"empty its data directory and set `join = true`; then `lastgood members remove {name}` and `lastgood "
                 f"members add {name} …`."
             )
-            return self._membership.resign()
+            return self._membership.step_down_if_ineligible()
         self._membership.rewound = (
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
@@ -97,10 +97,10 @@ class RewindDetector:
             "run `lastgood recover` on its data directory. To go on with what the others have, `lastgood members "
             f"remove {name}` and then `lastgood members add {name} …` with an empty directory."
         )
-        return self._membership.resign()
+        return self._membership.step_down_if_ineligible()
 
 
-def promise_of(message: Message) -> int | None:
+def promised_index_of(message: Message) -> int | None:
     """Index up to which this message promises the sender's journal to be durable. None if it promises nothing."""
     kind = message["type"]
     if kind == "next_node_idx":

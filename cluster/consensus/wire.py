@@ -1,7 +1,7 @@
-"""Corrects the engine's messages before they are sent: adds sequence number and term, and makes them wait for the disk.
+"""The engine's transport. It completes outgoing messages, and holds them back until what they promise is durable.
 
-A vote or an acknowledgement stays in its connection's queue until the journal is durable up to the promised entry.
-Later messages wait behind it, to keep their order.
+A vote or a successful acknowledgement stays in the peer's outbox until the journal is synced up to the log sequence
+number (LSN) that it had when the message was queued. Later messages wait behind it to preserve their order.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from pysyncobj.transport import Transport
 from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import PeerNode, Progress
-from lastgood_server.cluster.consensus.rewinds import RewindDetector, promise_of
+from lastgood_server.cluster.consensus.rewinds import RewindDetector, promised_index_of
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
 from lastgood_server.wal.checks import FailStop, InvariantViolation
 
-WAITING_MAX: Final = 4_096  # messages on one connection that wait for this node's disk
+OUTBOX_MESSAGES_MAX: Final = 4_096  # messages on one connection that wait for this node's disk
 
 
 @dataclass(slots=True)
-class Answering:
-    """Message that the engine is handling, for its answer: the sequence number, and what `decide` has found."""
+class AppendContext:
+    """Describes the request that the engine is handling, so that its response can be completed and corrected."""
 
     seq: int
-    verified: int | None = None  # highest index that was compared
+    verified_index: int | None = None  # highest index that was compared
     hint: int | None = None
     acknowledges_nothing: bool = False  # true if the message compared no entries
 
 
 class Wire(Transport):  # type: ignore[misc]  # the library has no types
-    """Transport that the engine sends through (its argument `transport=`)."""
+    """Implements PySyncObj's Transport on top of the peers' outboxes."""
 
     ready = True  # the library has a property, which it reads twice in every tick
 
@@ -45,22 +45,22 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         self._prevote = prevote
         self._rewind_detector = rewind_detector
         self.append_to: Callable[[Progress, Message], None]  # sends an append of the engine; set by the core
-        self.answering: Answering | None = None
+        self.append_context: AppendContext | None = None
 
     def send(self, node: PeerNode, message: Message) -> bool:
         """Sends a message of the engine, which is the only caller. Returns False if there is no connection."""
         core = self._core
         peer = core.peers[node.id]
-        if peer.cid is None:
+        if peer.connection_id is None:
             return False
         kind = message["type"]
         if kind == "append_entries":
             self.append_to(peer, message)
         elif kind == "next_node_idx":
-            self._answer(peer, self.answering or Answering(0), message)
+            self._send_response(peer, self.append_context or AppendContext(0), message)
         elif kind in ("request_vote", "response_vote"):
             vote = message | {"inc": core.settings.incarnation}
-            self._prevote.voted(core.journal.log.lsn)
+            self._prevote.on_vote_queued(core.journal.log.lsn)
             self._queue(peer, core.journal.log.lsn, vote)
         elif kind == "timeout_now":
             self._queue(peer, 0, message)
@@ -68,66 +68,70 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             raise FailStop("the engine sends what the adapter does not know", type=kind)
         return True
 
-    def _answer(self, peer: Progress, about: Answering, message: Message) -> None:
-        index, success, reset = message["next_node_idx"], message["success"], message["reset"]
-        if success and about.verified is not None:
-            index = about.verified + 1  # acknowledge only entries that were compared
-        if reset and about.hint is not None:
-            index = about.hint
-        counts = not about.acknowledges_nothing
-        self.acknowledge(peer, about.seq, index, success=success and counts, reset=reset and counts)
+    def _send_response(self, peer: Progress, context: AppendContext, message: Message) -> None:
+        next_index, success, reset = message["next_node_idx"], message["success"], message["reset"]
+        if success and context.verified_index is not None:
+            next_index = context.verified_index + 1  # acknowledge only entries that were compared
+        if reset and context.hint is not None:
+            next_index = context.hint
+        compared_logs = not context.acknowledges_nothing
+        self.acknowledge(
+            peer, context.seq, next_index, success=success and compared_logs, reset=reset and compared_logs
+        )
 
-    def acknowledge(self, peer: Progress, seq: int, index: int, *, success: bool, reset: bool = False) -> None:
-        """Answers the append, heartbeat or install `seq`. `index`: the entry that should come next."""
+    def acknowledge(self, peer: Progress, seq: int, next_index: int, *, success: bool, reset: bool = False) -> None:
+        """Responds to the leader's request `seq`. A successful response waits until the journal is synced."""
         core = self._core
-        answer: Message = {
+        response: Message = {
             "type": "next_node_idx",
             "term": core.journal.term,
             "echo": seq,
-            "next_node_idx": index,
+            "next_node_idx": next_index,
             "success": success,
             "reset": reset,
             "inc": core.settings.incarnation,
         }
         if core.news is not None:
-            answer["news"], core.news = core.news, None
-        self._queue(peer, core.journal.log.lsn if success else 0, answer)
+            response["news"], core.news = core.news, None
+        self._queue(peer, core.journal.log.lsn if success else 0, response)
 
-    def _queue(self, peer: Progress, needs_lsn: int, message: Message) -> None:
+    def _queue(self, peer: Progress, required_lsn: int, message: Message) -> None:
         core = self._core
-        promised = promise_of(message)
-        if promised is not None:
-            self._rewind_detector.promises(message["term"], promised)
-        peer.outbox.append((needs_lsn, message))
+        promised_index = promised_index_of(message)
+        if promised_index is not None:
+            self._rewind_detector.record_own_promise(message["term"], promised_index)
+        peer.outbox.append((required_lsn, message))
         self.flush(peer)
-        if len(peer.outbox) > WAITING_MAX and peer.cid is not None:
-            core.io.hang_up(peer.id, peer.cid, "our disk has been at work for too long")
+        if len(peer.outbox) > OUTBOX_MESSAGES_MAX and peer.connection_id is not None:
+            core.io.hang_up(peer.id, peer.connection_id, "our disk has been at work for too long")
 
     def queue(self, peer: Progress, message: Message) -> None:
         """Sends an append, heartbeat or install. It does not depend on this node's disk, but goes after messages that
         wait already."""
         self.require_leader()
-        if peer.cid is not None:
-            self._queue(peer, self.needed_alone(), message)
+        if peer.connection_id is not None:
+            self._queue(peer, self.sole_voter_lsn(), message)
 
     def require_leader(self) -> None:
-        """Halts a node that is about to speak as the leader and is none: followers would take it for that of its
-        term, and replace acknowledged entries."""
+        """Halts this node unless it is the leader.
+
+        Followers would treat the sender of an append as the leader of its term, and replace acknowledged entries.
+        """
         if not self._core.engine.is_leader:
             raise InvariantViolation("only a leader sends appends", term=self._core.engine.term)
 
-    def needed_alone(self) -> int:
-        """LSN that must be durable before other nodes hear of this one's term and commits. 0 if a majority has them.
+    def sole_voter_lsn(self) -> int:
+        """Returns the LSN that must be durable before other nodes learn of this leader's term and commit index.
 
-        A sole voter is a majority by itself: the engine elects it and commits before its disk has anything.
-        tests/unit/cluster/consensus/test_findings_alone.py
+        Normally this is 0, because a quorum has synced both. A sole voter, however, is elected and commits before it
+        has synced anything. After a power failure, it could otherwise lead twice in the same term.
         """
         core = self._core
-        alone = core.engine.votes_alone or core.engine.commit > core.journal.durable_index
-        return core.journal.log.lsn if alone else 0
+        may_be_unsynced = core.engine.is_sole_voter or core.engine.commit > core.journal.durable_index
+        return core.journal.log.lsn if may_be_unsynced else 0
 
     def flush(self, peer: Progress) -> None:
         """Sends the messages whose entries are durable. Called when a message was queued or more became durable."""
         durable, out, io = self._core.journal.log.durable_lsn, peer.outbox, self._core.io
-        while out and out[0][0] <= durable and peer.cid is not None:
-            io.send(peer.id, peer.cid, out.popleft()[1])
+        while out and out[0][0] <= durable and peer.connection_id is not None:
+            io.send(peer.id, peer.connection_id, out.popleft()[1])

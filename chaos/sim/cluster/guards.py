@@ -20,7 +20,7 @@ from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replication import ReplicationFlow
 from lastgood_server.cluster.consensus.rewinds import RewindDetector
 from lastgood_server.cluster.consensus.seams import Message
-from lastgood_server.cluster.consensus.wire import Answering, Wire
+from lastgood_server.cluster.consensus.wire import AppendContext, Wire
 from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
 
@@ -62,7 +62,7 @@ def votes(patches: Patches) -> None:
 
 def rewind_detector(patches: Patches) -> None:
     """A node whose journal has less than others remember neither votes nor acknowledges."""
-    patches.set(RewindDetector, "on_told", lambda self, peer, message: None)
+    patches.set(RewindDetector, "on_witness", lambda self, peer, message: None)
 
 
 # ---------------------------------------------------------------------- the log
@@ -70,9 +70,9 @@ def lazy_truncate(patches: Patches) -> None:
     """Truncated is only where terms really conflict. The engine cuts whatever follows prevLogIdx (S2)."""
     deliver = ConsensusCore.deliver_append
 
-    def as_sent(self: ConsensusCore, peer: Any, message: Message, about: Answering, *rest: Any) -> None:
+    def as_sent(self: ConsensusCore, peer: Any, message: Message, about: AppendContext, *rest: Any) -> None:
         if message["type"] == "append_entries" and not about.acknowledges_nothing:
-            self._to_engine(peer, message, about)
+            self._pass_to_engine(peer, message, about)
         else:
             deliver(self, peer, message, about, *rest)
 
@@ -116,13 +116,15 @@ def terms(patches: Patches) -> None:
 
 def epochs(patches: Patches) -> None:
     """A message of an older connection is dropped."""
-    on_raw, on_ack = ConsensusCore.on_raw, ReplicationFlow.on_ack
+    on_message, on_ack = ConsensusCore.on_message, ReplicationFlow.on_ack
 
     def of_any_connection(self: ConsensusCore, peer_id: str, cid: int, message: Message) -> None:
-        on_raw(self, peer_id, self.peer(peer_id).cid, message)  # type: ignore[arg-type]  # None: there is none now
+        on_message(self, peer_id, self.peer(peer_id).connection_id, message)  # type: ignore[arg-type]  # None: there is none now
 
-    patches.set(ConsensusCore, "on_raw", of_any_connection)
-    patches.set(ReplicationFlow, "on_ack", lambda self, peer, cid, message: on_ack(self, peer, peer.cid, message))
+    patches.set(ConsensusCore, "on_message", of_any_connection)
+    patches.set(
+        ReplicationFlow, "on_ack", lambda self, peer, cid, message: on_ack(self, peer, peer.connection_id, message)
+    )
     patches.set(ReplicationFlow, "forget", lambda self, peer_id: None)
 
 
@@ -136,7 +138,7 @@ def incarnations(patches: Patches) -> None:
 
     patches.set(Membership, "follows", whatever_disk)
     patches.set(Membership, "is_member", lambda self, peer: True)
-    patches.set(Membership, "_why_lost", lambda self: self.rewound)
+    patches.set(Membership, "_explain_lost_disk", lambda self: self.rewound)
 
 
 def read_round(patches: Patches) -> None:
@@ -146,44 +148,44 @@ def read_round(patches: Patches) -> None:
 
 def prevote(patches: Patches) -> None:
     """A member asks whether it could win before it stands."""
-    may_stand = PreVote.may_stand
+    may_campaign = PreVote.may_campaign
 
     def unasked(self: PreVote) -> bool:
         self._granted = set(self._membership.voters)
-        return may_stand(self)
+        return may_campaign(self)
 
-    patches.set(PreVote, "may_stand", unasked)
+    patches.set(PreVote, "may_campaign", unasked)
 
 
 # ---------------------------------------------------------------------- members
 def learners(patches: Patches) -> None:
     """Learners count in no majority."""
-    enforce = Membership._enforce
+    enforce = Membership._activate_configuration
 
     def all_count(self: Membership) -> None:
         with Patches() as briefly:
             briefly.set(Configuration, "voters", property(lambda found: frozenset(found.incarnations)))
             enforce(self)
 
-    patches.set(Membership, "_enforce", all_count)
+    patches.set(Membership, "_activate_configuration", all_count)
 
 
 def change_gate(patches: Patches) -> None:
     """A change is appended only when the one before it, and an entry of the term, are committed."""
-    why_not_now = Changes._why_not_now
+    why_not_now = Changes._leader_refusal
 
     def hasty(self: Changes) -> Any:
         with Patches() as briefly:
             briefly.set(self._core, "has_committed_in_its_term", lambda: True)
             return why_not_now(self)
 
-    patches.set(Changes, "_why_not_now", hasty)
-    patches.set(Changes, "_settled", lambda self: not self._proposing)
+    patches.set(Changes, "_leader_refusal", hasty)
+    patches.set(Changes, "_is_settled", lambda self: not self._proposing)
 
 
 def config_at_once(patches: Patches) -> None:
     """A configuration is in force as soon as it is appended, not when it is applied."""
-    note, on_applied = Membership._note, Membership.on_applied
+    note, on_applied = Membership._inspect_entry, Membership.on_applied
     on_truncate, on_reset = Membership.on_truncate, Membership.on_reset
 
     def late(self: Membership) -> list[tuple[int, bytes]]:
@@ -199,7 +201,7 @@ def config_at_once(patches: Patches) -> None:
     def applied(self: Membership, index: int) -> None:
         while late(self) and late(self)[0][0] <= index:
             note(self, *late(self).pop(0))
-            self._enforce()
+            self._activate_configuration()
         on_applied(self, index)
 
     def truncated(self: Membership, index: int) -> None:
@@ -210,5 +212,10 @@ def config_at_once(patches: Patches) -> None:
         late(self).clear()
         on_reset(self, index)
 
-    for name, patch in (("_note", noted), ("on_applied", applied), ("on_truncate", truncated), ("on_reset", reset)):
+    for name, patch in (
+        ("_inspect_entry", noted),
+        ("on_applied", applied),
+        ("on_truncate", truncated),
+        ("on_reset", reset),
+    ):
         patches.set(Membership, name, patch)

@@ -13,7 +13,7 @@ from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import Engine, Progress
 from lastgood_server.cluster.consensus.frames import Hello
 from lastgood_server.cluster.consensus.membership import Membership
-from lastgood_server.cluster.consensus.network import DEAD_S, PeerSession, RaftNetwork
+from lastgood_server.cluster.consensus.network import SILENCE_TIMEOUT_S, PeerSession, RaftNetwork
 from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire
@@ -33,7 +33,7 @@ def stands_by_name(patches: Patches) -> None:
     """A replaced member stands for election in an old configuration, which names the data folder that it had then."""
 
     def by_name(self: Membership) -> bool:
-        if self.lost_disk is not None or self.outside is not None:
+        if self.lost_disk_reason is not None or self.non_member_reason is not None:
             return False
         return self.founds if self.configuration is None else self._core.settings.node_id in self.voters
 
@@ -64,35 +64,35 @@ def join_ignored(patches: Patches) -> None:
 @planted("history", CALM, nodes=1, sizes=_plans(early=1.0))
 def empty_nodes_elect(patches: Patches) -> None:
     """Empty nodes that are a majority of their files elect each other, and members follow them."""
-    patches.set(Membership, "lets_stand", Membership.is_majority)
+    patches.set(Membership, "has_enough_prevotes", Membership.is_majority)
     patches.set(Membership, "is_member", lambda self, peer: True)
 
 
 @planted("history", {"long_read": 1.0}, sizes={"operator": 0.0, "window_bytes": 1, "trials": ()})
 def deposed_appends(patches: Patches) -> None:
     """A read that has waited behind a long entry makes a deposed leader send appends."""
-    release = ReadIndex._release
+    release = ReadIndex._complete_applied
 
     def as_leader(self: ReadIndex) -> None:
         with Patches() as briefly:
             briefly.set(Engine, "is_leader", property(lambda engine: True))
             release(self)
 
-    patches.set(ReadIndex, "_release", as_leader)
+    patches.set(ReadIndex, "_complete_applied", as_leader)
     patches.set(Wire, "require_leader", lambda self: None)
 
 
 @planted("history", CALM, sizes=_plans(absent=1.0))
 def greater_name_dials(patches: Patches) -> None:
     """Only the member with the greater name may dial, also if it has never heard of the other."""
-    why_not = RaftNetwork._why_not
+    why_not = RaftNetwork._refusal_reason
 
     def one_way(self: RaftNetwork, link: PeerSession, hello: Hello) -> str | None:
-        if link.dialled is None and hello.node_id < self._config.node_id:
+        if link.dialled_peer is None and hello.node_id < self._config.node_id:
             return "the greater name dials"
         return why_not(self, link, hello)
 
-    patches.set(RaftNetwork, "_why_not", one_way)
+    patches.set(RaftNetwork, "_refusal_reason", one_way)
 
 
 @planted("history", CALM, nodes=5, sizes=_plans(absent=1.0))
@@ -125,11 +125,11 @@ def hasty_move(patches: Patches) -> None:
 @planted("history", CALM, sizes={**UNCHANGED, **PATIENT})
 def fixed_dead_time(patches: Patches) -> None:
     """A silent connection is closed after a fixed time, however long the election time is."""
-    watch = PeerSession.watch
-    patches.set(PeerSession, "watch", lambda self, now, dead_s: watch(self, now, DEAD_S))
+    watch = PeerSession.check_liveness
+    patches.set(PeerSession, "check_liveness", lambda self, now, silence_timeout_s: watch(self, now, SILENCE_TIMEOUT_S))
 
 
 @planted("history", CALM, sizes={**UNCHANGED, "trials": ("slow_election",)})
 def overtaken_votes(patches: Patches) -> None:
     """The next election begins while the votes of the last one wait for slow disks."""
-    patches.set(PreVote, "voted", lambda self, lsn: None)
+    patches.set(PreVote, "on_vote_queued", lambda self, lsn: None)

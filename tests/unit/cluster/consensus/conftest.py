@@ -1,4 +1,4 @@
-"""Takes guards away, to show what happens without them."""
+"""A fixture that disables a safeguard, so that tests can show that it is necessary."""
 
 from __future__ import annotations
 

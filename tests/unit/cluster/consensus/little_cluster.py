@@ -1,4 +1,4 @@
-"""Consensus cores in one process: hand-driven clock, FIFO links that can be cut, a journal each on a disk in memory."""
+"""Several consensus cores in one process, with a manual clock, in-memory disks and links that can be cut."""
 
 from __future__ import annotations
 
@@ -151,7 +151,9 @@ class LittleCluster:
                 self.links[a, b] = (self.cid, deque())
             for a, b in ((node_id, other), (other, node_id)):
                 far = self.members[b]
-                self.members[a].core.on_connect(b, self.cid, far.incarnation, far.core.membership.introduction(a))
+                self.members[a].core.on_connect(
+                    b, self.cid, far.incarnation, far.core.membership.configuration_for_hello(a)
+                )
 
     def cut(self, node_id: str, *others: str) -> None:
         for other in others or self.ids:
@@ -166,7 +168,7 @@ class LittleCluster:
             for (a, b), (cid, queue) in sorted(self.links.items()):
                 while queue and (a, b) not in self.blocked and (a, b) in self.links:
                     busy = True
-                    self.members[b].core.on_raw(a, cid, queue.popleft())
+                    self.members[b].core.on_message(a, cid, queue.popleft())
             for member in self.members.values():
                 if member.up:
                     member.core.tick()

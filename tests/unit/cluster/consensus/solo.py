@@ -1,4 +1,4 @@
-"""One hardened core whose peers are played by the test: messages by hand, a clock by hand, a disk by hand."""
+"""A single consensus core, for which the test supplies the messages, advances the clock and syncs the disk."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Solo(Host):
         return [message for peer, message in sent if message["type"] == kind and to in (None, peer)]
 
     def receive(self, peer: str, **message: Any) -> None:
-        self.core.on_raw(peer, self.cids[peer], message)
+        self.core.on_message(peer, self.cids[peer], message)
 
     def append(self, peer: str, term: int, prev: tuple[int, int], entries: list[Any], commit: int) -> None:
         self.seq += 1

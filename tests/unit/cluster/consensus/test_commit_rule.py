@@ -121,7 +121,7 @@ def test_learner_is_not_part_of_a_quorum():
     configuration = solo.core.membership.configuration.with_member(learner)
     solo.append("b", 1, (3, 1), [(encode_command([Configure(configuration)], stamp_ms=0, wall_ms=0), 4, 1)], commit=4)
     membership, peer = solo.core.membership, solo.core.peer("d")
-    assert membership.follows(peer, "d-1") and not membership.counts(peer, "d-1")
+    assert membership.follows(peer, "d-1") and not membership.is_valid_voter(peer, "d-1")
     assert membership.is_majority({"b"}) and not membership.is_majority({"d"})
 
 
@@ -150,7 +150,7 @@ def test_sole_voter_commits_exactly_the_entries_that_it_has_synced():
     assert leader.core.commit_index == leader.core.engine.applied == synced_index
     # If a second voter joins now, it must not learn of a commit that is on no disk yet.
     leader.core.engine.set_members({leader.core.peer("b").node: "b-1"}, {})
-    assert leader.core.wire.needed_alone() > leader.log.durable_lsn
+    assert leader.core.wire.sole_voter_lsn() > leader.log.durable_lsn
 
 
 def test_commit_index_does_not_decrease_when_the_quorum_grows():

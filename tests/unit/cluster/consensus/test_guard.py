@@ -1,4 +1,4 @@
-"""The engine must be exactly the one that the adapter was made for, and every core has a copy of its own."""
+"""Only the supported PySyncObj is accepted, and each core gets a private copy of it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lastgood_server.wal.checks import FailStop
 SOURCE = Path(pysyncobj.syncobj.__file__).read_bytes()
 
 
-def test_the_installed_engine_is_the_known_one() -> None:
+def test_installed_library_is_the_supported_one() -> None:
     guard.check_installed()
 
 
@@ -23,7 +23,7 @@ def test_another_version_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", [*guard.PRIVATE_METHODS, *guard.PRIVATE_ATTRIBUTES])
-def test_a_missing_private_name_is_named(name: str) -> None:
+def test_missing_private_name_is_reported(name: str) -> None:
     with pytest.raises(guard.WrongEngine, match=f"lacks .*{name}"):
         guard.check_source(SOURCE.replace(name.encode(), b"__elsewhere"), guard.VERSION)
 

@@ -1,4 +1,4 @@
-"""A data folder is somebody for ever, and a new disk is somebody else."""
+"""A data directory keeps its identity across crashes, and a new directory gets a new incarnation."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def identity(disk: SimDisk, node_id: str = "a", cluster_id: str = "test") -> str
     return load_or_create(disk, "/node", cluster_id=cluster_id, node_id=node_id).incarnation
 
 
-def test_it_stays_and_another_disk_has_another() -> None:
+def test_incarnation_is_stable_and_differs_between_disks() -> None:
     disk = SimDisk(seed=1)
     assert identity(disk) == identity(disk) != identity(SimDisk(seed=2))
 
 
 @pytest.mark.parametrize("effects", range(12))
-def test_power_cut_after_every_effect(effects: int) -> None:
+def test_identity_survives_a_power_cut_at_any_point(effects: int) -> None:
     disk = SimDisk(seed=effects)
     disk.cut_after = effects
     known = None
@@ -38,7 +38,7 @@ def test_power_cut_after_every_effect(effects: int) -> None:
 
 @pytest.mark.parametrize("effects", range(12))
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_killed_start_left_survives_a_power_cut_later(effects: int, seed: int) -> None:
+def test_identity_from_a_killed_start_survives_a_later_power_cut(effects: int, seed: int) -> None:
     disk = SimDisk(seed=seed)
     disk.cut_after = effects
     with suppress(PowerCut):
@@ -52,7 +52,7 @@ def test_what_a_killed_start_left_survives_a_power_cut_later(effects: int, seed:
 
 @pytest.mark.parametrize("second", range(8))
 @pytest.mark.parametrize("seed", range(8))
-def test_a_first_start_that_is_cut_twice_is_still_the_same_node(second: int, seed: int) -> None:
+def test_staged_identity_survives_two_power_cuts(second: int, seed: int) -> None:
     """The journal has the staged identity in it by then."""
     disk = SimDisk(seed=seed)
     first = stage(disk, "/node", cluster_id="test", node_id="a").incarnation
@@ -67,7 +67,7 @@ def test_a_first_start_that_is_cut_twice_is_still_the_same_node(second: int, see
     assert stage(disk, "/node", cluster_id="test", node_id="a").incarnation == first
 
 
-def test_a_folder_of_another_node_or_cluster_is_refused() -> None:
+def test_directory_of_another_node_or_cluster_is_refused() -> None:
     disk = SimDisk(seed=1)
     identity(disk)
     with pytest.raises(WrongFolder, match="node a of cluster test, but this is node b"):
@@ -76,7 +76,7 @@ def test_a_folder_of_another_node_or_cluster_is_refused() -> None:
         identity(disk, cluster_id="other")
 
 
-def test_a_rotten_byte_is_found() -> None:
+def test_corrupt_identity_file_is_detected() -> None:
     disk = SimDisk(seed=1)
     identity(disk)
     disk.flip("/node/identity", 20)

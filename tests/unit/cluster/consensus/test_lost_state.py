@@ -1,4 +1,4 @@
-"""A node without a state but with a whole journal, and a node whose journal was set back."""
+"""A node with a lost state recovers from a snapshot, and a node with an outdated journal stops voting."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def restart_with_invalid_state(solo: Solo) -> None:
         solo.core.on_connect(peer, number + 1, f"{peer}-1", None)
 
 
-def test_it_acknowledges_and_votes_but_does_not_apply_or_stand():
+def test_node_with_invalid_state_votes_and_acknowledges_but_does_not_apply_or_campaign():
     solo = follower()
     assert solo.core.applied_index == 20
     restart_with_invalid_state(solo)
@@ -63,7 +63,7 @@ def test_it_acknowledges_and_votes_but_does_not_apply_or_stand():
     assert solo.core.role == "follower" and not solo.take("prevote")
 
 
-def test_the_journal_goes_on_from_the_fetched_state():
+def test_journal_is_replayed_on_the_fetched_snapshot():
     solo = follower()
     restart_with_invalid_state(solo)
     solo.append("b", 2, (20, 2), [(solo.open_command(), 21, 2)], 21)
@@ -80,7 +80,7 @@ def test_the_journal_goes_on_from_the_fetched_state():
     assert set(solo.core.membership.recorded) == {"a", "b", "c"}
 
 
-def test_a_state_ahead_of_the_journal_waits_for_it():
+def test_snapshot_ahead_of_the_journal_waits_for_the_missing_entries():
     solo = follower()
     restart_with_invalid_state(solo)
     solo.tick()
@@ -98,7 +98,7 @@ def test_a_state_ahead_of_the_journal_waits_for_it():
     assert (solo.core.applied_index, solo.log.first_index) == (26, 1)
 
 
-def test_reads_wait_and_applied_goes_back_while_a_running_node_copies_its_state_again():
+def test_replacing_a_running_nodes_state_delays_reads_and_replays_entries():
     solo = follower()
     answers: list[int | None] = []
     solo.core.installer.copy_state_again()
@@ -131,17 +131,17 @@ def set_back() -> Solo:
     return past
 
 
-def test_it_hears_what_it_once_promised_and_gives_no_vote():
+def test_rewound_node_neither_votes_nor_acknowledges():
     solo = set_back()
     solo.receive("b", type="witness", term=2, index=20)
-    assert "older one" in (solo.core.membership.lost_disk or "")
+    assert "older one" in (solo.core.membership.lost_disk_reason or "")
     solo.receive("c", type="request_vote", term=3, last_log_index=30, last_log_term=2, inc="c-1")
     solo.append("b", 2, (10, 2), [(solo.open_command(), 11, 2)], 10)
     solo.sync()
     assert not solo.take("response_vote") and not solo.take("next_node_idx")
 
 
-def test_a_leader_that_hears_it_gives_way():
+def test_rewound_leader_steps_down():
     """Who tells it has more than the leader, and would give that up for what it sends."""
     solo = set_back()
     solo.lead("c")
@@ -150,18 +150,18 @@ def test_a_leader_that_hears_it_gives_way():
     assert solo.core.role == "follower"
 
 
-def test_also_when_it_has_heard_of_a_later_term_first():
+def test_rewind_is_detected_even_after_a_newer_term():
     solo = set_back()
     solo.append("c", 5, (10, 2), [(b"\x01", 11, 5)], 10)
     solo.receive("b", type="witness", term=2, index=20)
-    assert solo.core.membership.lost_disk is not None
+    assert solo.core.membership.lost_disk_reason is not None
     other = set_back()
     other.append("c", 5, (10, 2), [(b"\x01", 11, 5)], 10)
     other.receive("b", type="witness", term=4, index=0)  # a vote in term 4, which this journal has never seen
-    assert other.core.membership.lost_disk is not None
+    assert other.core.membership.lost_disk_reason is not None
 
 
-def test_what_it_promised_since_its_start_is_no_sign_of_damage():
+def test_promises_since_startup_are_not_mistaken_for_a_rewind():
     solo = set_back()
     for told in ((1, 500), (2, 0), (2, 10)):
         solo.receive("b", type="witness", term=told[0], index=told[1])
@@ -171,17 +171,17 @@ def test_what_it_promised_since_its_start_is_no_sign_of_damage():
     solo.sync()
     for told in ((2, 30), (6, 31)):
         solo.receive("c", type="witness", term=told[0], index=told[1])
-    assert solo.core.membership.lost_disk is None
+    assert solo.core.membership.lost_disk_reason is None
 
 
 @pytest.mark.parametrize("without", [guards.rewind_detector], indirect=True)
-def test_without_the_guard_it_is_not_noticed(without):
+def test_rewind_goes_undetected_without_the_safeguard(without):
     solo = set_back()
     solo.receive("b", type="witness", term=2, index=20)
-    assert solo.core.membership.lost_disk is None
+    assert solo.core.membership.lost_disk_reason is None
 
 
-def test_members_tell_what_they_heard():
+def test_witness_is_sent_only_to_the_incarnation_that_promised():
     solo = follower()
     solo.receive("c", type="request_vote", term=7, last_log_index=30, last_log_term=2, inc="c-1")
     solo.append("b", 8, (20, 2), [], 18)

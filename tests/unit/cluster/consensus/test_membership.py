@@ -1,4 +1,4 @@
-"""Membership in the core, by hand: what is in force when, who counts, and what is refused."""
+"""When configurations take effect, which members count in a quorum, and which changes are refused."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def leading(**settings: Any) -> Solo:
     return solo
 
 
-def test_a_configuration_is_in_force_when_appended_and_undone_when_truncated() -> None:
+def test_configuration_takes_effect_when_appended_and_is_undone_when_truncated() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
     members = solo.core.membership
@@ -47,7 +47,7 @@ def test_a_configuration_is_in_force_when_appended_and_undone_when_truncated() -
     assert members.configuration == first and members.configured_at == 2
 
 
-def test_members_come_back_from_the_journal_at_a_restart() -> None:
+def test_configuration_is_restored_from_the_journal() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
     four = Configuration.initial(ABC).with_member(MemberRecord("d", "d-1", "h:1", "h:2", "http://h:3", True, 1))
@@ -57,7 +57,7 @@ def test_members_come_back_from_the_journal_at_a_restart() -> None:
     assert not solo.core.membership.is_majority({"b"}), "three of four are a majority, two are not"
 
 
-def test_a_learner_is_sent_to_and_counts_in_nothing() -> None:
+def test_learner_counts_in_no_quorum_until_it_is_promoted() -> None:
     solo = leading()
     outcomes: list[Any] = []
     solo.core.changes.add(MemberRecord("d", "", "h:1", "h:2", "http://h:3"), outcomes.append)
@@ -82,7 +82,7 @@ def test_a_learner_is_sent_to_and_counts_in_nothing() -> None:
     assert solo.core.membership.voters == {"a", "b", "c", "d"}
 
 
-def test_a_dead_predecessors_connection_says_nothing_of_the_new_disk() -> None:
+def test_learners_incarnation_is_not_taken_from_its_predecessors_connection() -> None:
     """Seed 494 of the whole-cluster simulation with five nodes: behind a cut nobody had heard the old process go, and
     its disk was recorded for the machine that joined in its place, which then took itself for one without its disk."""
     solo = leading()
@@ -107,7 +107,7 @@ def test_a_dead_predecessors_connection_says_nothing_of_the_new_disk() -> None:
     assert set(solo.hung_up) == {("c", solo.cids["c"])}
 
 
-def test_two_changes_at_once() -> None:
+def test_concurrent_membership_change_is_refused() -> None:
     solo = leading()
     outcomes: list[Any] = []
     solo.core.changes.remove("c", outcomes.append)
@@ -132,7 +132,7 @@ def test_no_change_before_an_entry_of_the_term_is_committed(without: Removal | N
     assert (solo.core.membership.voters == {"a", "b", "c"}) is (without is None)
 
 
-def test_removals_that_are_refused() -> None:
+def test_removing_an_unknown_member_the_leader_or_a_needed_voter_is_refused() -> None:
     solo = leading()
     outcomes: list[Any] = []
     solo.core.changes.remove("x", outcomes.append)
@@ -162,7 +162,7 @@ def test_a_read_round_ends_when_the_member_that_it_waits_for_is_removed() -> Non
     assert reads and reads[0] is not None and reads[0] >= last
 
 
-def test_a_removed_node_says_so_and_does_not_stand() -> None:
+def test_removed_node_reports_its_removal_and_does_not_campaign() -> None:
     cluster = LittleCluster("a", "b", "c")
     leader = cluster.leader()
     cluster.until(lambda: leader.core.accepting_writes)
@@ -173,15 +173,15 @@ def test_a_removed_node_says_so_and_does_not_stand() -> None:
     assert isinstance(outcomes[0], EntryCommitted)
     cluster.cut(gone.id)
     assert not leader.core.membership.admits(gone.id, gone.incarnation, gone.core.membership.configuration)
-    gone.core.membership.on_told(leader.core.membership.configuration)
+    gone.core.membership.on_peer_configuration(leader.core.membership.configuration)
     term = gone.core.term
     cluster.run(5.0)
-    assert "was removed" in (gone.core.membership.outside or "")
+    assert "was removed" in (gone.core.membership.non_member_reason or "")
     assert gone.core.role == "follower" and gone.core.term == term
     assert leader.core.role == "leader"
 
 
-def test_who_is_admitted() -> None:
+def test_only_contacts_and_members_of_newer_configurations_are_admitted() -> None:
     solo = leading()
     members = solo.core.membership
     assert members.admits("b", "anything", None), "a member, whatever its disk"
@@ -194,14 +194,14 @@ def test_who_is_admitted() -> None:
     assert not members.admits("d", "d-1", strangers.without("a"))
 
 
-def test_a_lost_disk_is_forgiven_once_the_log_names_the_new_one() -> None:
+def test_lost_disk_status_clears_when_the_member_is_removed_and_added_again() -> None:
     solo = Solo()
     members = solo.core.membership
     old = Configuration.initial(ABC | {"a": "a-0"})
-    members.on_told(old)
-    assert members.lost_disk is not None and not members.may_lead
+    members.on_peer_configuration(old)
+    assert members.lost_disk_reason is not None and not members.may_lead
     without = old.without("a")
-    members.on_told(without)
-    assert members.lost_disk is None and "not a member yet" in (members.outside or "")
-    members.on_told(without.with_member(MemberRecord("a", "", voter=False, since=2)))
-    assert members.lost_disk is None and members.outside is None
+    members.on_peer_configuration(without)
+    assert members.lost_disk_reason is None and "not a member yet" in (members.non_member_reason or "")
+    members.on_peer_configuration(without.with_member(MemberRecord("a", "", voter=False, since=2)))
+    assert members.lost_disk_reason is None and members.non_member_reason is None

@@ -45,7 +45,7 @@ def test_each_read_needs_a_new_quorum_of_distinct_voters(peers, quorum):
             leader.receive(peer, **pong)
             leader.receive(peer, **pong)
         assert read == [4]
-        assert not leader.core.reads.waits
+        assert not leader.core.reads.has_pending
 
 
 @pytest.mark.parametrize("field", ["round", "term"])
@@ -128,7 +128,7 @@ def test_deposed_leader_fails_its_unconfirmed_reads():
     leader.receive("c", type="term_hint", term=3)
     leader.receive("b", **pong)
     assert reads == [[None], [None]]
-    assert not leader.core.reads.waits
+    assert not leader.core.reads.has_pending
     assert start_read(leader) == [None]
 
 
@@ -281,7 +281,7 @@ def test_all_reads_that_wait_for_an_entry_fail_when_it_cannot_arrive(cause):
     else:
         follower.core.reads.close()
     assert reads == [[None], [None]]
-    assert not follower.core.reads.waits
+    assert not follower.core.reads.has_pending
 
 
 def test_follower_that_lost_its_disk_confirms_no_leader():
@@ -290,6 +290,6 @@ def test_follower_that_lost_its_disk_confirms_no_leader():
     follower.core.on_connect(
         "b", follower.cids["b"], "b-1", Configuration.initial({"a": "a-0", "b": "b-1", "c": "c-1"})
     )
-    assert follower.core.membership.lost_disk is not None
+    assert follower.core.membership.lost_disk_reason is not None
     follower.receive("b", type="ping", term=1, round=7)
     assert follower.take("pong") == []

@@ -1,4 +1,4 @@
-"""Installs one after the other: a base offered right after one is in belongs to the next install, not to the last."""
+"""A snapshot offer updates the running transfer, or starts a new one if that has just finished."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def replica_with(machine: Machine) -> Replica:
     return replica
 
 
-async def test_a_base_that_is_offered_while_the_last_install_ends_is_fetched() -> None:
+async def test_offer_at_the_end_of_a_transfer_starts_a_new_one() -> None:
     machine = Machine()
     replica = replica_with(machine)
     ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -41,7 +41,7 @@ async def test_a_base_that_is_offered_while_the_last_install_ends_is_fetched() -
     assert machine.asked == [297, 299] and machine.older == []
 
 
-async def test_a_base_that_is_offered_during_an_install_is_told_to_it() -> None:
+async def test_offer_during_a_transfer_is_passed_to_that_transfer() -> None:
     machine = Machine()
     replica = replica_with(machine)
     ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()

@@ -1,4 +1,4 @@
-"""The journal's syncs by the kernel and by the thread: either way what was told to be durable is on the disk."""
+"""Journal records that are reported as durable are on disk, whether Linux AIO or the thread synced them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def kernel() -> Iterator[KernelSync]:
 
 
 @pytest.mark.parametrize("by_kernel", [True, False])
-async def test_all_of_it_is_there_afterwards(
+async def test_synced_entries_survive_reopening(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_kernel: bool, request: pytest.FixtureRequest
 ) -> None:
     if by_kernel:
@@ -58,7 +58,7 @@ async def test_all_of_it_is_there_afterwards(
     for index in range(1, 400):  # over several segments, which the thread makes
         durable.clear()
         journal.append(b"%d" % index * 100, index, 1)
-        running.kick()
+        running.request_sync()
         if index % 7:
             await durable.wait()
     running.stop()
@@ -69,18 +69,16 @@ async def test_all_of_it_is_there_afterwards(
     assert again.entries(390, 400) == [(b"%d" % index * 100, index, 1) for index in range(390, 400)]
 
 
-async def test_stopped_while_the_kernel_is_at_it(tmp_path: Path, kernel: KernelSync) -> None:
+async def test_stop_completes_a_running_kernel_sync(tmp_path: Path, kernel: KernelSync) -> None:
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), CONFIG)
     running, _ = started(journal)
     journal.append(b"last words", 1, 1)
-    running.kick()
+    running.request_sync()
     running.stop()
     assert journal.durable_lsn == journal.lsn
 
 
-async def test_a_disk_that_fails_is_not_asked_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kernel: KernelSync
-) -> None:
+async def test_failed_sync_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kernel: KernelSync) -> None:
     real = KernelSync.end
 
     def fails(self: KernelSync) -> None:
@@ -92,7 +90,7 @@ async def test_a_disk_that_fails_is_not_asked_again(
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), CONFIG)
     running, durable = started(journal, failed=failed.set_result)
     journal.append(b"lost", 1, 1)
-    running.kick()
+    running.request_sync()
     assert isinstance(await failed, FailStop) and not durable.is_set()
     assert journal.durable_lsn < journal.lsn
     journal.append(b"later", 2, 1)
@@ -101,7 +99,7 @@ async def test_a_disk_that_fails_is_not_asked_again(
     running.stop()
 
 
-def test_what_the_kernel_says(kernel: KernelSync) -> None:
+def test_kernel_sync_reports_invalid_file_descriptors(kernel: KernelSync) -> None:
     reader, writer = os.pipe()
     try:
         with pytest.raises(OSError, match=os.strerror(errno.EINVAL)):  # nothing there that could be synced
@@ -113,7 +111,7 @@ def test_what_the_kernel_says(kernel: KernelSync) -> None:
         os.close(writer)
 
 
-def test_a_signal_during_a_sync_is_no_failed_disk(kernel: KernelSync, tmp_path: Path) -> None:
+def test_signal_during_a_sync_is_not_a_disk_failure(kernel: KernelSync, tmp_path: Path) -> None:
     """It ended nodes that were being stopped, and kept them halted."""
     signals: list[int] = []
     before = signal.signal(signal.SIGALRM, lambda number, frame: signals.append(number))
@@ -130,7 +128,7 @@ def test_a_signal_during_a_sync_is_no_failed_disk(kernel: KernelSync, tmp_path: 
     assert signals
 
 
-def test_a_signal_while_the_disk_is_asked_for_room_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_disk_space_query_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     real, asked = os.statvfs, []
 
     def interrupted(path: str) -> os.statvfs_result:

@@ -1,7 +1,4 @@
-"""Findings against PySyncObj 0.3.17: commands, how they are applied, and what a restart makes of them.
-
-The library does it, the adapter does not, and without its guard it does. Numbers: docs/raft.md.
-"""
+"""PySyncObj's defects in commands, apply and restarts do not affect lastgood. docs/raft.md lists their IDs."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from tests.unit.cluster.consensus.solo import Solo, puts
 ABC = Configuration.initial({"a": "a-1", "b": "b-1", "c": "c-1"})
 
 
-def test_s7_a_command_near_the_batch_is_refused_before_it_is_proposed() -> None:
+def test_s7_oversized_command_is_refused() -> None:
     solo = Solo()
     solo.lead("b")
     with pytest.raises(CommandTooLarge):
@@ -28,7 +25,7 @@ def test_s7_a_command_near_the_batch_is_refused_before_it_is_proposed() -> None:
         solo.core.flow.append_to(solo.core.peers["b"], {"type": "append_entries", "transmission": "start"})
 
 
-def test_s8_a_callback_that_raises_is_the_host_s_end_but_applies_once() -> None:
+def test_s8_command_is_applied_once_even_if_its_callback_raises() -> None:
     solo = Solo(peers=())
     solo.lead()
     solo.core.propose(b"once", lambda _outcome: 1 / 0)
@@ -39,7 +36,7 @@ def test_s8_a_callback_that_raises_is_the_host_s_end_but_applies_once() -> None:
     assert solo.machine.commands().count(b"once") == 1
 
 
-def test_s8_a_machine_that_does_not_answer_stops_the_node() -> None:
+def test_s8_apply_without_a_result_stops_the_node() -> None:
     solo = Solo()
     solo.machine.apply = lambda index, term, raw: None
     solo.append("b", 1, (1, 0), puts(2, 4), commit=3)
@@ -47,7 +44,7 @@ def test_s8_a_machine_that_does_not_answer_stops_the_node() -> None:
         solo.tick()
 
 
-def test_s9_the_engine_s_command_kinds_mean_nothing_in_a_command() -> None:
+def test_s9_library_command_prefixes_are_not_interpreted() -> None:
     solo = Solo()
     commands = [b"\3" + pysyncobj.pickle.dumps(7), b"\2add", b"\1no", b"\0raw"]
     solo.append("b", 1, (1, 0), [(raw, index + 2, 1) for index, raw in enumerate(commands)], commit=5)
@@ -57,7 +54,7 @@ def test_s9_the_engine_s_command_kinds_mean_nothing_in_a_command() -> None:
 
 
 @pytest.mark.parametrize("synced", [False, True])
-def test_s10_a_commit_index_from_the_disk_lies_within_the_log(synced: bool) -> None:
+def test_s10_persisted_commit_index_lies_within_the_log(synced: bool) -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 6), commit=5)
     if synced:

@@ -1,7 +1,4 @@
-"""Findings against PySyncObj 0.3.17: what is appended, cut and acknowledged.
-
-The library does it, the adapter does not, and without its guard it does. Numbers: docs/raft.md.
-"""
+"""PySyncObj's defects in log replication do not affect lastgood. docs/raft.md lists their IDs."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from tests.unit.cluster.consensus.solo import Solo, puts
 
 
 @pytest.mark.parametrize("without", [None, guards.lazy_truncate], indirect=True)
-def test_s2_what_matches_is_never_cut(without: Removal | None) -> None:
+def test_s2_matching_entries_are_never_truncated(without: Removal | None) -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 12), commit=1)
     solo.append("b", 1, (1, 0), puts(2, 5), commit=1)
@@ -21,7 +18,7 @@ def test_s2_what_matches_is_never_cut(without: Removal | None) -> None:
     assert (solo.log.last_index == 11) is not bool(without)
 
 
-def test_s2_acknowledged_is_only_what_was_compared() -> None:
+def test_s2_only_compared_entries_are_acknowledged() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 12), commit=1)
     solo.sync()
@@ -30,7 +27,7 @@ def test_s2_acknowledged_is_only_what_was_compared() -> None:
     assert [answer["next_node_idx"] for answer in solo.take("next_node_idx")] == [5]
 
 
-def test_s2_a_real_conflict_is_cut() -> None:
+def test_s2_conflicting_entries_are_truncated() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 12), commit=4)
     solo.append("c", 3, (5, 1), puts(6, 8, term=3), commit=4)

@@ -1,4 +1,4 @@
-"""Planned moves of the leadership that overlap."""
+"""Leadership transfers wait for the leader's disk, and pause writes until the last of them ends."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lastgood_server.cluster.consensus.replica import Replica
 def leader(now_s: list[float]) -> Any:
     """A leader with a proposal on its way, which its own disk has."""
     replica: Any = Replica.__new__(Replica)
-    replica._moves, replica._dead = 0, False
+    replica._active_hand_overs, replica._failed = 0, False
     replica.now, replica.config = lambda: now_s[0], SimpleNamespace(heartbeat_s=0.05, fallback_s=1.4)
     replica.core = SimpleNamespace(
         role="leader",
@@ -24,7 +24,7 @@ def leader(now_s: list[float]) -> Any:
     return replica
 
 
-async def test_the_time_of_a_move_begins_when_the_own_disk_is_done() -> None:
+async def test_transfer_timeout_is_extended_for_a_bounded_time_while_the_disk_syncs() -> None:
     now_s = [0.0]
     replica = leader(now_s)
     replica.core.journal.last_index = 9
@@ -36,7 +36,7 @@ async def test_the_time_of_a_move_begins_when_the_own_disk_is_done() -> None:
     assert not await move, "a disk that hangs pauses no writes for ever"
 
 
-async def test_writes_are_paused_until_the_last_move_is_over() -> None:
+async def test_writes_stay_paused_until_the_last_overlapping_transfer_ends() -> None:
     """A stop in the middle of another move: let in again, writes kept the successor from ever having all of the log."""
     now_s = [0.0]
     replica = leader(now_s)

@@ -1,7 +1,4 @@
-"""Findings against PySyncObj 0.3.17: snapshots and the log that they take the place of.
-
-The library does it, the adapter does not, and without its guard it does. Numbers: docs/raft.md.
-"""
+"""PySyncObj's defects in snapshots and compaction do not affect lastgood. docs/raft.md lists their IDs."""
 
 from __future__ import annotations
 
@@ -50,7 +47,7 @@ def test_s3_a_snapshot_that_does_not_load_stops_the_node() -> None:
         solo.fetches[0][2](base)
 
 
-def test_s4_a_checkpoint_without_its_compaction_costs_no_entry() -> None:
+def test_s4_crash_between_checkpoint_and_compaction_loses_no_entry() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 8), commit=7)
     solo.tick()
@@ -77,7 +74,7 @@ def compacted_leader() -> Solo:
     return solo
 
 
-def test_s12_a_member_that_needs_a_snapshot_is_offered_it_at_the_pace_of_heartbeats() -> None:
+def test_s12_snapshot_offers_are_limited_to_the_heartbeat_rate() -> None:
     solo = compacted_leader()
     solo.reject("c", 2, echo=solo.core.peers["c"].last_sent_seq)
     solo.sent.clear()
@@ -101,7 +98,7 @@ def test_s15_s17_an_older_snapshot_changes_nothing() -> None:
     assert solo.fetches == [] and solo.log.last_index == 29
 
 
-def test_more_a_reconnect_gets_the_whole_offer_again() -> None:
+def test_snapshot_is_offered_again_after_a_reconnect() -> None:
     solo = compacted_leader()
     solo.reject("c", 2, echo=solo.core.peers["c"].last_sent_seq)
     solo.tick(after=0.06)

@@ -1,4 +1,4 @@
-"""One node that grows, a leader whose disk hangs, and reads that nothing will ever answer."""
+"""Edge cases of the core: sole voters, hung disks, reads that cannot complete, and discarded snapshots."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def growing() -> tuple[LittleCluster, Member, Member]:
     return cluster, a, b
 
 
-def test_nobody_hears_of_a_term_or_commit_that_only_a_sole_voters_memory_has() -> None:
+def test_sole_voter_sends_no_term_or_commit_before_it_is_durable() -> None:
     """Or a power cut takes it back, and it leads in the same term again: two entries under one index and term."""
     cluster, a, b = growing()
     a.stop()
@@ -49,7 +49,7 @@ def test_nobody_hears_of_a_term_or_commit_that_only_a_sole_voters_memory_has() -
         cluster.now += 0.01
         for (source, target), (cid, queue) in sorted(cluster.links.items()):
             while queue:
-                cluster.members[target].core.on_raw(source, cid, queue.popleft())
+                cluster.members[target].core.on_message(source, cid, queue.popleft())
         a.core.tick()
         b.core.tick()
         b.sync()
@@ -58,7 +58,7 @@ def test_nobody_hears_of_a_term_or_commit_that_only_a_sole_voters_memory_has() -
     cluster.until(lambda: b.log.last_index == a.log.last_index)
 
 
-def test_a_sole_voter_goes_on_as_soon_as_its_disk_has_the_entry() -> None:
+def test_sole_voter_has_work_as_soon_as_its_entry_is_durable() -> None:
     """Its host asks whether there is work. With no, whoever writes would wait for a timer."""
     node = Solo("a", ())
     while not node.core.accepting_writes:
@@ -73,7 +73,7 @@ def test_a_sole_voter_goes_on_as_soon_as_its_disk_has_the_entry() -> None:
     assert len(done) == 1 and not node.core.has_work
 
 
-def test_a_leader_whose_disk_hangs_does_not_stay_because_it_answers_reads() -> None:
+def test_reads_do_not_keep_a_leader_with_a_hung_disk_from_stepping_down() -> None:
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: any(member.core.accepting_writes for member in cluster.leaders()))
     leader = cluster.leader()
@@ -87,7 +87,7 @@ def test_a_leader_whose_disk_hangs_does_not_stay_because_it_answers_reads() -> N
     raise AssertionError("it leads for 5 s without a disk")
 
 
-def test_a_read_waits_for_what_is_not_applied_but_not_for_ever() -> None:
+def test_read_waiting_for_an_unapplied_entry_times_out() -> None:
     """The follower hears its leader, and can take no entries."""
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: any(member.core.accepting_writes for member in cluster.leaders()))
@@ -106,7 +106,7 @@ def test_a_read_waits_for_what_is_not_applied_but_not_for_ever() -> None:
     assert answers == [None] * 5
 
 
-def test_a_folder_that_founded_a_cluster_of_its_own_does_not_join() -> None:
+def test_directory_that_bootstrapped_another_cluster_cannot_join() -> None:
     """Its entries have the indexes and terms of ours, and other commands."""
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: any(member.core.accepting_writes for member in cluster.leaders()))
@@ -115,7 +115,7 @@ def test_a_folder_that_founded_a_cluster_of_its_own_does_not_join() -> None:
     leader = cluster.leader()
     leader.core.changes.add(Contact("d", "", "d:1", "d:2", "http://d"), lambda outcome: None)
     cluster.run(0.1)
-    told = other["d"].core.membership.introduction(leader.id)
+    told = other["d"].core.membership.configuration_for_hello(leader.id)
     leader.core.on_connect("d", 99, "d-1", told)
     cluster.links[leader.id, "d"] = (99, type(next(iter(cluster.links.values()))[1])())
     leader.core.tick()
@@ -124,8 +124,8 @@ def test_a_folder_that_founded_a_cluster_of_its_own_does_not_join() -> None:
     assert configuration is not None and configuration.incarnations["d"] == ""
 
 
-def test_what_waits_for_a_hung_disk_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "WAITING_MAX", 20)
+def test_outbox_is_bounded_while_the_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "OUTBOX_MESSAGES_MAX", 20)
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: any(member.core.accepting_writes for member in cluster.leaders()))
     leader = cluster.leader()
@@ -139,7 +139,7 @@ def test_what_waits_for_a_hung_disk_is_bounded(monkeypatch: pytest.MonkeyPatch) 
     assert 10 < most <= 25
 
 
-def test_a_state_that_was_ready_and_is_given_up_is_not_taken_back() -> None:
+def test_snapshot_discarded_before_the_log_was_attached_is_fetched_again() -> None:
     """It was in the machine and not in the log yet, as nobody led."""
     solo = Solo()
     members = {"a": "a-1", "b": "b-1", "c": "c-1"}
@@ -149,7 +149,7 @@ def test_a_state_that_was_ready_and_is_given_up_is_not_taken_back() -> None:
     base = Base(50, 1, 49, 1, b"d")
     solo.install("b", 1, base)
     solo.core.on_disconnect("b", solo.cids["b"])
-    solo.core.on_raw("c", solo.cids["c"], {"type": "term_hint", "term": 2})
+    solo.core.on_message("c", solo.cids["c"], {"type": "term_hint", "term": 2})
     solo.machine.base, solo.machine.applied_index = base, 50
     solo.machine.named = Configuration.initial(members)
     solo.fetches[0][2](base)

@@ -1,4 +1,4 @@
-"""A follower answers its leader before it applies: nothing that a tick does comes between an append and its sync."""
+"""A follower acknowledges entries before it applies them, so that apply does not delay the leader."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class LateThreads(Threads):
         return super().spawn(lambda: (self.may_begin.wait(), work())[1], name=name)
 
 
-async def test_a_follower_applies_after_it_has_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_acknowledges_before_it_applies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas, "TICK_S", 3600.0)  # no timer: ticks come from what happened
     threads, events, ticked = LateThreads(), [], asyncio.Event()
     journal = RaftJournal.open(SimDisk(seed=1), "/journal", JournalConfig(bytes_max=65_536))
@@ -53,7 +53,7 @@ async def test_a_follower_applies_after_it_has_answered(monkeypatch: pytest.Monk
     monkeypatch.setattr(replica.core, "tick", tick)
     monkeypatch.setattr(replica.core, "advance", tick)
     monkeypatch.setattr(type(replica.core), "has_work", True)
-    monkeypatch.setattr(replica.core, "on_raw", take_append)
+    monkeypatch.setattr(replica.core, "on_message", take_append)
     monkeypatch.setattr(replica.core, "on_durable", lambda: events.append("answer"))
     await replica.start()
     sync, syncs = journal.sync, threading.Semaphore(1)  # the second one could end before the loop's next turn

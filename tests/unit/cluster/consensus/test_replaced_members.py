@@ -1,4 +1,4 @@
-"""One cluster whatever its history: who may found one, lead, be followed and get votes after members were replaced."""
+"""Bootstrapping and elections never produce a second cluster or leader, even after members were replaced."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ def hello(solo, peer, incarnation, told):
     solo.core.on_connect(peer, solo.cids[peer], incarnation, told)
 
 
-def test_a_replaced_first_node_does_not_lead_by_the_beginning_of_the_log():
+def test_replaced_member_does_not_campaign_in_an_old_configuration():
     solo = Solo(peers=("b",), join=True)
     hello(solo, "b", "b-1", configuration(9, a="a-1", b="b-1"))
     solo.append("b", 5, (1, 0), [(solo.init_command({"a": "a-0"}), 2, 1), (solo.open_command(), 3, 1)], commit=3)
     solo.sync()
-    assert solo.core.membership.voters == {"a"} and solo.core.membership.lost_disk is None
+    assert solo.core.membership.voters == {"a"} and solo.core.membership.lost_disk_reason is None
     for _ in range(3):
         solo.tick(after=2)
     assert (solo.core.role, solo.core.term) == ("follower", 5)
 
 
-def test_an_empty_node_listens_before_it_founds_a_cluster():
+def test_empty_node_waits_before_it_bootstraps():
     unheard, called = (Solo(peers=(), founding_wait_s=2.0) for _ in range(2))
     for solo in (unheard, called):
         solo.tick(after=1.9)
@@ -54,18 +54,18 @@ def test_an_empty_node_listens_before_it_founds_a_cluster():
     for solo in (unheard, called):
         solo.tick(after=0.2)
     assert (unheard.core.role, called.core.role) == ("leader", "follower")
-    assert "another data directory" in called.core.membership.lost_disk
+    assert "another data directory" in called.core.membership.lost_disk_reason
 
 
 @pytest.mark.parametrize("told", [None, configuration(4, a="", b="b-1"), configuration(5, a="a-1", b="b-1")])
-def test_a_node_that_is_to_join_founds_nothing(told):
+def test_joining_node_never_bootstraps(told):
     solo = Solo(peers=(), join=told is None)
-    solo.core.membership.on_told(told)
+    solo.core.membership.on_peer_configuration(told)
     solo.tick(after=60)
     assert (solo.core.role, solo.core.term) == ("follower", 0)
 
 
-def test_a_node_that_has_founded_a_second_cluster_halts_when_it_hears_of_the_first():
+def test_node_of_a_second_cluster_halts_on_contact_with_the_first():
     cluster = LittleCluster("a")
     cluster.until(lambda: cluster["a"].core.accepting_writes)
     with pytest.raises(SecondCluster, match="has the members a, b, and knows a by another data directory"):
@@ -73,14 +73,14 @@ def test_a_node_that_has_founded_a_second_cluster_halts_when_it_hears_of_the_fir
     assert not cluster["a"].core.accepting_writes
 
 
-def test_the_old_disk_of_a_replaced_member_is_no_second_cluster():
+def test_old_disk_of_a_replaced_member_is_not_treated_as_a_second_cluster():
     solo = follower_of_b()
     hello(solo, "b", "b-1", configuration(6, **ABC | {"a": "a-2"}))
-    assert "another data directory" in solo.core.membership.lost_disk
+    assert "another data directory" in solo.core.membership.lost_disk_reason
 
 
 @pytest.mark.parametrize("third", ["is down", "is to join"])
-def test_founders_elect_nobody_without_all_of_them(third):
+def test_first_election_needs_all_initial_members(third):
     cluster = LittleCluster("a", "b", "c")
     cluster["c"].stop()
     if third == "is to join":
@@ -91,18 +91,18 @@ def test_founders_elect_nobody_without_all_of_them(third):
     assert [member.core.term for member in cluster.members.values()] == [0, 0, 0]
 
 
-def test_a_founder_that_leads_steps_down_when_it_hears_of_a_cluster_without_it():
+def test_bootstrapping_leader_steps_down_on_learning_of_an_existing_cluster():
     solo = Solo()
     solo.lead("b", "c")
     assert solo.core.role == "leader"
-    solo.core.membership.on_told(configuration(0, b="b-0"))
+    solo.core.membership.on_peer_configuration(configuration(0, b="b-0"))
     assert solo.core.role == "follower"
 
 
 @pytest.mark.parametrize(
     "message", [ASK, {"type": "beat", "term": 5, "seq": 1}, {"type": "ping", "term": 5, "round": 0}]
 )
-def test_a_node_that_is_no_member_is_not_followed(message):
+def test_non_member_is_not_followed(message):
     solo = follower_of_b()
     joining = solo.core.membership.configuration.with_member(MemberRecord("d", "", voter=False, since=1))
     solo.append("b", 1, (3, 1), [(encode_command([Configure(joining)], stamp_ms=0, wall_ms=0), 4, 1)], commit=4)
@@ -114,7 +114,7 @@ def test_a_node_that_is_no_member_is_not_followed(message):
 
 
 @pytest.mark.parametrize(("told", "votes"), [(configuration(4, **ABC | {"c": "c-2"}), 1), (None, 0)])
-def test_a_member_that_lags_votes_for_a_replaced_one(told, votes):
+def test_lagging_member_votes_for_a_replacement_with_a_newer_configuration(told, votes):
     solo = follower_of_b()
     hello(solo, "c", "c-2", told)
     solo.receive("c", type="request_vote", term=6, last_log_index=90, last_log_term=5, inc="c-2")
@@ -122,7 +122,7 @@ def test_a_member_that_lags_votes_for_a_replaced_one(told, votes):
     assert len(solo.take("response_vote")) == votes
 
 
-def test_a_deposed_leader_answers_an_old_read_without_an_append():
+def test_deposed_leader_responds_to_an_old_read_without_an_append():
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: cluster.leaders() and cluster.leader().core.accepting_writes)
     old = cluster.leader()
@@ -133,7 +133,7 @@ def test_a_deposed_leader_answers_an_old_read_without_an_append():
     cluster.run(0.02)
     old.core.peers[reader.id].sent_commit_index = 0  # as after a new connection
     old.core.engine.learn_term(old.core.term + 1)
-    old.core.settle()
+    old.core.finish_event()
     cluster.sent.clear()
     old.machine.jobs_may_end = True
     old.core.tick()

@@ -1,4 +1,4 @@
-"""A change that is in force and not committed is not answered as done: its entry may go with its leader."""
+"""A membership change is reported as done only once it is committed, because its entry can be lost with the leader."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def changes_of(members, *, configured_at, committed):
 
 
 @pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, EntryCommitted)])
-def test_a_member_is_there_once_its_entry_is_committed(committed, kind):
+def test_adding_an_existing_member_succeeds_only_after_its_entry_is_committed(committed, kind):
     """Found by seed 536 of the simulation of whole clusters: an uncommitted learner was answered with 200, and lost."""
     found = []
     changes_of([member(1), member(2)], configured_at=7, committed=committed).add(member(2), found.append)
@@ -47,7 +47,7 @@ def test_a_member_is_there_once_its_entry_is_committed(committed, kind):
 
 
 @pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, Declined)])
-def test_a_member_is_gone_once_that_is_committed(committed, kind):
+def test_removed_member_is_not_found_only_after_the_removal_is_committed(committed, kind):
     found = []
     changes_of([member(1)], configured_at=7, committed=committed).remove("n2", found.append)
     assert [type(outcome) for outcome in found] == [kind]

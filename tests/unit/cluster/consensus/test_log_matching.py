@@ -1,4 +1,4 @@
-"""The follower's decision against a naive twin: whatever comes, the log ends as the paper says."""
+"""A follower's log matching produces the same log as a direct implementation of the Raft paper."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def engine(terms: list[int], prev: int, entries: Any) -> list[int]:
     numbers=st.tuples(st.integers(0, 100), st.integers(0, 100), st.integers(0, 100)),
 )
 @settings(max_examples=500)
-def test_the_log_ends_as_in_the_paper(
+def test_resulting_log_matches_the_papers_algorithm(
     shared: list[int], ours: list[int], theirs: list[int], numbers: tuple[int, int, int]
 ) -> None:
     follower, leader = shared + ours, shared + theirs
@@ -65,12 +65,12 @@ def test_the_log_ends_as_in_the_paper(
         assert wanted is None and commit <= found.hint <= max(prev, len(follower) + 1)
         return
     assert wanted is not None
-    after = engine(follower, found.prev, found.entries) if found.entries else follower
+    after = engine(follower, found.prev_index, found.entries) if found.entries else follower
     assert after == wanted
-    assert found.verified == prev + count and after[: found.verified] == leader[: found.verified]
+    assert found.verified_index == prev + count and after[: found.verified_index] == leader[: found.verified_index]
 
 
-def test_backing_up_ends_where_the_logs_meet() -> None:
+def test_rejection_hints_converge_on_the_last_matching_entry() -> None:
     follower, leader = [1, 1, 1, 2, 2, 2, 2, 3, 3], [1, 1, 1, 4, 4, 4, 4, 4, 4, 4]
     log, prev, probes = Log(follower, 1, 2), len(leader), 0
     while isinstance(found := decide(log, prev, leader[prev - 1], []), Reject):
@@ -79,14 +79,14 @@ def test_backing_up_ends_where_the_logs_meet() -> None:
 
 
 @pytest.mark.parametrize(("prev", "prev_term", "entries"), [(3, 9, []), (2, 1, [(b"", 3, 9)])])
-def test_a_leader_that_contradicts_what_is_committed_is_not_followed(prev: int, prev_term: int, entries: Any) -> None:
+def test_leader_that_contradicts_a_committed_entry_is_not_followed(prev: int, prev_term: int, entries: Any) -> None:
     assert decide(Log([1, 1, 1, 1], 1, 3), prev, prev_term, entries) == Contradicted(3)
 
 
 @pytest.mark.parametrize(
     ("prev", "prev_term", "entries"), [(1, 1, [(b"", 2, 3)]), (2, 3, []), (1, 1, [(b"", 2, 1), (b"", 3, 3)])]
 )
-def test_a_later_term_before_the_first_entry_contradicts_it(prev: int, prev_term: int, entries: Any) -> None:
+def test_newer_term_in_the_compacted_range_is_a_contradiction(prev: int, prev_term: int, entries: Any) -> None:
     """What was compacted away can't be compared, but terms don't go back: such a leader has another log."""
     log = Log([2, 2, 2], 3, 5)
     assert isinstance(decide(log, prev, prev_term, entries), Contradicted)

@@ -1,4 +1,4 @@
-"""Who has no majority says so: nobody is named as the leader for longer than two election timeouts."""
+"""After the quorum is lost, no node reports a leader for longer than two election timeouts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TWO_TIMEOUTS_S = 2 * 0.8
 
 @pytest.mark.parametrize("survives", ["leader", "follower"])
 @pytest.mark.parametrize("seen", [True, False], ids=["closed", "silent"])
-def test_the_survivor_of_a_lost_majority_knows_no_leader(survives: str, seen: bool) -> None:
+def test_survivor_of_a_lost_quorum_reports_no_leader(survives: str, seen: bool) -> None:
     cluster = LittleCluster("a", "b", "c")
     leader = cluster.leader()
     cluster.until(lambda: leader.core.accepting_writes)
@@ -30,7 +30,7 @@ def test_the_survivor_of_a_lost_majority_knows_no_leader(survives: str, seen: bo
     assert left.core.leader is None and answers == [None]
 
 
-def test_a_follower_of_a_leader_without_a_majority_knows_no_leader_either() -> None:
+def test_follower_of_a_leader_without_a_quorum_reports_no_leader() -> None:
     cluster = LittleCluster("a", "b", "c", "d", "e")
     leader = cluster.leader()
     cluster.until(lambda: leader.core.accepting_writes)
@@ -43,7 +43,7 @@ def test_a_follower_of_a_leader_without_a_majority_knows_no_leader_either() -> N
     assert (leader.core.leader, follower.core.leader) == (None, None)
 
 
-def test_a_leader_that_is_heard_again_is_the_leader_again() -> None:
+def test_leader_is_recognized_again_after_a_partition_heals() -> None:
     cluster = LittleCluster("a", "b", "c")
     leader = cluster.leader()
     cluster.until(lambda: leader.core.accepting_writes)

@@ -1,7 +1,4 @@
-"""Findings against PySyncObj 0.3.17: votes, members and leaders.
-
-The library does it, the adapter does not, and without its guard it does. Numbers: docs/raft.md.
-"""
+"""PySyncObj's defects in votes, membership and leadership do not affect lastgood. docs/raft.md lists their IDs."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from tests.unit.cluster.consensus.little_cluster import LittleCluster
 from tests.unit.cluster.consensus.solo import Solo, puts
 
 
-def test_s18_the_members_are_those_of_the_log_whatever_the_file_says() -> None:
+def test_s18_membership_comes_from_the_log_after_a_restart() -> None:
     solo = Solo()
     first = solo.init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
     solo.append("b", 1, (1, 0), [(first, 2, 1)], commit=2)
@@ -33,7 +30,7 @@ def test_s18_the_members_are_those_of_the_log_whatever_the_file_says() -> None:
 
 
 @pytest.mark.parametrize("without", [None, guards.votes, guards.barrier], indirect=True)
-def test_s19_a_vote_leaves_when_it_is_durable_and_is_the_only_one_of_its_term(without: Removal | None) -> None:
+def test_s19_vote_is_sent_only_when_durable_and_once_per_term(without: Removal | None) -> None:
     solo = Solo()
     solo.sync()
     ask = {"type": "request_vote", "term": 7, "last_log_index": 1, "last_log_term": 0}
@@ -73,7 +70,7 @@ def test_s19_the_leader_counts_itself_when_its_disk_has_the_entry(without: Remov
 
 
 # ------------------------------------------------------------------ more
-def test_more_nothing_foreign_is_unpickled() -> None:
+def test_network_data_is_never_unpickled() -> None:
     solo = Solo()
     with pytest.raises(FailStop, match="pickle"):
         solo.core.engine.raw.__class__.__mro__[1].__init__.__globals__["pickle"].loads(b"")
@@ -82,7 +79,7 @@ def test_more_nothing_foreign_is_unpickled() -> None:
 
 
 @pytest.mark.parametrize("kind", ["add", "remove", "set_version", "transfer", "status", "apply_command"])
-def test_more_utility_messages_and_forwarded_commands_are_unknown(kind: str) -> None:
+def test_library_admin_messages_and_forwarded_commands_are_rejected(kind: str) -> None:
     solo = Solo()
     solo.receive("b", type=kind, args=["d"], command=b"\0x")
     assert solo.core.stats["unknown_message"] == 1
@@ -90,7 +87,7 @@ def test_more_utility_messages_and_forwarded_commands_are_unknown(kind: str) -> 
         frames.decode_message(b"".join(frames.encode_message({"type": kind}, frames.EntryEncoder(), compress=False)))
 
 
-def test_more_a_follower_answers_at_once_that_it_does_not_lead() -> None:
+def test_follower_refuses_a_proposal_immediately() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), [], commit=1)
     answers: list[Any] = []
@@ -99,7 +96,7 @@ def test_more_a_follower_answers_at_once_that_it_does_not_lead() -> None:
 
 
 @pytest.mark.parametrize("without", [None, guards.prevote], indirect=True)
-def test_more_who_is_cut_off_keeps_its_term(without: Removal | None) -> None:
+def test_partitioned_node_keeps_its_term(without: Removal | None) -> None:
     solo = Solo()
     for _ in range(10):
         solo.tick(after=2)
@@ -107,7 +104,7 @@ def test_more_who_is_cut_off_keeps_its_term(without: Removal | None) -> None:
     assert (solo.core.term >= 10) is bool(without)
 
 
-def test_more_a_question_is_refused_while_the_leader_is_heard() -> None:
+def test_prevote_is_denied_while_the_leader_is_alive() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), [], commit=1)
     ask = {"type": "prevote", "round": 1, "term": 1, "last_index": 9, "last_term": 1}
@@ -118,7 +115,7 @@ def test_more_a_question_is_refused_while_the_leader_is_heard() -> None:
     assert solo.take("prevote_answer")[0]["granted"] is True
 
 
-def test_more_a_voter_counts_once() -> None:
+def test_duplicate_vote_counts_once() -> None:
     solo = Solo(peers=("b", "c", "d", "e"))
     solo.stand()
     solo.vote("b")
@@ -128,7 +125,7 @@ def test_more_a_voter_counts_once() -> None:
     assert solo.core.role == "leader"
 
 
-def test_more_a_leader_without_a_majority_steps_down_in_a_second_and_a_half() -> None:
+def test_leader_without_a_quorum_steps_down() -> None:
     solo = Solo()
     solo.lead("b")
     for _ in range(15):
@@ -137,7 +134,7 @@ def test_more_a_leader_without_a_majority_steps_down_in_a_second_and_a_half() ->
 
 
 @pytest.mark.parametrize("without", [None, guards.read_round], indirect=True)
-def test_more_a_deposed_leader_does_not_answer_reads(without: Removal | None) -> None:
+def test_deposed_leader_fails_reads(without: Removal | None) -> None:
     cluster = LittleCluster("a", "b", "c")
     old = cluster.leader()
     cluster.until(lambda: old.core.accepting_writes)
@@ -150,7 +147,7 @@ def test_more_a_deposed_leader_does_not_answer_reads(without: Removal | None) ->
 
 
 @pytest.mark.parametrize("without", [None, guards.epochs], indirect=True)
-def test_more_what_an_older_connection_carried_does_not_count(without: Removal | None) -> None:
+def test_message_from_an_older_connection_is_ignored(without: Removal | None) -> None:
     solo = Solo()
     solo.lead("b")
     solo.sync()
@@ -163,7 +160,7 @@ def test_more_what_an_older_connection_carried_does_not_count(without: Removal |
 
 
 @pytest.mark.parametrize("without", [None, guards.incarnations], indirect=True)
-def test_more_votes_and_acknowledgements_of_another_incarnation_do_not_count(without: Removal | None) -> None:
+def test_votes_and_acknowledgements_of_another_incarnation_are_ignored(without: Removal | None) -> None:
     solo = Solo()
     first = solo.init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
     solo.append("b", 1, (1, 0), [(first, 2, 1)], commit=2)
