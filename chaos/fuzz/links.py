@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from lastgood_server.cluster.consensus import frames as raft
-from lastgood_server.cluster.consensus.network import PeerSession
+from lastgood_server.cluster.consensus.peer_session import PeerSession
 from lastgood_server.cluster.transfer import frames as transfer
 from lastgood_server.cluster.transfer.frames import unpack
 from lastgood_server.cluster.transfer.manifest import decode_leaves, decode_manifest, manifest_digest

@@ -24,7 +24,7 @@ class AddressBook:
         self._config = config
         self._configured_peers = {peer.id: peer for peer in (*config.others, config.advertised)}
         self._peers: dict[str, Peer] = {peer.id: peer for peer in config.others}
-        self.me = config.advertised  # addresses under which others reach this node
+        self.me = config.advertised  # the addresses at which the other members reach this node
         self._contacts: Callable[[], Mapping[str, MemberRecord | None]] = dict
         self._configuration: Callable[[], Configuration | None] = lambda: None
 
@@ -34,7 +34,8 @@ class AddressBook:
         configuration: Callable[[], Configuration | None],
     ) -> None:
         """Starts to use the addresses in the log. Call `refresh` after every membership change."""
-        self._contacts, self._configuration = contacts, configuration
+        self._contacts = contacts
+        self._configuration = configuration
         self.refresh()
 
     def refresh(self) -> None:
@@ -43,23 +44,28 @@ class AddressBook:
             for name, member in sorted(self._contacts().items())
             if (peer := self._resolve(name, member)) is not None
         }
-        found = self._configuration()
-        before = self.me
-        self.me = self._resolve(self._config.id, found.find(self._config.id) if found else None) or self.me
-        if self.me != before and self._config.advertised in self._config.peers and self.me != self._config.advertised:
-            known = f"{self.me.raft}, {self.me.bulk} and {self.me.http}"
+        config = self._config
+        configuration = self._configuration()
+        own_record = configuration.find(config.id) if configuration else None
+        previous_addresses = self.me
+        self.me = self._resolve(config.id, own_record) or self.me
+        differs_from_file = config.advertised in config.peers and self.me != config.advertised
+        if self.me != previous_addresses and differs_from_file:
+            addresses = f"{self.me.raft}, {self.me.bulk} and {self.me.http}"
             remedy = f"if it has moved, run `lastgood members update {self.me.id} …`"
             log.warning(
-                "member.other_addresses", reason=f"the cluster knows this node at {known}, unlike `peers`; {remedy}"
+                "member.other_addresses", reason=f"the cluster knows this node at {addresses}, unlike `peers`; {remedy}"
             )
 
     def _resolve(self, name: str, member: MemberRecord | None) -> Peer | None:
-        own = self._configured_peers.get(name)
-        if member is None or not member.raft or (own is not None and not member.since):
-            return own
+        configured_peer = self._configured_peers.get(name)
+        if member is None or not member.raft:
+            return configured_peer
+        is_initial_member = not member.since
+        if is_initial_member and configured_peer is not None:
+            return configured_peer
         return Peer(name, member.raft, member.bulk, member.http)
 
-    # ---------------------------------------------------------------- answers
     def known(self) -> list[Peer]:
         """Returns all members in the configuration file, including this node."""
         return list(self._configured_peers.values())

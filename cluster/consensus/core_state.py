@@ -7,16 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from lastgood_server.cluster.consensus.engine import Engine, Progress
+from lastgood_server.cluster.consensus.engine import Engine
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
-from lastgood_server.cluster.consensus.seams import CoreIO, CoreSettings, Message, News, ReplicatedMachine
+from lastgood_server.cluster.consensus.messages import RaftMessage
+from lastgood_server.cluster.consensus.progress import Progress
+from lastgood_server.cluster.consensus.seams import CoreIO, CoreSettings, News, ReplicatedMachine
 
 
 class CoreState:
     """Settings, journal, engine and peers of one Raft member."""
 
-    engine: Engine  # made last, because it calls the parts
-    # Read from the journal at once while applying; a tick that runs out of time reads the rest again.
+    engine: Engine  # created last, because it calls the components
+    # The size of one journal read during apply. If a tick runs out of time, the next one reads the remainder again.
     apply_bytes = 64 * 1024
 
     def __init__(
@@ -29,18 +31,21 @@ class CoreState:
         state_invalid: bool,
     ) -> None:
         self.journal = journal
-        self.settings, self.machine, self.io = settings, machine, io
+        self.settings = settings
+        self.machine = machine
+        self.io = io
         # All nodes that this one has been in contact with, members or not.
         self.peers = {peer: Progress(peer) for peer in settings.peers}
-        self.addresses: Mapping[str, tuple[str, str, str]] = {}  # raft, bulk, http addresses from this node's own file
-        self.wall_ms: Callable[[], int] = lambda: 0  # for display
+        # Member ID -> its Raft, bulk and HTTP addresses in this node's configuration file.
+        self.addresses: Mapping[str, tuple[str, str, str]] = {}
+        self.wall_ms: Callable[[], int] = lambda: 0  # for timestamps and new terms, never for timeouts
         self.on_members: Callable[[], None] | None = None  # called when members or contacts change
-        # The machine's state is invalid: this node applies nothing to it, does not answer from it, and does not lead.
+        # While the state is invalid, this node does not apply entries, serve reads or campaign.
         self.state_invalid = state_invalid
-        self.full = False  # no command that takes disk space can be applied: another node should lead
-        self.append_refused_at = float("-inf")  # when it last had no disk space for the leader's entries
-        self.news: News | None = None  # report about this node; sent to the leader with the next acknowledgement
-        self._term_opening_entry = (0, 0)  # term and index of the command of `open_term`
+        self.full = False  # the disk is too full for commands that need space, so another node should lead
+        self.append_refused_at = float("-inf")  # when this node last refused entries for lack of disk space
+        self.news: News | None = None  # this node's status, which the next acknowledgement carries to the leader
+        self._term_opening_entry = (0, 0)  # (term, index) of the command that `open_term` appended
 
     def peer(self, peer_id: str) -> Progress:
         """Returns the `Progress` of a node, which is created on first use."""
@@ -66,7 +71,7 @@ class CoreState:
             self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opening_entry
         )
 
-    def send_immediately(self, peer: Progress, message: Message) -> None:
-        """Sends a message that promises nothing durable, ahead of those that wait for this node's disk."""
+    def send_immediately(self, peer: Progress, message: RaftMessage) -> None:
+        """Sends a message that does not depend on the journal, ahead of those that wait for a sync."""
         if peer.connection_id is not None:
             self.io.send(peer.id, peer.connection_id, message)

@@ -12,24 +12,24 @@ appends and commits bypass it (see `ConsensusCore._try_fast_append` and `Engine.
 
 from __future__ import annotations
 
-import zlib
-from collections import deque
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from pysyncobj.config import SyncObjConf
-from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from lastgood_server.cluster.consensus import guard
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
-from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, Base, CoreIO, CoreSettings, Message, News
-from lastgood_server.node.log.members import Configuration
+from lastgood_server.cluster.consensus.progress import LONG_AGO, PeerNode
+from lastgood_server.cluster.consensus.seams import (
+    APPEND_BATCH_BYTES,
+    Base,
+    CoreIO,
+    CoreSettings,
+    WireMessage,
+)
 from lastgood_server.wal.checks import FailStop
-
-# ------------------------------------------------------------------
-# The engine.
 
 
 class RaftRole(StrEnum):
@@ -41,8 +41,7 @@ class RaftRole(StrEnum):
 
 
 _ROLES: Final = (RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER)  # indexed by PySyncObj's state number
-LONG_AGO: Final = -1e9  # the monotonic time of an event that has not happened yet
-NEVER: Final = 1 << 60
+NEVER: Final = 1 << 60  # a compaction threshold that is never reached
 
 
 class DumpStub:
@@ -55,7 +54,7 @@ class DumpStub:
         self.base: Base | None = None
 
     def checkSerializing(self) -> tuple[int, None]:
-        return 0, None  # NOT_SERIALIZING, for ever
+        return 0, None  # always NOT_SERIALIZING
 
     def cancelTransmisstion(self, _node: object) -> None: ...  # the library's spelling
 
@@ -81,7 +80,7 @@ class Overrides(NamedTuple):
 
     may_campaign: Callable[[], bool]
     apply: Callable[[], None]
-    send_appends: Callable[[Callable[[], None]], None]  # gets the engine's own way to send them
+    send_appends: Callable[[Callable[[], None]], None]  # receives the engine's original method
     append_proposals: Callable[[], None]
 
 
@@ -100,7 +99,8 @@ class Engine:
         own_node = PeerNode(settings.node_id)
         module = guard.load_engine(now=io.now, random=io.random, journal=journal)
         self.dump = DumpStub()
-        self._own_node, self._journal = own_node, journal
+        self._own_node = own_node
+        self._journal = journal
         self._incarnations: dict[PeerNode, str] = {}
         self.raw: Any = _engine_class(module, io, journal, overrides)(
             own_node,
@@ -123,7 +123,7 @@ class Engine:
             ),
         )
         self.raw._SyncObj__serializer = self.dump
-        # For each follower: the next entry to send, and the last one that it has for certain.
+        # The paper's nextIndex and matchIndex.
         self.next_index: dict[PeerNode, int] = self.raw._SyncObj__raftNextIndex
         self.match_index: dict[PeerNode, int] = self.raw._SyncObj__raftMatchIndex
         self.tick: Callable[[], None] = self.raw._onTick
@@ -190,7 +190,7 @@ class Engine:
         return bool(self.raw._SyncObj__transferInProgress)
 
     # ---------------------------------------------------------------- actions
-    def receive(self, node: PeerNode, message: Message) -> None:
+    def receive(self, node: PeerNode, message: WireMessage) -> None:
         self.raw._SyncObj__onMessageReceived(node, message)
 
     def advance_commit(self) -> None:
@@ -199,9 +199,10 @@ class Engine:
         It commits up to the highest entry that a quorum has, provided that the entry is from the current term. Terms
         never decrease in a log, so if that entry is from an older term, all earlier ones are too.
         """
-        raw, journal = self.raw, self._journal
+        raw = self.raw
+        journal = self._journal
         match_indexes = sorted(map(raw._SyncObj__raftMatchIndex.__getitem__, raw._SyncObj__otherNodes))
-        # Together with this node, more than half of all have this entry.
+        # The followers from the median upward form a quorum together with the leader.
         quorum_index = match_indexes[len(match_indexes) // 2] if match_indexes else journal.last_index
         if (
             quorum_index > raw._SyncObj__raftCommitIndex
@@ -285,20 +286,23 @@ class Engine:
         return float(self.raw._SyncObj__lastResponseTime.get(node, LONG_AGO))
 
     def set_members(self, voters: dict[PeerNode, str], learners: dict[PeerNode, str]) -> None:
-        """Sets the other members, each with the incarnation of its data folder. Progress of a follower is forgotten if
-        its folder is another one.
+        """Sets the other members and their incarnations. A member's progress is reset if its incarnation changes.
 
-        Voters are asked for votes and count in commits. Learners only get entries (the engine's read-only nodes).
+        Voters count in elections and commits. Learners, which the library calls read-only nodes, only receive entries.
         """
-        raw, incarnations = self.raw, voters | learners
-        for node in [node for node, disk in self._incarnations.items() if incarnations.get(node) != disk]:
-            for known in (raw._SyncObj__raftNextIndex, raw._SyncObj__raftMatchIndex, raw._SyncObj__lastResponseTime):
-                known.pop(node, None)
+        raw = self.raw
+        incarnations = voters | learners
+        for node, old_incarnation in self._incarnations.items():
+            if incarnations.get(node) != old_incarnation:
+                raw._SyncObj__raftNextIndex.pop(node, None)
+                raw._SyncObj__raftMatchIndex.pop(node, None)
+                raw._SyncObj__lastResponseTime.pop(node, None)
         for node in incarnations:
             raw._SyncObj__raftNextIndex.setdefault(node, raw._SyncObj__getCurrentLogIndex() + 1)
             raw._SyncObj__raftMatchIndex.setdefault(node, 0)
             raw._SyncObj__lastResponseTime.setdefault(node, raw._lastgood_now())
-        raw._SyncObj__otherNodes, raw._SyncObj__readonlyNodes = set(voters), set(learners)
+        raw._SyncObj__otherNodes = set(voters)
+        raw._SyncObj__readonlyNodes = set(learners)
         self._incarnations = incarnations
 
     def record_contact(self, node: PeerNode, now: float) -> None:
@@ -351,161 +355,9 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
         def _checkCommandsToApply(self) -> None:
             append_proposals()
 
-        def _SyncObj__tryLogCompaction(self) -> None: ...  # the core cuts the journal after its own checkpoints
+        def _SyncObj__tryLogCompaction(self) -> None: ...  # the core compacts the journal after its own checkpoints
 
         def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> None:
             raise FailStop("a command in the engine's own queue", length=len(command))
 
     return HardenedSyncObj
-
-
-# ------------------------------------------------------------------
-# Leader's view of another member: its connection, messages that wait for this node's disk, and messages in flight.
-
-DISK_FULL_RETRY_S: Final = 0.05
-DISK_FULL_RETRY_MAX_S: Final = 1.0
-
-
-class PeerNode(Node, int):  # type: ignore[misc]  # the library has no types
-    """Identifies a member in the engine.
-
-    It is also an int, because it is a dictionary key on the hot path and ints are hashed without a Python call. The
-    hash is the same in every process, so the engine's sets have a reproducible order in the simulation.
-    """
-
-    def __new__(cls, id: str) -> PeerNode:
-        return int.__new__(cls, 1 + zlib.crc32(id.encode()))
-
-    __hash__ = int.__hash__
-
-    def __eq__(self, other: object) -> bool:
-        return self is other or (isinstance(other, Node) and bool(self.id == other.id))
-
-
-class Progress:
-    """The connection to another member and, on the leader, the state of log replication to that member.
-
-    Raft's nextIndex and matchIndex are `Engine.next_index` and `Engine.match_index`. This class adds pipelining and
-    flow control. The leader first *probes* with one AppendEntries request at a time until it finds where the logs
-    match. It then *replicates*: it sends requests without waiting for responses until the window is full.
-
-    Each request has a sequence number (`seq`), which its response repeats. Sizes count the bytes of commands, and
-    fields ending in `_at` are monotonic times in seconds.
-
-    Invariants:
-    - Sequence numbers increase within a connection, and responses arrive in the same order. A response therefore
-      settles all earlier requests too.
-    - `last_acked_seq` and `stale_reject_seq` never exceed `last_sent_seq`.
-    - `inflight` is ordered by sequence number, and `inflight_bytes` is the sum of its sizes.
-    - The fields that `reset` sets are valid for one connection and one term.
-    - A message leaves `outbox` in order, and only after the journal record that it depends on is durable. It is never
-      sent on a later connection.
-    """
-
-    __slots__ = (
-        "clock_ahead_ms",
-        "connection_id",
-        "disk_full_refusals",
-        "heartbeat_at",
-        "hello_received",
-        "id",
-        "incarnation",
-        "inflight",
-        "inflight_bytes",
-        "last_acked_seq",
-        "last_sent_index",
-        "last_sent_seq",
-        "news",
-        "node",
-        "outbox",
-        "ping_at",
-        "probing",
-        "progress_at",
-        "reported_members",
-        "retry_append_at",
-        "sent_commit_index",
-        "snapshot_offered_at",
-        "stale_reject_seq",
-    )
-
-    def __init__(self, peer_id: str) -> None:
-        self.id = peer_id
-        self.node = PeerNode(peer_id)
-        self.connection_id: int | None = None  # id of the current connection, or None while disconnected
-        self.incarnation: str | None = None  # identifies the member's data directory
-        self.reported_members: Configuration | None = None  # the configuration in its hello message
-        self.hello_received = False  # since it was last added as a member (see Membership._await_hello)
-        self.outbox: deque[tuple[int, Message]] = deque()  # (journal LSN that must be durable first, message)
-        self.last_sent_seq = 0
-        self.reset()
-
-    def on_connect(self, connection_id: int, incarnation: str | None, reported_members: Configuration | None) -> None:
-        self.connection_id, self.incarnation, self.reported_members = connection_id, incarnation, reported_members
-        self.hello_received = True
-        self.outbox.clear()
-        self.last_sent_seq = 0
-        self.reset()
-
-    def on_disconnect(self) -> None:
-        self.connection_id = None
-        self.outbox.clear()
-
-    def reset(self) -> None:
-        """Resets the replication state for a new connection or a new term."""
-        self.stale_reject_seq = 0  # rejections up to this number predate the current probe and must not move nextIndex
-        self.last_sent_index: int | None = None  # highest log index sent since probing last began
-        self.last_acked_seq = 0
-        self.inflight: deque[tuple[int, int]] = deque()  # (seq, bytes) of each append that awaits a response
-        self.inflight_bytes = 0
-        self.progress_at = LONG_AGO  # the last response, or the last append sent while no bytes were in flight
-        self.probing = True
-        self.sent_commit_index = 0  # leaderCommit of the last append
-        self.heartbeat_at = LONG_AGO
-        self.snapshot_offered_at = LONG_AGO
-        self.ping_at = LONG_AGO
-        self.news: News | None = None  # the member's latest status report
-        self.clock_ahead_ms = 0  # the member's wall clock minus this node's
-        self.disk_full_refusals = 0  # consecutive appends that it refused for lack of disk space
-        self.retry_append_at = LONG_AGO  # end of the backoff after such a refusal
-
-    def next_seq(self) -> int:
-        self.last_sent_seq += 1
-        return self.last_sent_seq
-
-    def record_append(self, size_bytes: int, last_index: int | None, commit_index: int, now: float) -> int:
-        """Records an append as in flight and returns its sequence number. An empty append has no `last_index`."""
-        if not self.inflight_bytes:
-            self.progress_at = now
-        self.last_sent_seq += 1
-        self.inflight.append((self.last_sent_seq, size_bytes))
-        self.inflight_bytes += size_bytes
-        if last_index is not None:
-            self.last_sent_index = last_index
-        self.sent_commit_index = commit_index
-        return self.last_sent_seq
-
-    def record_response(self, seq: int, now: float) -> int:
-        """Removes all appends up to `seq` from the window and returns their total size."""
-        self.progress_at = now
-        self.last_acked_seq = max(self.last_acked_seq, seq)
-        bytes_before = self.inflight_bytes
-        while self.inflight and self.inflight[0][0] <= seq:
-            self.inflight_bytes -= self.inflight.popleft()[1]
-        return bytes_before - self.inflight_bytes
-
-    def record_disk_full(self, now: float) -> None:
-        """Backs off exponentially after the follower has refused entries for lack of disk space."""
-        self.disk_full_refusals = min(self.disk_full_refusals + 1, 16)
-        self.retry_append_at = now + min(DISK_FULL_RETRY_MAX_S, DISK_FULL_RETRY_S * 2.0**self.disk_full_refusals)
-
-    def become_probe(self) -> None:
-        """Returns to probing after a log mismatch. The appends still in flight will be rejected too."""
-        self.stale_reject_seq = self.last_sent_seq
-        self.last_sent_index = None
-        self.inflight.clear()
-        self.inflight_bytes = 0
-        self.probing = True
-
-    def is_full(self, window_bytes: int) -> bool:
-        """True if the next append must wait for a response."""
-        return self.inflight_bytes >= window_bytes or (self.probing and bool(self.inflight))

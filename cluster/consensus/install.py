@@ -17,12 +17,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import astuple
 
-from lastgood_server.cluster.consensus.engine import Progress
 from lastgood_server.cluster.consensus.log_matching import contradicts
-from lastgood_server.cluster.consensus.seams import (
-    Base,
-    Message,
-)
+from lastgood_server.cluster.consensus.messages import InstallSnapshot
+from lastgood_server.cluster.consensus.progress import LONG_AGO, Progress
+from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.consensus.wire import AppendContext
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.journal import TERMS_KEPT
@@ -30,7 +28,7 @@ from lastgood_server.wal.journal import TERMS_KEPT
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.core import ConsensusCore
 
-HAND_OVER_S: Final = 2.0  # a leader without a state tries for so long to hand over the leadership, then steps down
+HAND_OVER_S: Final = 2.0  # how long a leader with an invalid state tries to transfer leadership before it steps down
 
 
 class Installer:
@@ -39,10 +37,10 @@ class Installer:
     def __init__(self, core: ConsensusCore) -> None:
         self._core = core
         self._fetching: Base | None = None
-        self._offer_term = 0  # term of the leader that offered it
-        self._installed_base: Base | None = None  # the base that the machine has, but not yet the log
+        self._offer_term = 0  # the term of the leader that offered `_fetching`
+        self._installed_base: Base | None = None
         self._step_down_at: float | None = None
-        self._hand_over_requested_at = -1e9
+        self._hand_over_requested_at = LONG_AGO
 
     @property
     def fetching(self) -> Base | None:
@@ -54,10 +52,10 @@ class Installer:
         The local state remains valid during the transfer.
         """
         if self._fetching is None:
-            self._fetching = Base(index, 0, 0, 0, b"")
+            self._fetching = _any_base_from(index)
             self._core.io.fetch(self._fetching, source, self._on_fetched)
 
-    # ---------------------------------------------------------------- an invalid state
+    # ---------------------------------------------------------------- replacing an invalid state
     def copy_state_again(self) -> None:
         """Marks the state as invalid, so that a snapshot is fetched and the journal is replayed on it.
 
@@ -81,7 +79,7 @@ class Installer:
                 self._attach_log(None)
         elif self._fetching is None and (not core.applier.job_running or core.applier.job_awaits_repair):
             log = core.journal.log
-            self._fetching = Base(max(1, log.first_index, log.base), 0, 0, 0, b"")
+            self._fetching = _any_base_from(max(1, log.first_index, log.base))
             core.io.fetch(self._fetching, core.engine.leader or "", self._on_fetched)
 
     def _hand_over(self) -> None:
@@ -89,7 +87,8 @@ class Installer:
 
         If no follower catches up in time, the leader steps down and leaves the choice to an election.
         """
-        core, now = self._core, self._core.io.now()
+        core = self._core
+        now = core.io.now()
         if self._step_down_at is None:
             self._step_down_at = now + HAND_OVER_S
         if now >= self._step_down_at and core.membership.followers:
@@ -116,46 +115,67 @@ class Installer:
             raise FailStop("the journal was cut before the checkpoint was durable", first=core.journal.first_index)
         peer.snapshot_offered_at = now
         peer.last_sent_index = base.index
-        message: Message = {"type": "install", "term": core.engine.term, "seq": peer.next_seq()}
-        message["first"] = core.journal.first_index
-        message["terms"] = core.journal.log.terms.newest(TERMS_KEPT)
-        return core.wire.queue(peer, message | {"base": list(astuple(base)), "commit_index": core.visible_commit()})
+        request: InstallSnapshot = {
+            "type": "install",
+            "term": core.engine.term,
+            "seq": peer.next_seq(),
+            "first": core.journal.first_index,
+            "terms": core.journal.log.terms.newest(TERMS_KEPT),
+            "base": list(astuple(base)),
+            "commit_index": core.visible_commit(),
+        }
+        return core.wire.queue(peer, request)
 
     # ---------------------------------------------------------------- the follower's side
-    def on_install(self, peer: Progress, message: Message) -> None:
-        """Handles the offer of a checkpoint. The sender leads in this node's term or a newer one."""
+    def on_install(self, peer: Progress, message: InstallSnapshot) -> None:
+        """Handles a snapshot offer from the leader of the current term or a newer one."""
         core = self._core
         base = Base(*message["base"])
         journal = core.journal
         if contradicts(journal, base.index, base.term):
             return core.rewind_detector.on_contradicted(peer, base.index)
-        # The leader's log may begin after the last entry that is committed here, but it may know the term of that
-        # entry.
-        ours = journal.term_at(journal.commit)
-        theirs = next((term for first, term in reversed(message.get("terms", [])) if first <= journal.commit), ours)
-        if ours is not None and theirs != ours:
+        if self._contradicts_last_commit(message):
             return core.rewind_detector.on_contradicted(peer, journal.commit)
-        if base.index <= max(journal.commit, core.engine.applied) or journal.term_at(base.index) == base.term:
-            # Log matching: a log that has this entry has everything before it.
-            return core.deliver_append(
-                peer, message, AppendContext(message["seq"], verified_index=base.index), (), base.index
-            )
-        known = max(journal.commit, core.engine.applied)
-        if self._installed_base is None and message.get("first", base.index) <= known:
-            # This offer was sent before an earlier install ended, and names a newer checkpoint that is not needed.
-            return core.deliver_append(peer, message, AppendContext(message["seq"], verified_index=known), (), known)
+        committed_index = max(journal.commit, core.engine.applied)
+        if base.index <= committed_index or journal.term_at(base.index) == base.term:
+            # By the Log Matching Property, a log that has this entry also has all earlier ones.
+            return self._acknowledge_offer(peer, message, base.index)
+        leader_first_index = message.get("first", base.index)
+        if self._installed_base is None and leader_first_index <= committed_index:
+            # The offer was sent before an earlier installation ended. The leader's log now suffices to catch up.
+            return self._acknowledge_offer(peer, message, committed_index)
         core.on_heartbeat(peer, message)
         if self._installed_base is not None:
             return self._attach_log(peer)
-        if self._fetching is None:
-            self._fetching, self._offer_term = base, message["term"]
-            core.io.fetch(base, peer.id, self._on_fetched)
-        elif not self._core.state_invalid and base.index < self._fetching.index and message["term"] > self._offer_term:
-            # The node that offered the newer one does not lead any more, and may be lost with its disk: perhaps no
-            # other has it.
-            self._fetching, self._offer_term = base, message["term"]
+        if self._should_fetch(base, message["term"]):
+            self._fetching = base
+            self._offer_term = message["term"]
             core.io.fetch(base, peer.id, self._on_fetched)
         return None
+
+    def _contradicts_last_commit(self, offer: InstallSnapshot) -> bool:
+        """True if the leader has a different term for the last entry that is committed on this node.
+
+        The leader may still know that term even if it has compacted the entry.
+        """
+        journal = self._core.journal
+        own_term = journal.term_at(journal.commit)
+        for first_index, leader_term in reversed(offer.get("terms", [])):
+            if first_index <= journal.commit:
+                return own_term is not None and leader_term != own_term
+        return False
+
+    def _acknowledge_offer(self, leader: Progress, offer: InstallSnapshot, match_index: int) -> None:
+        """Responds that the logs already match up to `match_index`, so that no snapshot is needed."""
+        context = AppendContext(offer["seq"], verified_index=match_index)
+        self._core.deliver_append(leader, offer, context, (), match_index)
+
+    def _should_fetch(self, base: Base, offer_term: int) -> bool:
+        if self._fetching is None:
+            return True
+        # Accept an older snapshot from a newer leader. The previous leader may have failed along with its disk, and
+        # may have been the only node with the newer snapshot.
+        return not self._core.state_invalid and base.index < self._fetching.index and offer_term > self._offer_term
 
     def _on_fetched(self, base: Base) -> None:
         """Handles a completed transfer. The log is attached now if possible, and otherwise on a later offer or tick."""
@@ -166,9 +186,8 @@ class Installer:
         self._installed_base = base
         core.applier.on_state_replaced()
         if base.term > core.journal.term:
-            # The node that sent the state follows a newer leader than this one has heard of. The leader known here has
-            # other entries there, or none:
-            # tests/unit/cluster/consensus/test_core.py::test_a_state_from_a_newer_term_is_not_the_old_leaders
+            # The snapshot's source follows a newer leader than this node does. The snapshot must not be acknowledged
+            # to the old leader, which has a different entry at that index, or none.
             core.engine.learn_term(base.term)
         if self._core.state_invalid:
             self.advance()
@@ -184,7 +203,8 @@ class Installer:
         `leader` is the leader of the current term. It may be None if the log contains the snapshot's last entry.
         """
         core = self._core
-        base, self._installed_base = self._installed_base, None
+        base = self._installed_base
+        self._installed_base = None
         if base is None or (base.index <= core.engine.applied and not self._core.state_invalid):
             return
         core.engine.dump.base = base
@@ -201,9 +221,15 @@ class Installer:
         finally:
             core.wire.append_context = None
             core.engine.dump.base = None
-        # The engine ignores every error while loading, and acknowledges anyway: S3.
+        # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (S3 in docs/raft.md).
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
         if self._core.state_invalid:
-            self._core.state_invalid, self._step_down_at = False, None
+            self._core.state_invalid = False
+            self._step_down_at = None
             core.membership.restore()
+
+
+def _any_base_from(index: int) -> Base:
+    """Returns a base that requests any snapshot that includes entry `index`."""
+    return Base(index, 0, 0, 0, b"")

@@ -20,7 +20,7 @@ from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.journal import RaftJournal
 
 NO_OP: Final = b"\x01"  # the engine's own entry at the start of a term
-SNAPSHOT: Final = b"\x04"  # stands for an entry that only a state covers; never applied, never sent
+SNAPSHOT: Final = b"\x04"  # the placeholder for the last entry of a snapshot; it is never applied or sent
 
 
 class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
@@ -30,13 +30,12 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         self.log = log
         self.message_bytes = message_bytes
         self.commit = 1
-        self.term, self._vote = log.term, log.vote
-        self.durable_index = (
-            log.last_index
-        )  # on this node's own disk, as of the last update_durable_index(); opening a journal syncs its content
-        self._snapshot_base: Base | None = None
+        self.term = log.term
+        self._vote = log.vote
+        self.durable_index = log.last_index  # opening a journal syncs its content
+        self._snapshot_base: Base | None = None  # set only inside an `InstallWindow`
         self._adds_to_ignore = 0
-        self.observer: Any = None  # observes appended and truncated entries: `core.Membership`
+        self.observer: Any = None  # the `Membership`, which is notified of appends, truncations and resets
 
     # ---------------------------------------------------------------- reading
     @property
@@ -63,7 +62,8 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         An open-ended slice is limited to about `message_bytes`, but includes at least two entries if they exist.
         """
         log = self.log
-        first_index, last_index = self.first_index, log.last_index
+        first_index = self.first_index
+        last_index = log.last_index
         if item == -1:
             return log.entry(last_index)
         if isinstance(item, int):
@@ -81,14 +81,13 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         if start == last_index:
             return [log.entry(start)]
         entries = log.entries(start, last_index + 1, self.message_bytes)
-        # The engine looks at the second entry to find out whether it must truncate, so a large first one must not hide
-        # it.
+        # The engine checks for a second entry to decide whether to truncate, so a large first entry must not hide it.
         return entries if len(entries) > 1 else log.entries(start, start + 2)
 
     # ---------------------------------------------------------------- writing
     def add(self, command: bytes, index: int, term: int) -> None:
         if self._adds_to_ignore:
-            self._adds_to_ignore -= 1  # the engine repeats the entries that clear() has written
+            self._adds_to_ignore -= 1
             return
         self.log.append(command, index, term)
         if self.observer is not None:
@@ -106,7 +105,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
             self.observer.on_truncate(index)
 
     def deleteEntriesTo(self, position: int) -> None:
-        # The core cuts the journal after its own checkpoints.
+        # The core compacts the journal after its own checkpoints.
         raise FailStop("the engine compacts by itself", position=position)
 
     def clear(self) -> None:
@@ -114,7 +113,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         if base is None:
             raise FailStop("the engine clears the log outside an install")
         self.log.reset([(SNAPSHOT, base.index, base.term)])
-        self._adds_to_ignore = 2
+        self._adds_to_ignore = 2  # the engine now adds the two entries of its dump, which the placeholder replaces
         self.durable_index = 0
         if self.observer is not None:
             self.observer.on_reset(base.index)
@@ -125,7 +124,8 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         invariant(term >= self.term, "terms never go back", term=term, known=self.term)
-        self.term, self._vote = term, vote
+        self.term = term
+        self._vote = vote
         self.log.set_term(term, vote)
 
     def getCurrentTerm(self) -> int:
@@ -147,8 +147,10 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
     # ---------------------------------------------------------------- durability
     def update_durable_index(self) -> None:
         """Advances `durable_index` after a sync."""
-        log, index = self.log, self.durable_index
-        last_index, durable_lsn = log.last_index, log.durable_lsn
+        log = self.log
+        index = self.durable_index
+        last_index = log.last_index
+        durable_lsn = log.durable_lsn
         index = max(index, log.first_index - 1)
         while index < last_index and log.lsn_of(index + 1) <= durable_lsn:
             index += 1
@@ -159,7 +161,8 @@ class InstallWindow:
     """Context in which the engine may replace the log."""
 
     def __init__(self, adapter: JournalAdapter, base: Base) -> None:
-        self._adapter, self._base = adapter, base
+        self._adapter = adapter
+        self._base = base
 
     def __enter__(self) -> None:
         self._adapter._snapshot_base = self._base

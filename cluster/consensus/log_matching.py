@@ -9,12 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +30,7 @@ class Deliver:
 class Reject:
     """The decision to reject the request, because the logs differ at the entry before it."""
 
-    hint: int
+    hint: int  # the nextIndex with which the leader should retry
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,37 +44,48 @@ Decision: TypeAlias = Deliver | Reject | Contradicted
 
 
 def decide(log: JournalAdapter, prev_index: int, prev_term: int, entries: Sequence[Any]) -> Decision:
-    """Decides about an append of `entries` (command, index, term), which follow the entry (`prev`, `prev_term`)."""
-    first, last = log.first_index, log.last_index
-    top = entries[-1][1] if entries else prev_index
-    if prev_index < first:
-        # Compacted entries were committed, so the leader's log has the same.
-        _, index, term = entries[min(first - prev_index, len(entries)) - 1] if entries else (b"", prev_index, prev_term)
+    """Compares the log with `entries` (command, index, term), which follow the entry at `prev_index`."""
+    first_index = log.first_index
+    last_index = log.last_index
+    last_sent_index = prev_index
+    if entries:
+        _, last_sent_index, _ = entries[-1]
+
+    if prev_index < first_index:
+        # Compacted entries were committed, so they match the leader's unless their terms prove otherwise.
+        compacted_count = first_index - prev_index
+        index = prev_index
+        term = prev_term
+        if entries:
+            _, index, term = entries[min(compacted_count, len(entries)) - 1]
         if contradicts(log, index, term):
             return Contradicted(index)
-        if top <= first:
-            return Deliver(last, (), top)
-        entries = entries[first - prev_index :]
-        prev_index, prev_term = first, log.term_at(first) or 0
-    if prev_index > last:
-        return Reject(last + 1)
+        if last_sent_index <= first_index:
+            return Deliver(last_index, (), last_sent_index)
+        entries = entries[compacted_count:]
+        prev_index = first_index
+        prev_term = log.term_at(first_index) or 0
+
+    if prev_index > last_index:
+        return Reject(last_index + 1)
     if contradicts(log, prev_index, prev_term):
         return Contradicted(prev_index)
     if log.term_at(prev_index) != prev_term:
         return Reject(_start_of_term(log, prev_index))
-    new = 0
-    while new < len(entries) and entries[new][1] <= last and log.term_at(entries[new][1]) == entries[new][2]:
-        new += 1
-    if new == len(entries):
-        return Deliver(last, (), top)  # all known: nothing may be truncated
-    if entries[new][1] <= log.commit:
-        return Contradicted(entries[new][1])
-    return Deliver(entries[new][1] - 1, entries[new:] if new else entries, top)
+
+    for position, (_, index, term) in enumerate(entries):
+        if index <= last_index and log.term_at(index) == term:
+            continue
+        if index <= log.commit:
+            return Contradicted(index)
+        new_entries = entries[position:] if position else entries
+        return Deliver(index - 1, new_entries, last_sent_index)
+    return Deliver(last_index, (), last_sent_index)  # the log has all of them, so nothing may be truncated
 
 
 def contradicts(log: JournalAdapter, index: int, term: int) -> bool:
     """True if a log that has an entry of `term` at `index` must lack an entry that is committed here."""
-    if index < log.first_index:  # terms never decrease in a log, and that of the first entry here is known
+    if index < log.first_index:  # the entry was compacted, but its term cannot exceed that of a later entry
         return term > (log.term_at(log.first_index) or 0)
     return index <= log.commit and log.term_at(index) != term
 

@@ -16,21 +16,10 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.engine import Progress
 from lastgood_server.cluster.consensus.membership import Membership
-from lastgood_server.cluster.consensus.seams import (
-    Declined,
-    Done,
-    EntryCommitted,
-    NotLeader,
-    NotSubmitted,
-    Outcome,
-)
-from lastgood_server.node.log.commands import (
-    Configure,
-    RequestId,
-    encode_command,
-)
+from lastgood_server.cluster.consensus.progress import Progress
+from lastgood_server.cluster.consensus.seams import Declined, Done, EntryCommitted, NotLeader, NotSubmitted, Outcome
+from lastgood_server.node.log.commands import Configure, RequestId, encode_command
 from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberRecord
 
 PREVIOUS_CHANGE_PENDING: Final = NotSubmitted("the change before is not committed yet")
@@ -48,7 +37,7 @@ class Changes:
         self._replicate = propose
         self._proposing = False
 
-    # ---------------------------------------------------------------- asked for
+    # ---------------------------------------------------------------- requests from operators
     def add(self, member: MemberRecord, done: Done, request_id: RequestId | None = None) -> None:
         """Adds `member` as a learner. If it exists with the same addresses, this succeeds immediately with index 0."""
         refusal = self._leader_refusal()
@@ -64,7 +53,7 @@ class Changes:
                 member.http,
             )
             if has_same_addresses:
-                # It is in force, but not permanent: the entry may be lost with its leader.
+                # Until the entry that added the member is committed, it can be lost with its leader.
                 return done(EntryCommitted(0, None) if self._is_settled() else PREVIOUS_CHANGE_PENDING)
             return done(
                 Declined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
@@ -94,12 +83,10 @@ class Changes:
         updated_member = msgspec.structs.replace(
             member, raft=addresses.raft, bulk=addresses.bulk, http=addresses.http, since=configuration.number + 1
         )
-        clash = _address_conflict(updated_member, configuration)
-        return (
-            done(clash)
-            if clash is not None
-            else self._append(configuration.with_member(updated_member), done, request_id)
-        )
+        conflict = _address_conflict(updated_member, configuration)
+        if conflict is not None:
+            return done(conflict)
+        return self._append(configuration.with_member(updated_member), done, request_id)
 
     def remove(self, member_id: str, done: Done, request_id: RequestId | None = None) -> None:
         """Removes a member. For the leader itself, it declines with `leads`: leadership must be transferred first."""
@@ -118,23 +105,14 @@ class Changes:
         if conflict is not None:
             return done(conflict)
         if member.voter:
-            left = configuration.voters - {member_id}
-            if not left:
-                return done(Declined("conflict", f"{member_id} is the last voter"))
-            alive = left & ({peer.id for peer in self._responsive_voters()} | {self._core.settings.node_id})
-            if 2 * len(alive) <= len(left):
-                return done(
-                    Declined(
-                        "conflict",
-                        f"without {member_id} the cluster has the voters {', '.join(sorted(left))}, of which only "
-                        f"{', '.join(sorted(alive)) or 'none'} answer: no majority. Remove one that does not answer",
-                    )
-                )
+            conflict = self._quorum_conflict(member_id)
+            if conflict is not None:
+                return done(conflict)
         if member_id == self._core.settings.node_id:
             return done(Declined("leads", f"{member_id} leads"))
         return self._append(self._with_addresses(configuration).without(member_id), done, request_id)
 
-    # ---------------------------------------------------------------- by itself
+    # ---------------------------------------------------------------- promotion of learners
     def advance(self) -> None:
         """Moves a joining learner to its next state when it is ready. It is called on every tick of the leader."""
         core = self._core
@@ -167,7 +145,7 @@ class Changes:
         has_configuration = self._membership.follows(peer) and match_index >= self._membership.configured_at
         return has_configuration and lag_entries <= core.settings.promote_lag_entries
 
-    # ---------------------------------------------------------------- what must hold first
+    # ---------------------------------------------------------------- preconditions
     @property
     def _configuration(self) -> Configuration:
         configuration = self._membership.configuration
@@ -204,6 +182,21 @@ class Changes:
             return Declined("conflict", "another change is in progress: it is not committed yet")
         return None
 
+    def _quorum_conflict(self, member_id: str) -> Declined | None:
+        """Returns a refusal if removing this voter would leave the cluster without a responsive quorum."""
+        remaining_ids = self._configuration.voters - {member_id}
+        if not remaining_ids:
+            return Declined("conflict", f"{member_id} is the last voter")
+        responsive_ids = {peer.id for peer in self._responsive_voters()} | {self._core.settings.node_id}
+        responsive_ids &= remaining_ids
+        if 2 * len(responsive_ids) > len(remaining_ids):
+            return None
+        return Declined(
+            "conflict",
+            f"without {member_id} the cluster has the voters {', '.join(sorted(remaining_ids))}, of which only "
+            f"{', '.join(sorted(responsive_ids)) or 'none'} answer: no majority. Remove one that does not answer",
+        )
+
     def _responsive_voters(self) -> list[Progress]:
         """Returns the connected voters that have responded within the maximum election timeout."""
         core = self._core
@@ -216,7 +209,7 @@ class Changes:
             and core.engine.last_response_at(peer.node) >= cutoff
         ]
 
-    # ---------------------------------------------------------------- doing it
+    # ---------------------------------------------------------------- proposing a configuration
     def _with_addresses(self, configuration: Configuration) -> Configuration:
         """Fills in the initial members' addresses from the configuration file, for nodes that join later."""
         members = []
@@ -254,13 +247,15 @@ def _member_ids(configuration: Configuration) -> str:
 
 
 def _has_bootstrapped_another_cluster(peer: Progress, configuration: Configuration) -> bool:
-    """True for a learner that has founded a cluster of its own, which happens if it starts without `peers`.
+    """True if a learner has bootstrapped a cluster of its own, which happens if it starts without `peers`.
 
-    Its log would begin like this cluster's, with other commands at the same indexes and terms.
+    Its log would seem to match this cluster's, but have different commands at the same indexes and terms.
     """
-    told = peer.reported_members
-    own = told.find(peer.id) if told is not None else None
-    if told is None or own is None or own.incarnation != peer.incarnation:
+    reported = peer.reported_members
+    if reported is None:
         return False
-    ours = configuration.incarnations.items()
-    return not any(item in ours for item in told.incarnations.items() if item[0] != peer.id)
+    peer_record = reported.find(peer.id)
+    if peer_record is None or peer_record.incarnation != peer.incarnation:
+        return False
+    shared_members = reported.incarnations.items() & configuration.incarnations.items()
+    return all(member_id == peer.id for member_id, _ in shared_members)

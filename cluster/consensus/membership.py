@@ -21,7 +21,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.engine import Progress, RaftRole
+from lastgood_server.cluster.consensus.engine import RaftRole
+from lastgood_server.cluster.consensus.progress import Progress
 from lastgood_server.cluster.consensus.proposals import Proposals
 from lastgood_server.node.log.commands import (
     CONFIGURE_HEAD,
@@ -36,10 +37,8 @@ from lastgood_server.node.log.levels import require_level
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.wal.checks import FailStop, invariant
 
-EFFECTIVE_ON_APPEND: Final = (
-    CONFIGURE_HEAD,
-    RAISE_HEAD,
-)  # first bytes of commands that count as soon as they are appended
+# The first bytes of the commands that take effect as soon as they are appended.
+EFFECTIVE_ON_APPEND: Final = (CONFIGURE_HEAD, RAISE_HEAD)
 
 
 class SecondCluster(Exception):
@@ -52,21 +51,20 @@ class Membership:
     def __init__(self, core: CoreState, proposals: Proposals) -> None:
         self._core = core
         self._proposals = proposals
-        self._configurations: list[
-            tuple[int, Configuration]
-        ] = []  # (index, configuration), from the newest committed one on
-        # Newer configuration reported by another member; decides about connections only.
+        # (log index, configuration) of the last applied configuration and of all later ones.
+        self._configurations: list[tuple[int, Configuration]] = []
+        # A configuration that a peer has reported and that is newer than any in the local log.
         self.reported: Configuration | None = None
         self._own_record: MemberRecord | None = None  # this node's record in the newest known configuration
-        self.rewound: str | None = None  # what `RewindDetector` has found, with the remedy
+        self.rewound: str | None = None  # the message of `RewindDetector` if it has found an outdated disk
+        # Why this node neither votes nor acknowledges although its ID is a member's, and how to fix that.
         self.lost_disk_reason: str | None = None
-        """Why this node neither votes nor acknowledges although its id is a member's, and what to do."""
-        self.opened_at: int | None = None  # index of the first command after the cluster's first
+        self.opened_at: int | None = None  # the index of the command that opened the cluster; 0 if a checkpoint has it
         self._applied_open = False
         self._pending_bootstrap_step = ""  # "init" or "open" while that proposal has no outcome
         self.voters: frozenset[str] = frozenset()
         self._incarnations: dict[str, str] = {}  # incarnation of each member that has one recorded
-        # Member that joins with an unknown data folder, and the index of the entry that added it.
+        # The ID of a learner whose incarnation is still unknown, and the index of the configuration that lists it.
         self._awaited_learner: tuple[str, int] | None = None
         self.followers: list[Progress] = []  # the other members whose incarnation is recorded, by id
         self._bootstrap_at = core.io.now() + core.settings.founding_wait_s
@@ -76,10 +74,12 @@ class Membership:
         """Loads the configurations from the checkpoint and from later journal entries (S18 in docs/raft.md)."""
         core = self._core
         journal = core.journal
-        base, configuration = core.machine.checkpoint_base(), core.machine.members()
+        base = core.machine.checkpoint_base()
+        configuration = core.machine.members()
         if configuration is not None:
             self._configurations = [(core.machine.applied_index, configuration)]
-            self.opened_at, self._applied_open = 0, True
+            self.opened_at = 0
+            self._applied_open = True
         elif base is not None:
             raise FailStop("a checkpoint that does not know the members")
         next_index = max(journal.first_index, base.index + 1 if base is not None else 0)
@@ -89,16 +89,22 @@ class Membership:
                 next_index = entry_index + 1
         self._activate_configuration()
 
-    # ---------------------------------------------------------------- what is in force
+    # ---------------------------------------------------------------- the current configuration
     @property
     def configuration(self) -> Configuration | None:
-        """Newest configuration in the log; None before the cluster's first command."""
-        return self._configurations[-1][1] if self._configurations else None
+        """The newest configuration in the log, or None before the cluster's first command."""
+        if not self._configurations:
+            return None
+        _, configuration = self._configurations[-1]
+        return configuration
 
     @property
     def configured_at(self) -> int:
-        """Index of the entry with the newest configuration."""
-        return self._configurations[-1][0] if self._configurations else 0
+        """The log index of the newest configuration, or 0 if there is none."""
+        if not self._configurations:
+            return 0
+        index, _ = self._configurations[-1]
+        return index
 
     @property
     def recorded(self) -> dict[str, str] | None:
@@ -150,7 +156,8 @@ class Membership:
         That requires a log without a configuration. Peers may have reported only an initial configuration that includes
         this node: that cluster cannot be open yet, because this node lacks its first command.
         """
-        settings, reported = self._core.settings, self.reported
+        settings = self._core.settings
+        reported = self.reported
         if self._configurations or settings.join or self._core.state_invalid:
             return False
         return reported is None or (reported.number == 0 and reported.records(settings.node_id, settings.incarnation))
@@ -167,7 +174,8 @@ class Membership:
         The ID is not enough. A replaced member that has received only the start of the log finds its ID there, but with
         its previous incarnation.
         """
-        settings, configuration = self._core.settings, self.configuration
+        settings = self._core.settings
+        configuration = self.configuration
         if self.lost_disk_reason is not None or self.non_member_reason is not None:
             return False
         if configuration is None:
@@ -183,9 +191,10 @@ class Membership:
             self.is_majority(granted_by) if self._configurations else granted_by.issuperset(self._core.settings.peers)
         )
 
-    # ---------------------------------------------------------------- the log's side
+    # ---------------------------------------------------------------- changes to the log
     def on_append(self, index: int, command: bytes) -> None:
-        if (self.opened_at is None or command[:4] in EFFECTIVE_ON_APPEND) and self._inspect_entry(index, command):
+        may_affect_membership = self.opened_at is None or command[:4] in EFFECTIVE_ON_APPEND
+        if may_affect_membership and self._inspect_entry(index, command):
             self._activate_configuration()
 
     def _inspect_entry(self, index: int, command: bytes) -> bool:
@@ -193,7 +202,7 @@ class Membership:
 
         Raises NewerLevel if the entry raises the feature level above what this build supports.
         """
-        if len(command) == 1:
+        if len(command) == 1:  # the engine's no-op or a snapshot placeholder
             return False
         required_build = level_of(command)
         if required_build is not None:
@@ -202,8 +211,9 @@ class Membership:
             incarnations = _initial_incarnations(command)
             if incarnations is not None:
                 self._configurations.append((index, Configuration.initial(incarnations)))
-            elif self._core.state_invalid and (later := configuration_of(command)) is not None:
-                self._configurations.append((index, later.configuration))  # the journal no longer has the first one
+            elif self._core.state_invalid and (operation := configuration_of(command)) is not None:
+                # The state is lost, and the initial configuration has been compacted.
+                self._configurations.append((index, operation.configuration))
             return bool(self._configurations)
         if self.opened_at is None:
             self.opened_at = index
@@ -216,8 +226,12 @@ class Membership:
     def on_truncate(self, index: int) -> None:
         if self.opened_at is not None and self.opened_at >= index:
             self.opened_at = None
-        if self._configurations and self._configurations[-1][0] >= index:
-            self._configurations = [kept for kept in self._configurations if kept[0] < index]
+        if self._configurations and self.configured_at >= index:
+            self._configurations = [
+                (entry_index, configuration)
+                for entry_index, configuration in self._configurations
+                if entry_index < index
+            ]
             self._activate_configuration()
 
     def on_reset(self, index: int) -> None:
@@ -225,20 +239,27 @@ class Membership:
         configuration = self._core.machine.members()
         invariant(configuration is not None, "an installed state knows the members", index=index)
         self._configurations = [(index, configuration)]  # type: ignore[list-item]  # checked above
-        self.opened_at, self._applied_open = 0, True
+        self.opened_at = 0
+        self._applied_open = True
         self._activate_configuration()
 
     def on_applied(self, index: int) -> None:
         if not self._applied_open and self.opened_at is not None and index >= self.opened_at:
             self._applied_open = True
-        if len(self._configurations) > 1 and self._configurations[1][0] <= index:
-            while len(self._configurations) > 1 and self._configurations[1][0] <= index:
-                del self._configurations[0]
-            self._notify_host()  # members that were removed are no contacts any more
+        dropped_any = False
+        while len(self._configurations) > 1:
+            superseded_at, _ = self._configurations[1]
+            if superseded_at > index:
+                break
+            del self._configurations[0]
+            dropped_any = True
+        if dropped_any:
+            self._notify_host()  # removed members are no longer contacts
 
     def _activate_configuration(self) -> None:
         """Puts the newest configuration into effect for elections, commits and reads."""
-        core, configuration = self._core, self.configuration
+        core = self._core
+        configuration = self.configuration
         own_id = core.settings.node_id
         if configuration is None:
             self.voters = frozenset({own_id, *core.settings.peers})
@@ -255,7 +276,7 @@ class Membership:
         self._refresh_own_status()
         self.followers = [core.peer(member_id) for member_id in peer_ids]
         self._require_fresh_hello(configuration)
-        if hasattr(core, "engine"):
+        if hasattr(core, "engine"):  # it does not exist yet while this object is constructed
             node_incarnations = {
                 core.peer(member_id).node: self._incarnations.get(member_id, "") for member_id in peer_ids
             }
@@ -270,17 +291,18 @@ class Membership:
 
         An older connection may belong to the dead process that the learner replaces, if a partition hid its exit.
         """
-        joining = None if configuration is None else configuration.joining
-        awaited = None if joining is None or joining.incarnation else (joining.id, self.configured_at)
-        if awaited is not None and awaited != self._awaited_learner:
-            self._core.peer(awaited[0]).hello_received = False
-        self._awaited_learner = awaited
+        learner = None if configuration is None else configuration.joining
+        if learner is None or learner.incarnation:
+            self._awaited_learner = None
+        elif self._awaited_learner != (learner.id, self.configured_at):
+            self._core.peer(learner.id).hello_received = False
+            self._awaited_learner = (learner.id, self.configured_at)
 
     def _notify_host(self) -> None:
         if self._core.on_members is not None:
             self._core.on_members()
 
-    # ---------------------------------------------------------------- the others' side
+    # ---------------------------------------------------------------- connections and reports from peers
     def contacts(self) -> dict[str, MemberRecord | None]:
         """Returns the members to which this node keeps connections.
 
@@ -323,40 +345,41 @@ class Membership:
         )
 
     def on_peer_configuration(self, peer_configuration: Configuration | None) -> None:
-        """Takes note of another member's configuration, from its hello or its refusal. Raises SecondCluster."""
-        known = self.reported or self.configuration
+        """Handles the configuration in a peer's hello or refusal. Raises SecondCluster."""
         if peer_configuration is None:
             return
-        kinder = (
-            known is self.reported
-            and self._own_record is None
-            and peer_configuration.find(self._core.settings.node_id) is not None
-        )
-        if (
-            known is None
-            or peer_configuration.number > known.number
-            or (kinder and peer_configuration.number == known.number)
-        ):
+        if self._supersedes_known_configuration(peer_configuration):
             self.reported = peer_configuration
             self.step_down_if_ineligible()
             self._notify_host()
             self._require_one_cluster(peer_configuration)
 
+    def _supersedes_known_configuration(self, peer_configuration: Configuration) -> bool:
+        newest = self.reported or self.configuration
+        if newest is None or peer_configuration.number > newest.number:
+            return True
+        # Of two reports with the same number, prefer the one that includes this node.
+        was_reported_absent = newest is self.reported and self._own_record is None
+        includes_this_node = peer_configuration.find(self._core.settings.node_id) is not None
+        return peer_configuration.number == newest.number and was_reported_absent and includes_this_node
+
     def _require_one_cluster(self, peer_configuration: Configuration) -> None:
-        """Halts a node that has founded a cluster with the id of one that knows it by another data folder. To step
-        down is not enough: at its next start it would lead again."""
-        own_id, incarnation, own = self._core.settings.node_id, self._core.settings.incarnation, self.configuration
-        known = peer_configuration.find(own_id)
-        if (
-            own is None
-            or known is None
-            or known.incarnation in ("", incarnation)
-            or not own.records(own_id, incarnation)
-        ):
+        """Halts this node if it has bootstrapped a cluster while an existing one lists its earlier incarnation.
+
+        Stepping down would not be enough, because the node would become the leader again after a restart.
+        """
+        settings = self._core.settings
+        own_id = settings.node_id
+        configuration = self.configuration
+        reported_record = peer_configuration.find(own_id)
+        if reported_record is None or reported_record.incarnation in ("", settings.incarnation):
             return
-        if not any(peer_configuration.records(member.id, member.incarnation) for member in own.members):
+        if configuration is None or not configuration.records(own_id, settings.incarnation):
+            return
+        if not any(peer_configuration.records(member.id, member.incarnation) for member in configuration.members):
+            member_ids = ", ".join(peer_configuration.incarnations)
             raise SecondCluster(
-                f"cluster {self._core.settings.cluster_id} has the members {', '.join(peer_configuration.incarnations)}, and knows "
+                f"cluster {settings.cluster_id} has the members {member_ids}, and knows "
                 f"{own_id} by another data directory; this directory holds a second cluster of that name. Move the "
                 f"directory away, set `join = true`, and replace the member: `lastgood members remove {own_id}`, then "
                 f"`lastgood members add {own_id} …`. If this is the cluster to keep, stop the other nodes instead"
@@ -389,14 +412,15 @@ class Membership:
         self.lost_disk_reason = self._explain_lost_disk()
 
     def _explain_lost_disk(self) -> str | None:
-        settings, record = self._core.settings, self._own_record
+        settings = self._core.settings
+        record = self._own_record
         if self.rewound is not None:
             return self.rewound
         if record is None or record.incarnation in ("", settings.incarnation):
             return None
         return (
-            f"The cluster knows {settings.node_id} by another data directory (incarnation {record.incarnation}, this one "
-            f"is {settings.incarnation}): votes and acknowledgements of the old one are gone, so this node neither "
+            f"The cluster knows {settings.node_id} by another data directory (incarnation {record.incarnation}, this "
+            f"one is {settings.incarnation}): votes and acknowledgements of the old one are gone, so this node neither "
             "votes nor acknowledges. Stop it and put the old data directory back; or, if that is lost, `lastgood "
             f"members remove {settings.node_id}` and then `lastgood members add {settings.node_id} …`: it joins as a "
             "new incarnation."
@@ -409,8 +433,9 @@ class Membership:
         It is None for a member, and for a node that knows no configuration and is not waiting to join.
         """
         settings = self._core.settings
-        unknown = self.reported is None and self.configuration is None
-        if self._own_record is not None or (unknown and (not settings.join or self._core.state_invalid)):
+        knows_no_configuration = self.reported is None and self.configuration is None
+        waits_to_join = settings.join and not self._core.state_invalid
+        if self._own_record is not None or (knows_no_configuration and not waits_to_join):
             return None
         name = settings.node_id
         if self.configuration is not None:

@@ -11,13 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.seams import (
-    Done,
-    EntryCommitted,
-    NotLeader,
-    NotSubmitted,
-    Unknown,
-)
+from lastgood_server.cluster.consensus.seams import Done, EntryCommitted, NotLeader, NotSubmitted, Unknown
 
 
 class CommandTooLarge(ValueError):
@@ -65,7 +59,8 @@ class Proposals:
         """Appends all queued commands to the log, and sends them to the followers."""
         if not self.queue:
             return None
-        engine, journal = self._core.engine, self._core.journal
+        engine = self._core.engine
+        journal = self._core.journal
         if not engine.is_leader:
             return self.on_role_lost()
         term = engine.term
@@ -91,8 +86,10 @@ class Proposals:
 
     def on_role_lost(self) -> None:
         """Fails all proposals after a loss of leadership. Pending ones may still be committed; queued ones cannot."""
-        pending, self._pending = self._pending, {}
-        queue, self.queue = self.queue, deque()
+        pending = self._pending
+        self._pending = {}
+        queue = self.queue
+        self.queue = deque()
         self.bytes = 0
         leader = self._core.engine.leader
         for _, _, done in pending.values():

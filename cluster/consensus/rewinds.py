@@ -15,13 +15,11 @@ from __future__ import annotations
 from typing import Final
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.engine import Progress
 from lastgood_server.cluster.consensus.membership import Membership
-from lastgood_server.cluster.consensus.seams import (
-    Message,
-)
+from lastgood_server.cluster.consensus.messages import RaftMessage, Witness
+from lastgood_server.cluster.consensus.progress import Progress
 
-TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
+TERMS_MAX: Final = 64  # a node remembers its own promises for this many recent terms
 
 
 class RewindDetector:
@@ -33,15 +31,20 @@ class RewindDetector:
         self._peer_promises: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
         log = core.journal
         self._start_term = log.term
-        # Term -> highest index promised in this run; begins with the journal's end at start.
+        # Term -> the highest index promised in it. The end of the journal stands for all promises before startup.
         self._own_promises = {log.term: log.last_index}
 
-    # ---------------------------------------------------------------- of others
+    # ---------------------------------------------------------------- promises of peers
     def record_peer_promise(self, peer: Progress, term: int, index: int) -> None:
         """Remembers a promise. The peer sent it only after its journal was durable up to `index`."""
-        seen, known = (peer.incarnation or "", term, index), self._peer_promises.get(peer.id)
-        if known is None or known[0] != seen[0] or known < seen:
-            self._peer_promises[peer.id] = seen
+        incarnation = peer.incarnation or ""
+        promise = (incarnation, term, index)
+        previous_promise = self._peer_promises.get(peer.id)
+        if previous_promise is not None:
+            previous_incarnation, _, _ = previous_promise
+            if previous_incarnation == incarnation and previous_promise >= promise:
+                return
+        self._peer_promises[peer.id] = promise
 
     def send_witness(self, peer: Progress) -> None:
         """Sends a newly connected peer the highest promise that its incarnation has made to this node."""
@@ -49,7 +52,7 @@ class RewindDetector:
         if term and incarnation == peer.incarnation:
             self._core.send_immediately(peer, {"type": "witness", "term": term, "index": index})
 
-    # ---------------------------------------------------------------- of ourselves
+    # ---------------------------------------------------------------- promises of this node
     def record_own_promise(self, term: int, index: int) -> None:
         """Remembers a promise of this node, which is sent once the journal is durable up to `index`."""
         previous_index = self._own_promises.get(term)
@@ -59,17 +62,18 @@ class RewindDetector:
                 del self._own_promises[min(self._own_promises)]
                 self._start_term = min(self._own_promises)
 
-    def on_witness(self, peer: Progress, message: Message) -> None:
-        """Compares what another member remembers of this node with what it has promised in this run, and with its
-        journal at start. If something is missing, the disk was set back."""
+    def on_witness(self, peer: Progress, message: Witness) -> None:
+        """Stops voting and acknowledging if a peer remembers a promise of which this node has no record."""
         core = self._core
-        term, index = message["term"], message["index"]
+        term = message["term"]
+        index = message["index"]
         if self._membership.rewound is not None or term < self._start_term:
             return
         promised_index = self._own_promises.get(term)
         if promised_index is not None and index <= promised_index:
             return
-        name, log = core.settings.node_id, core.journal
+        name = core.settings.node_id
+        log = core.journal
         self._membership.rewound = (
             f"The journal of {name} is an older one, or its end is missing: {peer.id} heard it promise term {term} up "
             f"to entry {index}, but it began with term {self._start_term} and has entries up to {log.last_index}. "
@@ -82,7 +86,8 @@ class RewindDetector:
 
     def on_contradicted(self, leader: Progress, index: int) -> None:
         """Stops following a leader whose log lacks the entry that this node has committed at `index`."""
-        name, core = self._core.settings.node_id, self._core
+        name = self._core.settings.node_id
+        core = self._core
         if self._membership.opened_at is None and not core.state_invalid:
             self._membership.rewound = (
                 f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
@@ -100,11 +105,12 @@ class RewindDetector:
         return self._membership.step_down_if_ineligible()
 
 
-def promised_index_of(message: Message) -> int | None:
-    """Index up to which this message promises the sender's journal to be durable. None if it promises nothing."""
-    kind = message["type"]
-    if kind == "next_node_idx":
-        return int(message["next_node_idx"]) - 1 if message["success"] else None
-    if kind == "append_entries":
-        return int(message["commit_index"])  # committed entries are on the leader's own disk
-    return 0 if kind in ("request_vote", "response_vote") else None
+def promised_index_of(message: RaftMessage) -> int | None:
+    """Returns the index up to which a message promises that its sender's log is durable, or None for no promise."""
+    if message["type"] == "next_node_idx":
+        return message["next_node_idx"] - 1 if message["success"] else None
+    if message["type"] == "append_entries":
+        return message["commit_index"]  # committed entries are on the leader's own disk
+    if message["type"] in ("request_vote", "response_vote"):
+        return 0  # a vote promises only its term
+    return None

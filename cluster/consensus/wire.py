@@ -14,14 +14,12 @@ from pysyncobj.transport import Transport
 
 from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
-from lastgood_server.cluster.consensus.engine import PeerNode, Progress
+from lastgood_server.cluster.consensus.messages import AppendResponse, EngineMessage, LeaderRequest, OrderedMessage
+from lastgood_server.cluster.consensus.progress import PeerNode, Progress
 from lastgood_server.cluster.consensus.rewinds import RewindDetector, promised_index_of
-from lastgood_server.cluster.consensus.seams import (
-    Message,
-)
 from lastgood_server.wal.checks import FailStop, InvariantViolation
 
-OUTBOX_MESSAGES_MAX: Final = 4_096  # messages on one connection that wait for this node's disk
+OUTBOX_MESSAGES_MAX: Final = 4_096  # the connection is closed if more messages wait for a sync
 
 
 @dataclass(slots=True)
@@ -29,26 +27,26 @@ class AppendContext:
     """Describes the request that the engine is handling, so that its response can be completed and corrected."""
 
     seq: int
-    verified_index: int | None = None  # highest index that was compared
-    hint: int | None = None
+    verified_index: int | None = None  # the highest index known to match the leader's log
+    hint: int | None = None  # after a mismatch, the nextIndex with which the leader should retry
     acknowledges_nothing: bool = False  # true if the message compared no entries
 
 
 class Wire(Transport):  # type: ignore[misc]  # the library has no types
     """Implements PySyncObj's Transport on top of the peers' outboxes."""
 
-    ready = True  # the library has a property, which it reads twice in every tick
+    ready = True  # replaces a property of the library, which is read twice per tick
 
     def __init__(self, core: CoreState, prevote: PreVote, rewind_detector: RewindDetector) -> None:
         super().__init__(None, None, None)
         self._core = core
         self._prevote = prevote
         self._rewind_detector = rewind_detector
-        self.append_to: Callable[[Progress, Message], None]  # sends an append of the engine; set by the core
-        self.append_context: AppendContext | None = None
+        self.append_to: Callable[[Progress, EngineMessage], None]  # `ReplicationFlow.append_to`; set by the core
+        self.append_context: AppendContext | None = None  # set while the engine handles a leader's request
 
-    def send(self, node: PeerNode, message: Message) -> bool:
-        """Sends a message of the engine, which is the only caller. Returns False if there is no connection."""
+    def send(self, node: PeerNode, message: EngineMessage) -> bool:
+        """Sends a message for the engine, which is the only caller. Returns False if the peer is disconnected."""
         core = self._core
         peer = core.peers[node.id]
         if peer.connection_id is None:
@@ -68,8 +66,10 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             raise FailStop("the engine sends what the adapter does not know", type=kind)
         return True
 
-    def _send_response(self, peer: Progress, context: AppendContext, message: Message) -> None:
-        next_index, success, reset = message["next_node_idx"], message["success"], message["reset"]
+    def _send_response(self, peer: Progress, context: AppendContext, message: EngineMessage) -> None:
+        next_index = message["next_node_idx"]
+        success = message["success"]
+        reset = message["reset"]
         if success and context.verified_index is not None:
             next_index = context.verified_index + 1  # acknowledge only entries that were compared
         if reset and context.hint is not None:
@@ -82,7 +82,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
     def acknowledge(self, peer: Progress, seq: int, next_index: int, *, success: bool, reset: bool = False) -> None:
         """Responds to the leader's request `seq`. A successful response waits until the journal is synced."""
         core = self._core
-        response: Message = {
+        response: AppendResponse = {
             "type": "next_node_idx",
             "term": core.journal.term,
             "echo": seq,
@@ -92,10 +92,11 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             "inc": core.settings.incarnation,
         }
         if core.news is not None:
-            response["news"], core.news = core.news, None
+            response["news"] = core.news
+            core.news = None
         self._queue(peer, core.journal.log.lsn if success else 0, response)
 
-    def _queue(self, peer: Progress, required_lsn: int, message: Message) -> None:
+    def _queue(self, peer: Progress, required_lsn: int, message: OrderedMessage) -> None:
         core = self._core
         promised_index = promised_index_of(message)
         if promised_index is not None:
@@ -105,9 +106,8 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         if len(peer.outbox) > OUTBOX_MESSAGES_MAX and peer.connection_id is not None:
             core.io.hang_up(peer.id, peer.connection_id, "our disk has been at work for too long")
 
-    def queue(self, peer: Progress, message: Message) -> None:
-        """Sends an append, heartbeat or install. It does not depend on this node's disk, but goes after messages that
-        wait already."""
+    def queue(self, peer: Progress, message: LeaderRequest) -> None:
+        """Sends a leader's request after the messages that are already in the outbox."""
         self.require_leader()
         if peer.connection_id is not None:
             self._queue(peer, self.sole_voter_lsn(), message)
@@ -131,7 +131,12 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         return core.journal.log.lsn if may_be_unsynced else 0
 
     def flush(self, peer: Progress) -> None:
-        """Sends the messages whose entries are durable. Called when a message was queued or more became durable."""
-        durable, out, io = self._core.journal.log.durable_lsn, peer.outbox, self._core.io
-        while out and out[0][0] <= durable and peer.connection_id is not None:
-            io.send(peer.id, peer.connection_id, out.popleft()[1])
+        """Sends the messages at the front of the outbox whose journal records are durable."""
+        durable_lsn = self._core.journal.log.durable_lsn
+        outbox = peer.outbox
+        while outbox and peer.connection_id is not None:
+            required_lsn, message = outbox[0]
+            if required_lsn > durable_lsn:
+                break
+            outbox.popleft()
+            self._core.io.send(peer.id, peer.connection_id, message)

@@ -19,7 +19,6 @@ from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replication import ReplicationFlow
 from lastgood_server.cluster.consensus.rewinds import RewindDetector
-from lastgood_server.cluster.consensus.seams import Message
 from lastgood_server.cluster.consensus.wire import AppendContext, Wire
 from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
@@ -40,7 +39,7 @@ def self_durable(patches: Patches) -> None:
     """The leader counts itself only when its own disk has the entry."""
     on_success = ReplicationFlow._on_success
 
-    def counted(self: ReplicationFlow, peer: Any, cid: int, message: Message) -> None:
+    def counted(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
         with Patches() as briefly:
             briefly.set(self._core.journal, "durable_index", EVERYTHING)
             on_success(self, peer, cid, message)
@@ -70,7 +69,7 @@ def lazy_truncate(patches: Patches) -> None:
     """Truncated is only where terms really conflict. The engine cuts whatever follows prevLogIdx (S2)."""
     deliver = ConsensusCore.deliver_append
 
-    def as_sent(self: ConsensusCore, peer: Any, message: Message, about: AppendContext, *rest: Any) -> None:
+    def as_sent(self: ConsensusCore, peer: Any, message: Any, about: AppendContext, *rest: Any) -> None:
         if message["type"] == "append_entries" and not about.acknowledges_nothing:
             self._pass_to_engine(peer, message, about)
         else:
@@ -83,7 +82,7 @@ def install_gate(patches: Patches) -> None:
     """A snapshot reaches the engine only when all of it is durable. The engine believes its first chunk (S1)."""
     on_install = Installer.on_install
 
-    def ungated(self: Installer, peer: Any, message: Message) -> None:
+    def ungated(self: Installer, peer: Any, message: Any) -> None:
         chunk = {"type": "append_entries", "serialized": None}
         self._core.engine.receive(peer.node, chunk | {key: message[key] for key in ("term", "commit_index")})
         on_install(self, peer, message)
@@ -96,10 +95,10 @@ def terms(patches: Patches) -> None:
     """An acknowledgement of another term is dropped."""
     on_ack, on_success, on_new_term = ReplicationFlow.on_ack, ReplicationFlow._on_success, ReplicationFlow._on_new_term
 
-    def of_any_term(self: ReplicationFlow, peer: Any, cid: int, message: Message) -> None:
+    def of_any_term(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
         on_ack(self, peer, cid, message | {"term": self._core.journal.term})
 
-    def within_the_log(self: ReplicationFlow, peer: Any, cid: int, message: Message) -> None:
+    def within_the_log(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
         core = self._core
         if message["next_node_idx"] - 1 <= core.journal.last_index or not core.engine.is_leader:
             on_success(self, peer, cid, message)
@@ -118,7 +117,7 @@ def epochs(patches: Patches) -> None:
     """A message of an older connection is dropped."""
     on_message, on_ack = ConsensusCore.on_message, ReplicationFlow.on_ack
 
-    def of_any_connection(self: ConsensusCore, peer_id: str, cid: int, message: Message) -> None:
+    def of_any_connection(self: ConsensusCore, peer_id: str, cid: int, message: Any) -> None:
         on_message(self, peer_id, self.peer(peer_id).connection_id, message)  # type: ignore[arg-type]  # None: there is none now
 
     patches.set(ConsensusCore, "on_message", of_any_connection)

@@ -10,10 +10,12 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import planted
 from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, KEEPS_LOG, PATIENT
 from lastgood_server.cluster.consensus.elections import PreVote
-from lastgood_server.cluster.consensus.engine import Engine, Progress
+from lastgood_server.cluster.consensus.engine import Engine
 from lastgood_server.cluster.consensus.frames import Hello
 from lastgood_server.cluster.consensus.membership import Membership
-from lastgood_server.cluster.consensus.network import SILENCE_TIMEOUT_S, PeerSession, RaftNetwork
+from lastgood_server.cluster.consensus.network import RaftNetwork
+from lastgood_server.cluster.consensus.peer_session import SILENCE_TIMEOUT_S, PeerSession
+from lastgood_server.cluster.consensus.progress import Progress
 from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.consensus import replica as replicas
+from lastgood_server.cluster.consensus import ticks
 from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.threads import Threads
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
@@ -29,7 +29,7 @@ class LateThreads(Threads):
 
 
 async def test_follower_acknowledges_before_it_applies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replicas, "TICK_S", 3600.0)  # no timer: ticks come from what happened
+    monkeypatch.setattr(ticks, "TICK_S", 3600.0)  # no timer: ticks come from what happened
     threads, events, ticked = LateThreads(), [], asyncio.Event()
     journal = RaftJournal.open(SimDisk(seed=1), "/journal", JournalConfig(bytes_max=65_536))
     replica = Replica(

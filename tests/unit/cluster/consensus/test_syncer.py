@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.cluster.consensus import replica
-from lastgood_server.cluster.consensus.replica import JournalSyncer
+from lastgood_server.cluster.consensus import syncer
+from lastgood_server.cluster.consensus.syncer import JournalSyncer
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
@@ -52,7 +52,7 @@ async def test_synced_entries_survive_reopening(
     if by_kernel:
         request.getfixturevalue("kernel")
     else:
-        monkeypatch.setattr(replica, "kernel_sync", lambda: None)
+        monkeypatch.setattr(syncer, "kernel_sync", lambda: None)
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), CONFIG)
     running, durable = started(journal)
     for index in range(1, 400):  # over several segments, which the thread makes

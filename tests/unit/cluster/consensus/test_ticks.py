@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lastgood_server.cluster.consensus.replica import LoopTicks
+from lastgood_server.cluster.consensus.ticks import LoopTicks
 
 
 async def test_long_work_gets_one_slice_per_loop_iteration():
