@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Final
 
 from lastgood_server.cluster.answer import ProblemError
@@ -123,3 +124,18 @@ class Places:
 
     def __exit__(self, *raised: object) -> None:
         self.taken -= 1
+
+
+class ListingQueue:
+    """Bounds the listings of a node. Each running listing holds a page in memory and takes time from every tick."""
+
+    def __init__(self, accepted_max: int = 128, running_max: int = 16) -> None:
+        self._accepted = Places(accepted_max, "listings are in progress, which is this node's limit")
+        self._running = asyncio.Semaphore(running_max)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Waits until a listing may run. Raises ProblemError if the queue is full."""
+        with self._accepted:
+            async with self._running:
+                yield

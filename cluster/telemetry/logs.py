@@ -7,6 +7,8 @@ at start.
 from __future__ import annotations
 
 import logging
+import os
+import stat
 import sys
 import time
 import traceback
@@ -16,6 +18,8 @@ from functools import partialmethod
 from typing import Any, Final, TextIO
 
 import msgspec
+
+from lastgood_server.cluster.telemetry.log_buffer import LogBuffer
 
 LEVELS: Final[dict[str, int]] = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 SECRET_WORDS: Final = ("token", "secret", "password", "authorization", "cookie", "private_key", "credential")
@@ -29,6 +33,8 @@ class _LogSink:
 
     def __init__(self) -> None:
         self.stream: TextIO | None = None
+        self.buffer: LogBuffer | None = None
+        self.failed_lines = 0
         self.threshold = LEVELS["info"]
         self.facts: dict[str, object] = {}
         self.wall_s: Callable[[], float] = time.time
@@ -43,15 +49,19 @@ def configure(
     level: str = "info",
     wall_s: Callable[[], float] = time.time,
     bridge_stdlib: bool = True,
+    buffered: bool = False,
     **facts: object,
 ) -> None:
     """Sets the stream (default stderr), the lowest level, and facts that every line has (`node="n1"`).
 
-    `bridge_stdlib` also logs what libraries write to `logging`. Raises ValueError for an unknown level.
+    `bridge_stdlib` also logs what libraries write to `logging`. With `buffered`, a stalled reader causes lines to be
+    dropped instead of blocking the caller; call `drain` before exiting. Raises ValueError for an unknown level.
     """
     if level not in LEVELS:
         raise ValueError(f"log level {level!r} must be one of {', '.join(LEVELS)}")
     _sink.stream = stream
+    _sink.buffer = _buffer_for(stream or sys.stderr) if buffered else None
+    _sink.failed_lines = 0
     _sink.threshold = LEVELS[level]
     _sink.facts = dict(facts)
     _sink.wall_s = wall_s
@@ -59,6 +69,40 @@ def configure(
         root = logging.getLogger()
         root.handlers[:] = [_Bridge()]
         root.setLevel(max(LEVELS[level], logging.WARNING))
+
+
+def _buffer_for(stream: TextIO) -> LogBuffer | None:
+    """Regular files have no reader to wait for. They are written directly, so that a crash loses no lines."""
+    try:
+        descriptor = stream.fileno()
+        mode = os.fstat(descriptor).st_mode
+    except (OSError, ValueError):
+        return None
+    return None if stat.S_ISREG(mode) else LogBuffer(descriptor)
+
+
+def write_line(text: str) -> None:
+    """Writes a line to the log's destination. A line that cannot be written is dropped and counted."""
+    if _sink.buffer is not None:
+        _sink.buffer.append(f"{text}\n".encode(errors="backslashreplace"))
+        return
+    stream = _sink.stream or sys.stderr
+    try:
+        stream.write(f"{text}\n")
+        stream.flush()
+    except (OSError, ValueError):  # a full disk under the log must not stop the node
+        _sink.failed_lines += 1
+
+
+def drain(timeout_s: float = 1.0) -> None:
+    """Gives buffered lines a limited time to be written before the process exits."""
+    if _sink.buffer is not None:
+        _sink.buffer.drain(timeout_s)
+
+
+def dropped_lines() -> int:
+    """Returns the number of lines that were lost because the destination was too slow or failed."""
+    return _sink.failed_lines + (_sink.buffer.dropped_lines if _sink.buffer else 0)
 
 
 class EventLog:
@@ -81,14 +125,7 @@ class EventLog:
         }
         for key, value in facts.items():
             line[key] = clean(key, value)
-        stream = _sink.stream if _sink.stream is not None else sys.stderr
-        try:
-            stream.write(msgspec.json.encode(line).decode() + "\n")
-            stream.flush()
-        except (OSError, ValueError):
-            # A full disk or a closed pipe under the log must not stop the node:
-            # tests/unit/cluster/telemetry/test_logs.py
-            return
+        write_line(msgspec.json.encode(line).decode())
 
     debug = partialmethod(write, "debug")
     info = partialmethod(write, "info")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import mmap
 import os
 import socket
@@ -79,6 +78,8 @@ def widen_pipe(descriptor: int) -> None:
     wait for each other dozens of times."""
     with suppress(OSError):
         if sys.platform == "linux":
+            import fcntl  # not available on Windows
+
             fcntl.fcntl(descriptor, F_SETPIPE_SZ, 1 << 20)
 
 

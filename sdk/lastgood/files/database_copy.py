@@ -7,7 +7,6 @@ It is started by its path and imports nothing of lastgood. It imports `sqlite3` 
 """
 
 import errno
-import fcntl
 import os
 import signal
 import sys
@@ -41,6 +40,8 @@ def read(path: str) -> None:
 def is_written(fd: int) -> bool:
     """Tells whether any process has the file open for writing. Returns False on file systems that can't tell."""
     if sys.platform == "linux":
+        import fcntl  # not available on Windows
+
         signal.signal(signal.SIGIO, signal.SIG_IGN)  # sent if a process opens the file right now
         try:
             fcntl.fcntl(fd, F_SETLEASE, fcntl.F_RDLCK)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import struct
 from contextlib import suppress
@@ -45,6 +44,8 @@ def overwrite_in_place(fd: int) -> None:
     Otherwise btrfs needs new space for each change. On a full disk a write to a mapped page would then kill the
     process. Other file systems refuse the call, which is ignored.
     """
+    import fcntl  # not available on Windows
+
     flags = bytearray(4)
     with suppress(OSError):
         fcntl.ioctl(fd, _GET_FLAGS, flags)

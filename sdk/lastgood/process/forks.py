@@ -65,4 +65,5 @@ def _in_child() -> None:
         opening.release()
 
 
-os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_in_child)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork
+    os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_in_child)

@@ -5,6 +5,7 @@ import io
 import itertools
 import json
 
+import aiohttp
 import pytest
 
 from lastgood_server.cluster.api import connections
@@ -90,13 +91,37 @@ async def test_when_none_is_idle_a_further_one_is_refused():
 
 
 async def test_a_client_that_leaves_ends_its_long_poll():
-    async with running(limits(connections_max=16)) as door:
+    async with running(limits(connections_max=32)) as door:
         held = await hold(door, "/v1/events?index=9&wait=10m", door.service.polls)
         for _, writer in held:
             writer.close()
         async with asyncio.timeout(60):
             await asyncio.wait(door.service.polls)
         assert all(poll.cancelled() for poll in door.service.polls)
+
+
+@pytest.mark.parametrize("target", ["/v1/events?", "/v1/watch?space=a&", "/v1/kv/a?"])
+async def test_watchers_leave_connections_for_other_requests(target):
+    options = ApiOptions(requests_open_max=16, connections=ConnectionLimits(connections_max=22))
+    poll = f"{target}index=9&wait=50s"
+    async with running(options) as door, asyncio.timeout(30):
+        held = await hold(door, poll, door.service.asked)
+        for _ in range(10):
+            reader, writer = await connect(door)
+            held.append((reader, writer))
+            writer.write(f"GET {poll} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            status, body = await answer(reader)
+            assert status == 429 and b"the limit is 16 of its 22 connections" in body
+            assert await reader.read(1) == b""
+        door.service.held = False
+        assert (await send(door, LIVEZ))[0] == 200
+        assert (await send(door, LIVEZ.replace(b"livez", b"metrics")))[0] == 200
+        async with aiohttp.ClientSession() as session, session.ws_connect(f"{door.runner.url}/v1/stream") as socket:
+            assert not socket.closed
+        for _, writer in held:
+            writer.close()
+        while (await send(door, LIVEZ.replace(b"/livez", b"/v1/events?index=9")))[0] == 429:
+            await asyncio.sleep(0.01)
 
 
 async def test_a_client_that_leaves_ends_its_search():

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig
-from lastgood_server.cluster.security.reload import NodeSecurity
+from lastgood_server.cluster.security.reload import RETRY_LOOKS, NodeSecurity
 from lastgood_server.cluster.security.tls import NodeTls, RotatingContext, TlsError, TlsFiles, node_names
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools import certs
@@ -298,3 +298,24 @@ def test_files_are_looked_at_and_a_half_written_one_is_waited_for(pki: Path, tmp
     assert look() == (2, 2)
     security.sample(metrics)
     assert metrics.gauges["tls_certificate_expires_seconds"] == (NOW + timedelta(days=5)).timestamp()
+
+
+def test_refused_files_are_retried_without_a_change_and_reported_once(pki: Path, monkeypatch) -> None:
+    names = files(pki)
+    security = NodeSecurity(NodeConfig(id="n1", data="/d", tls_cert=names.cert, tls_key=names.key, tls_ca=names.ca))
+
+    def outcomes() -> list[bool]:
+        results = [security._watched["certificates"].look() for _ in range(3 * RETRY_LOOKS)]
+        return [result for result in results if result is not None]
+
+    def deny(*args, **options) -> None:
+        raise PermissionError(13, "Permission denied")
+
+    certs.renew(pki, days=5, now=NOW)
+    with monkeypatch.context() as patch:
+        patch.setattr(ssl.SSLContext, "load_cert_chain", deny)
+        assert outcomes() == [False]
+    assert security.certificates_refused()
+    assert outcomes() == [True]
+    assert not security.certificates_refused()
+    assert security.tls.expires_s == (NOW + timedelta(days=5)).timestamp()

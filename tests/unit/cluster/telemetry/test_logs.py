@@ -3,11 +3,13 @@
 import io
 import json
 import logging
+import os
 
 import pytest
 
 from lastgood_server.cluster.telemetry import logs
 from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 
 @pytest.fixture
@@ -96,3 +98,21 @@ def test_a_broken_stream_does_not_stop_anybody(lines):
     closed.close()
     logs.configure(stream=closed, bridge_stdlib=False)
     get_log("x").error("e")
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_unread_pipe_drops_and_counts_whole_lines(lines, is_blocking):
+    read_end, write_end = os.pipe()
+    os.set_blocking(write_end, is_blocking)
+    with open(read_end) as reader, open(write_end, "w") as writer:
+        logs.configure(stream=writer, buffered=True)
+        for number in range(400):
+            get_log("x").info("e", number=number, padding="x" * 8000)
+        logs.drain(0.01)
+        dropped = logs.dropped_lines()
+        assert 0 < dropped < 300
+        assert Metrics().registry.get_sample_value("lastgood_log_lines_dropped_total") == dropped
+        numbers = [json.loads(reader.readline())["number"] for _ in range(400 - dropped)]
+        assert numbers == sorted(set(numbers))
+        get_log("x").info("resumed")
+        assert json.loads(reader.readline())["event"] == "resumed"
