@@ -44,10 +44,12 @@ setup: $(STAMP)
 
 # With the tools of the tests, and without: who only wants to see it run need not wait for them.
 $(STAMP): $(INSTALL)
+	@$(PYTHON) deploy/require_linux.py
 	@$(PYTHON) deploy/install.py $(VENV) dev
 	@touch $(STAMP) $(SERVER_STAMP)
 
 $(SERVER_STAMP): $(INSTALL)
+	@$(PYTHON) deploy/require_linux.py
 	@$(PYTHON) deploy/install.py $(VENV)
 	@touch $(SERVER_STAMP)
 
