@@ -1,4 +1,4 @@
-# `make demo` and `make test` set everything up by themselves in .venv; nothing outside this folder is read.
+# `make demo` and `make test` install what they need in .venv; nothing outside this directory is read.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -19,30 +19,45 @@ STAMP := $(VENV)/.installed
 SERVER_STAMP := $(VENV)/.runs
 INSTALL := deploy/install.py constraints.txt pyproject.toml
 
-# Hundreds of node processes are started: without bytecode each of them would compile everything anew.
+# Hundreds of node processes are started: without bytecode each of them would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference format wheels bom clean
 
 help:
-	@echo "make demo    a game room on three nodes survives a bad update and lost nodes (under 90 s)"
-	@echo "make test    sets up and runs a test of each promise (5 minutes); .ci/run and .ci/full run more"
-	@echo "make lint    format, style, types;  make check  also layers, unit, contract, golden: what one runs all day"
-	@echo "make sim     SEED=n replays one seed of the whole-cluster simulation, SEEDS=a:b runs a range (NODES=3, PLANT=name)"
-	@echo "make chaos   SCENARIO=$(SCENARIO) SECONDS=$(SECONDS) SEED=$(SEED)"
-	@echo "make fuzz    SECONDS=$(SECONDS) for each decoder"
-	@echo "make faults  SECONDS=$(FAULT_SECONDS) SEED=$(SEED) of all real faults at random (root), then each of them alone"
-	@echo "make trust   the long evidence of docs/testing.md: about five hours (TRUST_SEEDS, TRUST_NEMESES, TRUST_SECONDS)"
-	@echo "make bench   figures of this machine;  make bench-transfer  transfers beside etcd, Redis and rsync (15 minutes)"
-	@echo "make bench-hotupdate  rollbacks, arenas, and what players feel of updates"
-	@echo "make example a game room with 1,000 players, updated five times: examples/arena_server (PLAYERS=n)"
-	@echo "make players 100,000 people play while a bad version of their game is taken back: examples/players.py (PLAYERS=n)"
-	@echo "make up      a local cluster until Ctrl-C"
+	@echo "Usage: make TARGET [VARIABLE=value ...]"
+	@echo; echo "Try it:"
+	@echo "  demo               Watch a game room survive a bad update and node failures"
+	@echo "  up                 Run a local cluster until Ctrl-C"
+	@echo "  example            Update a game while 1,000 players play (PLAYERS)"
+	@echo "  players            Roll back a bad deploy with 100,000 players (PLAYERS)"
+	@echo; echo "Develop:"
+	@echo "  setup              Create .venv with all development tools"
+	@echo "  format             Format the code and fix simple lint errors"
+	@echo "  lint               Check formatting, style and types"
+	@echo "  check              Run lint and the layer, unit and contract tests"
+	@echo "  test               Test each guarantee (5 minutes)"
+	@echo "  reference          Regenerate the reference pages in docs/"
+	@echo "  wheels             Collect the wheels for an offline image build"
+	@echo "  bom                Write a software bill of materials"
+	@echo "  clean              Delete .venv, caches and results"
+	@echo; echo "Inject faults:"
+	@echo "  sim                Simulate a cluster (SEED or SEEDS=a:b, NODES, PLANT)"
+	@echo "  chaos              Run one fault scenario (SCENARIO, SECONDS, SEED)"
+	@echo "  faults             Run all real faults; needs root (SECONDS, SEED)"
+	@echo "  damage             Corrupt each file of a node (SEED, ROUNDS, ONLY)"
+	@echo "  fuzz               Fuzz each decoder (SECONDS)"
+	@echo "  compose-partition  Partition a Docker Compose cluster; needs root"
+	@echo "  trust              Run long simulations, faults and fuzzing (5 hours)"
+	@echo; echo "Benchmark:"
+	@echo "  bench              Measure throughput and latency on this machine"
+	@echo "  bench-transfer     Compare transfers with etcd, Redis and rsync (15 minutes)"
+	@echo "  bench-hotupdate    Measure rollbacks, arenas and latency during updates"
 
 setup: $(STAMP)
 
-# With the tools of the tests, and without: who only wants to see it run need not wait for them.
+# The demo and the examples skip the development tools, which take a while to install.
 $(STAMP): $(INSTALL)
 	@$(PYTHON) deploy/require_linux.py
 	@$(PYTHON) deploy/install.py $(VENV) dev
@@ -117,7 +132,7 @@ bench-hotupdate: setup
 example: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.arena_server $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
-# 100,000 people play while a bad version of their game is taken back; PLAYERS=n.
+# 100,000 people play while a bad version of their game is rolled back; PLAYERS=n.
 players: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.players $(PLAYERS:%=--players %)
 

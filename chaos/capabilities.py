@@ -21,7 +21,7 @@ from lastgood_server.chaos.machines.shim import ShimError, build
 from lastgood_server.chaos.machines.tapswitch import open_tap
 
 CAPABILITIES: Final = {
-    "namespaces": "nodes in network namespaces of their own",
+    "namespaces": "a separate network namespace for each node",
     "cuts": "links cut on the bridge (nftables)",
     "switch": "delay, reordering, duplication, loss and rate (TAP devices)",
     "disks": "power cuts, full, frozen and read-only disks (ext4 in files)",

@@ -15,9 +15,11 @@ from lastgood_server.chaos.report.reading import NoRun, read_run
 from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.chaos.signals import end_on_sigterm
+from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.client import json_option
 from lastgood_server.tools.cli.output import voice
 from lastgood_server.tools.cli.partition import heal, partition
+from lastgood_server.tools.cli.refs import Integer
 
 CHAOS_EXAMPLE = "\b\nExample:\n  lastgood chaos run partition-leader --seconds 20 --seed 7"
 REPORT_EXAMPLE = "\b\nExample:\n  lastgood chaos run nemesis --result results/a && lastgood chaos report results/a"
@@ -62,10 +64,13 @@ def list_scenarios(as_json: bool) -> None:
 @chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=HELP)
 @click.argument("scenario", metavar="SCENARIO", type=click.Choice(sorted(SCENARIOS)))
 @click.option(
-    "--seconds", type=click.FloatRange(1, 86_400), help="Duration of the faults.  [default: 20 for most scenarios]"
+    "--seconds",
+    type=click.FloatRange(1, 86_400),
+    metavar="NUMBER",
+    help="Duration of the faults.  [default: 20 for most scenarios]",
 )
-@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Seed of the random choices.")
-@click.option("--nodes", type=click.IntRange(3, 9), default=3, show_default=True, help="Number of nodes.")
+@click.option("--seed", type=Integer(0), default=1, show_default=True, help="Seed of the random choices.")
+@click.option("--nodes", type=Integer(3, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--result",
     type=click.Path(file_okay=False, path_type=Path),
@@ -89,7 +94,7 @@ def run(
         try:
             enter([sys.executable, "-m", "lastgood_server.chaos.cli", *sys.argv[sys.argv.index("run") :]])
         except NamespaceError as error:
-            click.echo(f"skipped: {scenario} needs namespaces of its own: {error}", err=True)
+            click.echo(f"skipped: {scenario} needs separate namespaces: {error}", err=True)
             raise SystemExit(EXIT_SKIPPED) from error
     if result is None and chosen.rolling:
         result = Path("results") / f"{scenario}-{seed}"
@@ -139,10 +144,13 @@ def report(folder: Path, output: Path | None, as_json: bool) -> None:
 def verdict_lines(report: Report) -> list[str]:
     """The end of a report as people read it."""
     if report.skipped:
-        return [f"skipped: {report.scenario} is not possible here: {report.skipped}"]
+        return [f"skipped: {report.scenario} cannot run on this machine: {report.skipped}"]
     lines = [""]
-    lines += [f"{'ok  ' if finding.holds else 'FAIL'}  {finding.name}: {finding.detail}" for finding in report.findings]
-    lines += [f"      {name}: {text}" for name, text in report.notes.items()]
+    lines += [
+        f"{'ok  ' if finding.holds else 'FAIL'}  {title_of(finding.name)}: {finding.detail}"
+        for finding in report.findings
+    ]
+    lines += [f"      {title_of(name)}: {text}" for name, text in report.notes.items()]
     verdict = "HOLDS" if report.holds else "DOES NOT HOLD"
     lines.append(f"{verdict}: {report.scenario} --seed {report.seed}, {report.seconds:.1f} s")
     lines += [f"skipped on this machine: {name}: {why}" for name, why in report.missing.items()]

@@ -143,7 +143,7 @@ class ArenaDrill:
     def machines(self) -> Machines:
         """Raises NamespaceError in a run that has none."""
         if self.machines_or_none is None:
-            raise NamespaceError("this run has no machines of its own")
+            raise NamespaceError("this scenario does not run in namespaces")
         return self.machines_or_none
 
     async def kill(self, node_id: str) -> None:
@@ -286,7 +286,7 @@ class ArenaDrill:
                     reply = await self.door.put(node_id, path, body)
                 if reply.outcome == "ok":
                     return
-        raise NobodyLeads(f"{method} {path} was not done in {RECOVERY_S_MAX:g} s: {reply.status} {reply.code}")
+        raise NobodyLeads(f"{method} {path} did not succeed within {RECOVERY_S_MAX:g} s: {reply.status} {reply.code}")
 
     async def make_whole(self) -> None:
         """Ends every fault: heals, wakes, mounts, starts what was killed."""

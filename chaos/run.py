@@ -109,7 +109,7 @@ def run_scenario(
     """
     report = Report(scenario.name, seed, result=result)
     if scenario.needs is not None:
-        report.missing = capabilities.missing() if inside() else {"namespaces": "not inside namespaces of its own"}
+        report.missing = capabilities.missing() if inside() else {"namespaces": "not running in separate namespaces"}
         lacking = sorted((scenario.needs | NETWORK_NEEDS) & set(report.missing))
         if lacking:
             report.skipped = "; ".join(f"{name}: {report.missing[name]}" for name in lacking)
@@ -186,7 +186,7 @@ async def _hurt_and_judge(stage: _Stage) -> None:
         if scenario.rolling:
             arena.cut_history = lambda: _cut(stage, arena, judge)
         for name, reason in report.missing.items():
-            arena.say(f"not possible here: {capabilities.CAPABILITIES[name]}: {reason}")
+            arena.say(f"unavailable on this machine: {capabilities.CAPABILITIES[name]}: {reason}")
         clients = asyncio.create_task(workload.run())
         sampler = asyncio.create_task(Sampler(door, workload, timeline).run())
         try:
@@ -293,7 +293,7 @@ async def _recover(arena: ArenaDrill, report: Report) -> None:
     await arena.make_whole()
     wait = await arena.next_write()
     took = time.monotonic() - healed
-    arena.say(f"every fault ended; writes acknowledged {'after ' + format(took, '.2f') + ' s' if wait else 'NEVER'}")
+    arena.say(f"all faults ended; writes acknowledged {'after ' + format(took, '.2f') + ' s' if wait else 'NEVER'}")
     detail = f"a write was acknowledged {took:.2f} s after the last heal"
     report.findings.append(Finding("recovers by itself", wait is not None, detail if wait else "no write acknowledged"))
     if wait is not None:
@@ -314,7 +314,7 @@ def _progress(scenario: Scenario, arena: ArenaDrill, report: Report, judge: Judg
         f"{code or 'nothing'} {count}" for code, count in judge.refusals.most_common()
     )
     slowest = max(piece.seconds for piece in judge.pieces)
-    report.notes["judging"] = f"{sum(piece.seconds for piece in judge.pieces):.1f} s in all, at most {slowest:.1f} s"
+    report.notes["judging"] = f"{sum(piece.seconds for piece in judge.pieces):.1f} s (longest: {slowest:.1f} s)"
 
 
 async def _transfers(arena: ArenaDrill) -> dict[str, str]:

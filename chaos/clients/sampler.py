@@ -45,6 +45,7 @@ class Sampler:
                 "answers": view is not None,
                 "role": own["role"] if own else None,
                 "state": own["state"] if own else None,
+                "has_leader": view["leader"] is not None if view else None,
                 "term": view["term"] if view else None,
                 "commit": view["commit_index"] if view else None,
                 "applied": view["applied_index"] if view else None,

@@ -108,7 +108,7 @@ class Bench:
                 raise Wrong(f"{node_id} answers {path} with {status}: {body[:300]!r}")
             if body.ljust(len(expected), b"\0") != bytes(expected):
                 at = next(at for at, (left, right) in enumerate(zip(body, expected, strict=False)) if left != right)
-                raise Wrong(f"{node_id} answers {path} with wrong bytes, first at {at}")
+                raise Wrong(f"{node_id} returned wrong bytes for {path}, first at {at}")
 
     def _is_ready(self, node_id: str) -> bool:
         return self.get(node_id, "/readyz", timeout_s=2)[0] == 200
@@ -204,7 +204,7 @@ class Bench:
                 partial(self._is_ready, whose),
                 timeout_s=BACK_S,
             ):
-                raise Wrong(f"{whose} does not end the install that a kill interrupted")
+                raise Wrong(f"{whose} did not complete the transfer that a kill interrupted")
             self.check_answers(whose)
 
     def _interrupt(self, node_id: str) -> None:
@@ -222,7 +222,7 @@ class Bench:
         began = wait_until(half_way, timeout_s=BACK_S)
         slow.kill(node_id)
         if not began or not (self.data(node_id) / LEFTOVER).exists():
-            raise Wrong(f"no install to interrupt on {node_id}")
+            raise Wrong(f"no transfer to interrupt on {node_id}")
 
     def _damage(self, node_id: str, file: str, kind: str, other: str) -> str:
         data, older = self.data(node_id), self._older(node_id)
@@ -256,7 +256,7 @@ class Bench:
             return bool(found)
 
         if not wait_until(settled, timeout_s=BACK_S):
-            raise Wrong(f"{node_id} neither is ready nor ends: {self.get(node_id, '/readyz')}")
+            raise Wrong(f"{node_id} neither became ready nor exited: {self.get(node_id, '/readyz')}")
         return found[0]
 
     def _judge_refusal(self, said: str) -> None:

@@ -102,7 +102,7 @@ def damage(kind: str, rng: random.Random, folders: tuple[Path, Path, Path], file
     folder, older, other = folders
     name = resolve(folder, file)
     if file == PLANTED and kind not in ("older", "swapped"):
-        raise NotPossible("there is nothing to damage in what is not there")
+        raise NotPossible("a missing file cannot be damaged")
     try:
         theirs = resolve(other, file)
     except NotPossible:

@@ -12,10 +12,11 @@ from lastgood_server.tools.cli.output import voice
 
 EXAMPLE: Final = "\b\nExample:\n  lastgood demo\n  lastgood demo --input save.db --keep"
 WELCOME: Final = """\
-lastgood keeps the state of a live service on several machines, and brings the last good state back when an update
-breaks it. Here the service is a game room. Three nodes run on this machine; each keeps a full copy of the room.
+lastgood replicates the state of a live service, and restores the last good
+state when an update corrupts it. In this demo, the service is a game room.
+Three nodes run on this machine, and each stores a full copy of the room.
 
-This takes about half a minute. A line with "ok" is a claim that has just been checked."""
+The demo takes about half a minute. Each "ok" line is a check that has passed."""
 
 
 @click.command("demo", epilog=EXAMPLE, context_settings={"help_option_names": ["-h", "--help"]})

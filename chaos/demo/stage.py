@@ -16,6 +16,7 @@ import lastgood
 from lastgood_server.chaos.demo.game import Game
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
+from lastgood_server.tools.cli.output import wrapped
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask
 
@@ -74,7 +75,8 @@ class DemoStage:
         """Announces a step, plays it, and prints its result. An exception fails the step and makes it the last one."""
         shown = Shown(title)
         self.steps.append(shown)
-        self.say(f"\n{len(self.steps)}. {title}")
+        self.say("")
+        self._paragraph(f"{len(self.steps)}. ", title)
         started = time.monotonic()
         try:
             await act(self, shown)
@@ -85,12 +87,19 @@ class DemoStage:
         if shown.said:
             self.note(shown.said)
         for text, held in shown.checks:
-            self.say(f"   {'ok  ' if held else 'FAIL'} {text}")
+            self._paragraph("   ok   " if held else "   FAIL ", text)
         return shown
 
     def note(self, text: str) -> None:
         """A line of the step that is being played."""
-        self.say(f"   {text}")
+        if text.startswith(("$", " ")):  # commands, their output and code keep their lines
+            self.say(f"   {text}")
+        else:
+            self._paragraph("   ", text)
+
+    def _paragraph(self, marker: str, text: str) -> None:
+        lines = wrapped(text, " " * len(marker)) if sys.stdout.isatty() else [text]
+        self.say(marker + "\n".join(lines).lstrip())
 
     @property
     def holds(self) -> bool:
@@ -111,7 +120,9 @@ class DemoStage:
         )
         out, errors = await process.communicate()
         if process.returncode != 0:
-            raise RuntimeError(f"it ended with {process.returncode}: {errors.decode(errors='replace').strip()}")
+            raise RuntimeError(
+                f"the command exited with status {process.returncode}: {errors.decode(errors='replace').strip()}"
+            )
         return out.decode()
 
     async def get(self, node_id: str, path: str) -> Any:

@@ -92,19 +92,23 @@ async def _play(
         idle = Workload(door, seed=SEED)
         arena = DemoDrill(cluster, fabric, idle, door=door, seconds=0, seed=SEED, out=say)
         stage = DemoStage(folder, fabric, cluster, store, arena, say, steps=played)
-        file = [] if original is None else [(f"The same with {original.name}.", steps.own_file(original))]
+        file = (
+            []
+            if original is None
+            else [(f"A copy of {original.name} is corrupted and rolled back.", steps.own_file(original))]
+        )
         for title, act in (
             ("Three nodes start.", steps.start),
             ("200 players join a room and trade gold. Every round is saved on at least two nodes.", steps.players),
-            ("A good update: v2 opens a shop. It must be confirmed within 30 s, or it is undone.", steps.good_update),
-            ("A bad update: v3 sells to players who can't pay.", steps.bad_update),
-            ("The rollback: one command brings the room back.", steps.roll_back),
-            ("Another bug: 20 of 200 rooms have lost their gold, and everybody plays on.", steps.only_bad),
+            ("A good update: v2 opens a shop. It must be confirmed within 30 s, or it rolls back.", steps.good_update),
+            ("A bad update: v3 sells to players who cannot pay.", steps.bad_update),
+            ("The rollback: one command restores the room.", steps.roll_back),
+            ("Another bug: 20 of 200 rooms have lost their gold, while play continues.", steps.only_bad),
             ("A third bug: 20 rooms were paid a reward tenfold, and have spent gold since.", steps.repair),
             *file,
-            ("The leading node is killed while 64 players make moves.", faults.killed_leader),
-            ("A node loses its network for a while. Its way back is cut in the middle, too.", faults.cut_copy),
-            ("The copies of the three nodes are compared.", faults.equal_nodes),
+            ("The leader is killed while 64 players make moves.", faults.killed_leader),
+            ("A node is isolated, and isolated again while it catches up.", faults.cut_copy),
+            ("The three replicas are compared.", faults.equal_nodes),
         ):
             shown = await stage.step(title, act)
             if not shown.holds:
@@ -130,8 +134,8 @@ def _end(
     seconds: float,
 ) -> None:
     checks = [held for shown in played for _, held in shown.checks]
-    verdict = "every check held" if holds else "NOT every check held"
-    say(f"\n{verdict}: {sum(checks)} of {len(checks)}, {seconds:.0f} s in all")
+    verdict = "All checks passed" if holds else "NOT all checks passed"
+    say(f"\n{verdict}: {sum(checks)} of {len(checks)} in {seconds:.0f} s")
     if not holds:
         say(f"the nodes' logs are in {folder}")
     if kept:

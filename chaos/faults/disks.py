@@ -135,7 +135,7 @@ async def rot(arena: ArenaDrill, victims: list[str]) -> Undo:
         heaps = sorted((Path(arena.cluster.node(victim).data) / "heap").glob("pages-*"))
         if heaps:
             heap = arena.rng.choice(heaps)
-            arena.say(f"rot on {victim}: {heap.name}, {flip(arena.rng, heap, heap, heap)}")
+            arena.say(f"corrupting {victim}: {heap.name}, {flip(arena.rng, heap, heap, heap)}")
             arena.timeline.begin("rot", [victim])
             arena.timeline.end("rot", [victim])
     return undo
@@ -159,7 +159,7 @@ FAULTS: Final = (
     Fault("power-cut-one", "power cut of a minority", "disk", "minority", DISKS, cut_power, (0.1, 2.0)),
     Fault("power-cut-all", "power cut of all nodes", "disk", "all", DISKS, cut_power, (0.0, 0.5)),
     Fault("power-storm", "power cuts during recovery", "disk", "minority", DISKS, power_storm, (0.0, 0.5)),
-    Fault("power-storm-all", "power cuts of all during recovery", "disk", "all", DISKS, power_storm, (0.0, 0.5)),
+    Fault("power-storm-all", "power cuts of all nodes during recovery", "disk", "all", DISKS, power_storm, (0.0, 0.5)),
     Fault("disk-full", "fills the disks of a minority", "disk", "minority", DISKS, fill, (3.0, 5.0)),
     Fault("disk-full-leader", "fills the leader's disk", "disk", "leader", DISKS, fill, (8.0, 10.0)),
     Fault("disk-full-all", "fills all disks", "disk", "all", DISKS, fill, (3.0, 5.0)),

@@ -42,5 +42,5 @@ async def _nothing() -> None:
 
 FAULTS: Final = (
     Fault("lag", "isolates a node until it needs a snapshot transfer", "cut", "one", CUTS, lag, (1.0, 3.0)),
-    Fault("move-leader", "leadership moves on request", "load", "all", frozenset({"namespaces"}), move, (0.0, 1.0)),
+    Fault("move-leader", "transfers leadership", "load", "all", frozenset({"namespaces"}), move, (0.0, 1.0)),
 )

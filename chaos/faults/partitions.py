@@ -131,10 +131,10 @@ FAULTS: Final = (
     Fault("flap", "disconnects and reconnects a node every 200 ms", "cut", "one", CUTS, flapping),
     Fault("resets", "resets TCP connections", "cut", "all", CUTS, resets),
     Fault("delay", "50 ± 20 ms on every link", "link", "all", SWITCH, _shaped(delay_ms=50, jitter_ms=20)),
-    Fault("lossy", "10 % of all packets are lost", "link", "all", SWITCH, _shaped(loss=0.1)),
+    Fault("lossy", "drops 10% of all packets", "link", "all", SWITCH, _shaped(loss=0.1)),
     Fault(
         "duplicate-reorder",
-        "packets come twice and in another order",
+        "duplicates and reorders packets",
         "link",
         "all",
         SWITCH,

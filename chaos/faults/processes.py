@@ -121,7 +121,7 @@ FAULTS: Final = (
     Fault("retire", "SIGTERM", "process", "minority", PLAIN, retire, (0.3, 2.0)),
     Fault("kill-all", "SIGKILL to all nodes at once", "process", "all", PLAIN, kill_paused, (0.1, 1.0)),
     Fault("stop", "SIGSTOP", "process", "minority", PLAIN, stop),
-    Fault("freeze", "frozen by their control group", "process", "minority", PLAIN | {"freeze"}, freeze),
+    Fault("freeze", "freezes nodes through their control group", "process", "minority", PLAIN | {"freeze"}, freeze),
     Fault("cpu-quota", "limits a node to 10% of a CPU", "process", "one", PLAIN | {"cpu"}, starve),
     Fault("clock", "wall clocks x2, x0.5, an hour off", "clock", "all", SHIM, skew),
 )

@@ -64,7 +64,7 @@ def _random(name: str, options: argparse.Namespace) -> int:
                 path.write_bytes(made)
                 print(f"{name}: {type(error).__name__}: {error}: {path}")
                 return 1
-    print(f"{name}: {tried} inputs, nothing found")
+    print(f"{name}: {tried} inputs, no failures")
     return 0
 
 

@@ -53,7 +53,7 @@ def furnish() -> None:
     """To be called once inside: a /run of our own, as `ip netns` needs one, and the loopback device. Raises
     NamespaceError outside, where it would hide the machine's /run."""
     if not inside():
-        raise NamespaceError(f"not in namespaces of its own: begin with {' '.join(way_in()[0])} env {MARK}=1")
+        raise NamespaceError(f"not running in separate namespaces; start with {' '.join(way_in()[0])} env {MARK}=1")
     sh("mount", "-t", "tmpfs", "tmpfs", "/run")
     NETNS.mkdir(parents=True, exist_ok=True)
     sh("ip", "link", "set", "lo", "up")

@@ -77,7 +77,7 @@ class Machines:
 
     def disk(self, node_id: str) -> NodeDisk:
         if node_id not in self._disks:
-            raise NamespaceError("there are no disks that could be hurt")
+            raise NamespaceError("disk faults are unavailable")
         return self._disks[node_id]
 
     def cut_power(self, node_id: str) -> None:
@@ -109,7 +109,7 @@ class Machines:
 
     def page(self, node_id: str) -> ShimPage:
         if node_id not in self._pages:
-            raise NamespaceError("there is no shim")
+            raise NamespaceError("the fault injection library is unavailable")
         return self._pages[node_id]
 
     def freeze(self, node_id: str, pid: int) -> None:

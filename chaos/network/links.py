@@ -47,7 +47,7 @@ class Carrier:
             self._in.write(json.dumps(request) + "\n")
             self._in.flush()
             line = self._out.readline()
-        answer = json.loads(line) if line else {"error": "the process that carries the bytes has ended"}
+        answer = json.loads(line) if line else {"error": "the network process has exited"}
         if "error" in answer:
             raise FabricError(answer["error"])
         return dict(answer)

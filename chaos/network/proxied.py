@@ -127,7 +127,7 @@ class Fabric(BaseFabric):
         listeners: Iterable[str] = LISTENERS,
     ) -> None:
         if jitter_ms or loss or duplicate or reorder:
-            raise FabricError("proxies carry streams, not packets: they can't lose, double or reorder any")
+            raise FabricError("proxies carry streams, not packets: they cannot drop, duplicate or reorder packets")
         self._rules([(src, dst)], listeners, delay_ms=delay_ms, rate=rate)
 
     def cut_after(self, src: str, dst: str, listener: str, count: int) -> None:
@@ -174,7 +174,7 @@ class Fabric(BaseFabric):
 
     def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
         if self._proxies is None:
-            raise FabricError("the proxy process does not run")
+            raise FabricError("the proxy process is not running")
         return self._proxies.ask(request)
 
 

@@ -19,6 +19,8 @@ RIGHT: Final = 12
 LANE: Final = 42
 PLOT: Final = 110
 GAP: Final = 26
+CHAR_WIDTH: Final = 6.2
+LATENCY_COLOURS: Final = {"p50": "#3b82c4", "p99": "#d07a2d", "max": "#c4453c"}
 NODE_COLOURS: Final = (
     "#3b82c4",
     "#d07a2d",
@@ -80,12 +82,16 @@ class Drawing:
         for span in self._run.leaders:
             text = f"{span.label} leads, {span.detail}, {span.start:.1f} to {span.stop:.1f} s"
             self._rect(span.start, span.stop, self._y, 16, self._colour.get(span.label, "#888"), text)
+            width = self._x(span.stop) - self._x(span.start)
+            captions = [name for name in (f"{span.label}, {span.detail}", span.label) if CHAR_WIDTH * len(name) < width]
+            if captions:
+                self._text(self._x(span.start) + 3, self._y + 11, captions[0], "tiny")
         self._y += 16 + 8
 
     def _node_lane(self, node: str) -> None:
         self._label(node, LANE / 2, self._colour.get(node))
         for span in _states(self._run, node):
-            kind = "down" if span.label == "no answer" else "busy" if span.label != "ready" else "ready"
+            kind = "down" if span.label == "no response" else "busy" if span.label != "ready" else "ready"
             text = f"{node}: {span.label}, {span.start:.0f} to {span.stop:.0f} s"
             self._rect(span.start, span.stop, self._y, LANE - 8, None, text, f"state-{kind}")
         for row, span in _stacked([span for span in self._run.faults if span.lane == node]):
@@ -93,7 +99,7 @@ class Drawing:
             title = f"{span.label} ({span.detail}), {span.start:.1f} to {span.stop:.1f} s"
             y = self._y + 1 + row * height
             self._rect(span.start, span.stop, y, height - 1, None, title, "fault")
-            if self._x(span.stop) - self._x(span.start) > 6.2 * len(span.label):
+            if self._x(span.stop) - self._x(span.start) > CHAR_WIDTH * len(span.label):
                 self._text(self._x(span.start) + 3, y + height - 3, span.label, "tiny")
         self._y += LANE
 
@@ -101,7 +107,9 @@ class Drawing:
 
     def _lag_plot(self) -> None:
         top = max((row["lag"] or 0 for sample in self._run.samples for row in sample["nodes"].values()), default=0)
-        self._frame("lag, entries", top)
+        self._y += GAP / 2
+        self._frame("lag (entries)", top)
+        self._legend(self._colour)
         for node in self._run.nodes:
             points: list[tuple[float, float] | None] = []
             for sample in self._run.samples:
@@ -128,13 +136,15 @@ class Drawing:
 
     def _latency_plot(self) -> None:
         top = max((row["max_ms"] or 0 for row in self._run.loads), default=0)
-        self._frame("latency, ms", top)
-        for name, colour in (("p50_ms", "#3b82c4"), ("p99_ms", "#d07a2d"), ("max_ms", "#c4453c")):
+        self._frame("latency (ms)", top)
+        self._legend(LATENCY_COLOURS)
+        for label, colour in LATENCY_COLOURS.items():
+            name = f"{label}_ms"
             points = [
                 None if row[name] is None else (row["at"], _log(row[name]) / max(_log(top), 1e-9))
                 for row in self._run.loads
             ]
-            self._line(points, colour, name.removesuffix("_ms"))
+            self._line(points, colour, label)
         self._y += PLOT + 4
 
     def _axis(self) -> None:
@@ -157,6 +167,14 @@ class Drawing:
         self._marks.append(
             f'<rect class="frame" x="{LEFT}" y="{self._y:.1f}" width="{WIDTH - LEFT - RIGHT}" height="{PLOT}"/>'
         )
+
+    def _legend(self, colours: dict[str, str]) -> None:
+        """Names the lines of the current plot, above its frame."""
+        x = float(LEFT)
+        for name, colour in colours.items():
+            self._marks.append(f'<rect x="{x:.1f}" y="{self._y - 10:.1f}" width="14" height="3" fill="{colour}"/>')
+            self._text(x + 18, self._y - 5, name, "key")
+            x += 36 + CHAR_WIDTH * len(name)
 
     def _line(self, points: Sequence[tuple[float, float] | None], colour: str, title: str) -> None:
         path, pen_down = [], False
@@ -207,7 +225,9 @@ def _states(run: RunRecord, node: str) -> list[FaultSpan]:
         if (row := sample["nodes"].get(node)) is None:  # it has not been added yet, or it has been replaced
             before = sample["at"]
             continue
-        label = (row["state"] or "ready") if row["answers"] else "no answer"
+        label = (row["state"] or "ready") if row["answers"] else "no response"
+        if label == "ready" and row.get("has_leader") is False:
+            label = "no quorum"
         if spans and spans[-1].label == label:
             spans[-1] = FaultSpan(spans[-1].start, sample["at"], label)
         else:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from lastgood_server.chaos.report.drawing import Drawing
 from lastgood_server.chaos.report.reading import RunRecord
+from lastgood_server.chaos.verdict.titles import title_of
 
 STYLE: Final = """
 :root { color-scheme: light dark; --ink: #1c2430; --paper: #fbfbf9; --soft: #e9e9e4; --line: #c9c9c2; --dim: #6b7280; }
@@ -35,11 +36,11 @@ svg .label { font-weight: 600; } svg .tick { text-anchor: middle; } svg .tiny { 
 .legend i { display: inline-block; width: .8rem; height: .8rem; margin-right: .35rem; vertical-align: -1px; }
 """
 LEGEND: Final = (
-    ("#7a4fa3", "a fault, in the lane of the node that it hurts"),
-    ("#4f9d5548", "answers and is ready"),
-    ("#c9a22780", "answers, not ready"),
-    ("#c4453c73", "no answer"),
-    ("#4f9d55", "operations done"),
+    ("#7a4fa3", "fault on this node"),
+    ("#4f9d5548", "ready"),
+    ("#c9a22780", "not ready, or no quorum"),
+    ("#c4453c73", "no response"),
+    ("#4f9d55", "successful operations"),
     ("#c9a227", "refused"),
     ("#c4453c", "outcome unknown"),
 )
@@ -57,9 +58,9 @@ def render(run: RunRecord) -> str:
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             f"<title>{escape(title)}: {verdict}</title><style>{STYLE}</style></head><body>",
             f'<h1>{escape(title)} <span class="verdict {kind}">{verdict}</span></h1>',
-            f"<p>{about['nodes']} nodes, {about['seconds']:.1f} s. Again: <code>{escape(about['again'])}</code></p>",
+            f"<p>{about['nodes']} nodes, {about['seconds']:.1f} s. Reproduce: <code>{escape(about['again'])}</code></p>",
             _findings(about["findings"]),
-            f'<h2>What happened</h2><div class="legend">{_legend()}</div>',
+            f'<h2>Timeline</h2><div class="legend">{_legend()}</div>',
             f'<div class="scroll">{Drawing(run).text}</div>',
             _windows(run),
             _operations(run),
@@ -91,8 +92,8 @@ def _cell(cell: Any) -> str:
 
 
 def _findings(findings: list[dict[str, Any]]) -> str:
-    rows = [("ok" if row["holds"] else "FAIL", row["name"], row["detail"]) for row in findings]
-    return "<h2>Findings</h2>" + _table(("", "finding", "detail"), rows)
+    rows = [("ok" if row["holds"] else "FAIL", title_of(row["name"]), row["detail"]) for row in findings]
+    return "<h2>Checks</h2>" + _table(("", "check", "detail"), rows)
 
 
 def _windows(run: RunRecord) -> str:
@@ -100,7 +101,7 @@ def _windows(run: RunRecord) -> str:
         spans = [
             (round(span.start, 1), round(span.stop - span.start, 1), span.label, span.detail) for span in run.faults
         ]
-        return "<h2>Faults</h2>" + _table(("at, s", "for, s", "fault", "where"), spans) if spans else ""
+        return "<h2>Faults</h2>" + _table(("time (s)", "duration (s)", "fault", "target"), spans) if spans else ""
     rows = [
         (
             window.number,
@@ -108,11 +109,11 @@ def _windows(run: RunRecord) -> str:
             window.told,
             window.recovered,
             window.operations or 0,
-            window.broken or "holds",
+            window.broken or "ok",
         )
         for window in run.windows
     ]
-    return "<h2>Windows</h2>" + _table(("", "at, s", "faults", "recovery", "operations", "judgement"), rows)
+    return "<h2>Windows</h2>" + _table(("", "time (s)", "faults", "recovery", "operations", "result"), rows)
 
 
 def _operations(run: RunRecord) -> str:
@@ -126,14 +127,15 @@ def _operations(run: RunRecord) -> str:
     ]
     return (
         "<h2>Operations</h2>"
-        + _table(("kind", "done", "refused", "outcome unknown"), rows)
-        + "<h2>The slowest that were done</h2>"
-        + _table(("at, s", "took, ms", "kind", "space", "node", "attempts"), slow)
+        + _table(("kind", "succeeded", "refused", "outcome unknown"), rows)
+        + "<h2>Slowest successful operations</h2>"
+        + _table(("time (s)", "latency (ms)", "kind", "space", "node", "attempts"), slow)
     )
 
 
 def _notes(run: RunRecord) -> str:
     about = run.about
-    rows = [*about["notes"].items(), *((f"not possible here: {name}", why) for name, why in about["missing"].items())]
+    notes = [(title_of(name), text) for name, text in about["notes"].items()]
+    rows = [*notes, *((f"skipped on this machine: {name}", why) for name, why in about["missing"].items())]
     told = [(round(at, 1), text) for at, text in run.notes]
-    return "<h2>Notes</h2>" + _table(("", ""), rows) + "<h2>The run in its own words</h2>" + _table(("at, s", ""), told)
+    return "<h2>Notes</h2>" + _table(("", ""), rows) + "<h2>Event log</h2>" + _table(("time (s)", ""), told)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from lastgood_server.chaos.verdict.titles import title_of
+
 FORMAT: Final = 1
+SAME_TIME_S: Final = 0.05  # the links of one fault are recorded one after another
 SLOWEST: Final = 20  # operations that are listed
 
 
@@ -62,12 +66,12 @@ def read_run(folder: Path) -> RunRecord:
     try:
         about = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError as error:
-        raise NoRun(f"{path} is not there: `lastgood chaos run … --result FOLDER` makes it") from error
+        raise NoRun(f"{path} does not exist; create it with `lastgood chaos run … --result FOLDER`") from error
     except (ValueError, OSError) as error:
         raise NoRun(f"{path}: {error}") from error
     if not isinstance(about, dict) or about.get("format") != FORMAT:
         found = about.get("format") if isinstance(about, dict) else about
-        raise NoRun(f"{path}: format {found!r}, known is {FORMAT}")
+        raise NoRun(f"{path}: format {found!r}, expected {FORMAT}")
     rows = _lines(folder / "timeline.jsonl")
     if not rows:
         raise NoRun(f"{folder / 'timeline.jsonl'} has no rows")
@@ -77,7 +81,7 @@ def read_run(folder: Path) -> RunRecord:
         about=about,
         nodes=sorted({node for row in samples for node in row["nodes"]}, key=lambda node: (len(node), node)),
         seconds=max(seconds, 0.1),
-        faults=_faults(rows, seconds),
+        faults=_merge_isolations(_faults(rows, seconds), samples),
         leaders=_leaders(rows, seconds),
         windows=_windows(rows, seconds),
         samples=samples,
@@ -115,6 +119,39 @@ def _faults(rows: list[dict[str, Any]], end: float) -> list[FaultSpan]:
     return sorted([*spans, *(_fault(row, end) for row in began.values())], key=lambda span: span.start)
 
 
+def _merge_isolations(spans: list[FaultSpan], samples: list[dict[str, Any]]) -> list[FaultSpan]:
+    """Replaces simultaneous cuts of all links to and from a node with one span."""
+    merged: list[FaultSpan] = []
+    batches: list[list[FaultSpan]] = []
+    for span in spans:
+        if span.label == "cut-off" and span.detail == span.lane:
+            merged.append(_isolation(span, span.lane))
+        elif span.label not in ("cut", "cut-off", "flapping"):
+            merged.append(span)
+        elif batches and _are_simultaneous(batches[-1][0], span):
+            batches[-1].append(span)
+        else:
+            batches.append([span])
+    for cuts in batches:
+        members = next((sample["nodes"] for sample in samples if sample["at"] >= cuts[0].start), ())
+        links = {cut.detail for cut in cuts}
+        isolated = [node for node in members if links == _links_of(node, members)]
+        merged += [_isolation(cuts[0], node) for node in isolated] or cuts
+    return sorted(merged, key=lambda span: span.start)
+
+
+def _are_simultaneous(first: FaultSpan, second: FaultSpan) -> bool:
+    return max(abs(first.start - second.start), abs(first.stop - second.stop)) <= SAME_TIME_S
+
+
+def _links_of(node: str, members: Iterable[str]) -> set[str]:
+    return {link for peer in members if peer != node for link in (f"{node}>{peer}", f"{peer}>{node}")}
+
+
+def _isolation(cut: FaultSpan, node: str) -> FaultSpan:
+    return FaultSpan(cut.start, cut.stop, f"{node} isolated", node, "all links")
+
+
 def _fault(row: dict[str, Any], stop: float) -> FaultSpan:
     """A fault of a link `n1>n2` stands in the lane of the node whose bytes it takes."""
     target = row["target"]
@@ -142,7 +179,7 @@ def _windows(rows: list[dict[str, Any]], end: float) -> list[FaultWindow]:
         told = last.get("told") or " + ".join(row["faults"])
         text = "" if last else "not finished"
         if last and not last["holds"]:
-            text = "; ".join(f"{row['name']}: {row['detail']}" for row in last["findings"])
+            text = "; ".join(f"{title_of(row['name'])}: {row['detail']}" for row in last["findings"])
         found.append(
             FaultWindow(
                 number,

@@ -76,7 +76,7 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                 arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s after {fault.name}")
                 return
             waits.append(time.monotonic() - ended)
-            arena.say(f"ended; a write after {waits[-1]:.2f} s")
+            arena.say(f"ended; writes resumed after {waits[-1]:.2f} s")
             arena.may_end.clear()
             if fault.name in GAPS_S_MAX:  # a node that copies a state can't stand in for the next one
                 await asyncio.to_thread(arena.cluster.wait_ready, installed=True)

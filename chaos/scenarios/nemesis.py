@@ -69,7 +69,7 @@ async def _recover(arena: ArenaDrill) -> str | None:
     if await arena.next_write() is None:
         arena.fail(f"no write acknowledged {RECOVERY_S_MAX:g} s after all faults have ended")
         return None
-    return f"{leader} leads after {led:.2f} s, writes after {time.monotonic() - started:.2f} s"
+    return f"{leader} elected after {led:.2f} s, writes after {time.monotonic() - started:.2f} s"
 
 
 async def nemesis(arena: ArenaDrill) -> None:
@@ -108,11 +108,11 @@ async def nemesis(arena: ArenaDrill) -> None:
 async def _judge(arena: ArenaDrill, number: int, told: str, recovered: str) -> None:
     """Cuts the history and says what the window was."""
     if arena.cut_history is None:
-        raise RuntimeError("the nemesis is judged piece by piece")
+        raise RuntimeError("the nemesis scenario must be checked after each window")
     piece = await arena.cut_history()
     verdict = "; ".join(f"{row.name}: {row.detail}" for row in piece.broken) or "holds"
     arena.say(
-        f"window {number}: {told} | {recovered} | {piece.ops} operations, judged in {piece.seconds:.1f} s: {verdict}"
+        f"window {number}: {told} | {recovered} | {piece.ops} operations, checked in {piece.seconds:.1f} s: {verdict}"
     )
     arena.timeline.add(
         "window",

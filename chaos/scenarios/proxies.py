@@ -48,8 +48,8 @@ async def calm(arena: ArenaDrill) -> None:
 
 
 SCENARIOS = (
-    _scenario("partition-leader", "cuts the leader off from all others", _fault("isolate-leader")),
-    _scenario("partition-follower", "cuts a follower off from all others", _fault("isolate-minority", "follower")),
+    _scenario("partition-leader", "isolates the leader", _fault("isolate-leader")),
+    _scenario("partition-follower", "isolates a follower", _fault("isolate-minority", "follower")),
     _scenario("one-way", "cuts one direction only", _fault("one-way-in"), _fault("one-way-out")),
     _scenario("flapping", "cuts and heals every 200 ms; resets", _fault("flap"), _fault("resets"), gap_s_max=15.0),
     _scenario("kill-leader", "kills and restarts the leader", _fault("kill", "leader", DOWN_S)),

@@ -55,14 +55,14 @@ def compose_command() -> list[str]:
 def missing() -> str:
     """Returns the reason why this can't run here; empty if it can."""
     if not (ROOT / "docker-compose.yml").exists():
-        return "docker-compose.yml is in a checkout only"
+        return "docker-compose.yml requires a source checkout"
     if os.geteuid() != 0:
-        return "rules of the network need root"
+        return "firewall rules require root"
     for tool in ("docker", "iptables"):
         if shutil.which(tool) is None:
             return f"no {tool}"
     if _status("docker", "info"):
-        return "no Docker engine answers"
+        return "the Docker engine does not respond"
     if _status(*compose_command(), "version"):
         return "no docker compose"
     return f"no image {IMAGE}: docker build -t {IMAGE} ." if _status("docker", "image", "inspect", IMAGE) else ""
@@ -173,7 +173,7 @@ async def _fill(door: JudgeClient, nodes: Sequence[str], size: int) -> None:
                 break
             await asyncio.sleep(0.2)
         else:
-            raise RuntimeError(f"nobody takes the write at {offset}")
+            raise RuntimeError(f"no node accepted the write at {offset}")
 
 
 async def experiment(seconds: float, trust: Secrets) -> list[Finding]:
@@ -212,7 +212,7 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
             if row and row["done_bytes"] > above and row["done_bytes"] >= share * row["total_bytes"]:
                 return dict(row)
             await asyncio.sleep(0.05)
-        raise RuntimeError(f"no {share:.0%} of an install of {victim} in {WAIT_S:g} s: {reply}")
+        raise RuntimeError(f"no {share:.0%} of a transfer to {victim} in {WAIT_S:g} s: {reply}")
 
     await install(0.5)
     await asyncio.to_thread(links.cut)
@@ -227,8 +227,8 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
     first_s = time.monotonic() - healed
     row = await install(1)
     return [
-        Finding("nothing passes the cut", passed == 0, f"{passed:,} bytes"),
-        Finding("others write on", written > 0, f"{written} writes meanwhile"),
+        Finding("the partition blocks all data", passed == 0, f"{passed:,} bytes"),
+        Finding("the other nodes accept writes", written > 0, f"{written} writes meanwhile"),
         Finding("it goes on soon", first_s <= BACK_S_MAX, f"first byte after {first_s:.1f} s"),
         Finding(
             "little is sent twice", row["resent_bytes"] <= resent_bytes_max(row, 1), f"{row['resent_bytes']:,} bytes"

@@ -179,7 +179,7 @@ class Judge:
         )
         piece.steps += verdict.steps
         if not verdict.ok:
-            text = "; ".join(tell(op) for op in verdict.stuck[:3]) or "no operation stands out"
+            text = "; ".join(tell(op) for op in verdict.stuck[:3]) or "no single operation is responsible"
             before = "; ".join(tell(op) for op in verdict.order[-3:])
             detail = f"{verdict.verdict} in {space.seen.name}: {text} (after {before})"
             return [*broken, Finding("linearizable", False, detail)]
@@ -245,7 +245,7 @@ class Judge:
         """Returns the findings about the clients' history of the whole run."""
         broken = {row.name: row for piece in reversed(self.pieces) for row in piece.broken}
         ops, steps = sum(self.counts.values()), sum(piece.steps for piece in self.pieces)
-        whole = f"{ops} operations on {len(self._spaces)} spaces in {len(self.pieces)} pieces, {steps} steps"
+        whole = f"{ops} operations on {len(self._spaces)} spaces, checked in {steps} search steps"
         again = await self._still_there()
         return [
             broken.get("linearizable") or Finding("linearizable", True, whole),

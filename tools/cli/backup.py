@@ -25,7 +25,7 @@ from lastgood_server.tools.cli.backup_run import Chosen, Rules, Saving
 from lastgood_server.tools.cli.backup_verify import Verifying
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
 from lastgood_server.tools.cli.output import Output, announced, readable, size_text, warn
-from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Word
+from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Integer, Word
 from lastgood_server.tools.cli.send import (
     CAUGHT,
     BucketOptions,
@@ -67,22 +67,16 @@ def backup() -> None:
     help="Repeat at this interval, such as 30m, 1h or 1d, until stopped.",
 )
 @click.option(
-    "--full-every", type=click.IntRange(1), default=30, show_default=True, help="Make every Nth backup a full backup."
+    "--full-every", type=Integer(1), default=30, show_default=True, help="Make every Nth backup a full backup."
 )
 @click.option(
     "--full", is_flag=True, help="Make full backups, even of unchanged spaces. Use this if backups are corrupt."
 )
-@click.option("--keep-last", type=click.IntRange(0), default=0, help="Keep the last N runs.  [default: all]")
-@click.option(
-    "--keep-hourly", type=click.IntRange(0), default=0, help="Also keep the last run of each hour, for N hours."
-)
-@click.option("--keep-daily", type=click.IntRange(0), default=0, help="Also keep the last run of each day, for N days.")
-@click.option(
-    "--keep-weekly", type=click.IntRange(0), default=0, help="Also keep the last run of each week, for N weeks."
-)
-@click.option(
-    "--keep-monthly", type=click.IntRange(0), default=0, help="Also keep the last run of each month, for N months."
-)
+@click.option("--keep-last", type=Integer(0), default=0, help="Keep the last N runs.  [default: all]")
+@click.option("--keep-hourly", type=Integer(0), default=0, help="Also keep the last run of each hour, for N hours.")
+@click.option("--keep-daily", type=Integer(0), default=0, help="Also keep the last run of each day, for N days.")
+@click.option("--keep-weekly", type=Integer(0), default=0, help="Also keep the last run of each week, for N weeks.")
+@click.option("--keep-monthly", type=Integer(0), default=0, help="Also keep the last run of each month, for N months.")
 @click.option(
     "--keep-deleted",
     "keep_deleted_s",

@@ -109,7 +109,7 @@ class Verifying:
         if bad:
             broken = sum(one.startswith("runs/") for one in bad)
             found = [f"{len(bad) - broken} of {checked - broken} backups are damaged"] if len(bad) > broken else []
-            found += [f"{broken} runs can't be restored"] if broken else []
+            found += [f"{broken} runs cannot be restored"] if broken else []
             click.echo(readable(f"Error: {', '.join(found)}: {bad[0]}"), err=True)
             click.echo("`lastgood backup run … --full` creates intact backups of the cluster's current data", err=True)
             raise SystemExit(REFUSED)

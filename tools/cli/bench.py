@@ -15,6 +15,7 @@ import click
 
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options
+from lastgood_server.tools.cli.refs import Integer
 
 _VALUE_BYTES: Final = 256
 _PAGE: Final = 4096
@@ -23,12 +24,17 @@ _IN_FLIGHT: Final = (1, 16, 64, 256)
 
 @click.command(epilog="\b\nExample:\n  lastgood bench --seconds 5\n  lastgood bench --only writes,reads --json")
 @click.option(
-    "--seconds", type=click.FloatRange(0.2, 600), default=3.0, show_default=True, help="Duration of each benchmark."
+    "--seconds",
+    type=click.FloatRange(0.2, 600),
+    metavar="NUMBER",
+    default=3.0,
+    show_default=True,
+    help="Duration of each benchmark.",
 )
 @click.option("--only", default=None, metavar="NAME,…", help="Benchmarks to run: writes, reads, snapshots, rollback.")
 @click.option(
     "--pages",
-    type=click.IntRange(16),
+    type=Integer(16),
     default=4096,
     show_default=True,
     help="Number of pages in the rollback benchmark.",

@@ -16,7 +16,7 @@ from lastgood.bisecting import Search
 from lastgood.memento import exact
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.output import author, moment
-from lastgood_server.tools.cli.refs import MOMENT, PROGRAM, SPACE
+from lastgood_server.tools.cli.refs import MOMENT, PROGRAM, SPACE_AT, with_moment
 from lastgood_server.tools.cli.state import tell_changes
 
 FILE: Final = "{}"
@@ -28,7 +28,7 @@ ENDS: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
     epilog="\b\nExample:\n  lastgood bisect room-17 --check 'jq -e .players.ann.gold>=0'\n"
     "  lastgood bisect shop --good 'yesterday 18:00' --check './check_shop {}'"
 )
-@click.argument("space", type=SPACE)
+@click.argument("source", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.option(
     "--check", "words", metavar="CMD", type=PROGRAM, required=True, help="Command that exits with 0 if a state is good."
 )
@@ -37,13 +37,16 @@ ENDS: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
 )
 @click.option("--bad", type=MOMENT, default=None, help="A moment when the state was bad.  [default: now]")
 @client_options
-def bisect(client: Client, space: str, words: list[str], good: str | None, bad: str | None) -> None:
+def bisect(client: Client, source: tuple[str, str | None], words: list[str], good: str | None, bad: str | None) -> None:
     """Find the change that broke a state by binary search through its history.
 
     CMD runs without a shell. Its standard input is the state as JSON, or the raw bytes of other content such as a
     SQLite database. {} in CMD is replaced with the name of a file that has the same content. Exit status 0 means good,
     125 means the state cannot be tested, and any other status up to 127 means bad.
+
+    SPACE@MOMENT searches the history up to that moment, like --bad.
     """
+    space, bad = with_moment(source, bad)
 
     async def work(store: lastgood.Store) -> lastgood.Bisected:
         room = await store.space(space)
@@ -57,7 +60,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
             except lastgood.NotFound:
                 return None  # nothing was saved yet
             verdict = await to_thread(_check, words, content)
-            client.out.say(f"{at} {'can not be checked' if verdict is None else 'is good' if verdict else 'is bad'}")
+            client.out.say(f"{at} {'cannot be checked' if verdict is None else 'is good' if verdict else 'is bad'}")
             return verdict
 
         try:
@@ -75,7 +78,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
         if found.changes:
             tell_changes(client.out, found.changes, more=found.more)
         else:
-            client.out.say(f"what differs from now: lastgood sql {space}@lvc:{found.good} --diff")
+            client.out.say(f"compare with the current state: lastgood sql {space}@lvc:{found.good} --diff")
         if found.bad - (found.good or 0) > 1:
             client.out.say(f"no testable state is retained between lvc:{found.good} and lvc:{found.bad}")
         client.out.say(f"roll back: lastgood rollback {space} lvc:{found.good}")

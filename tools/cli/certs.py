@@ -10,6 +10,7 @@ import click
 from lastgood_server.tools import certs as authority
 from lastgood_server.tools.cli.client import Failure, json_option
 from lastgood_server.tools.cli.output import Output, rough_time
+from lastgood_server.tools.cli.refs import Integer
 from lastgood_server.tools.localfiles import CA_CERT, HOSTS
 
 IDS: Final = ("n1", "n2", "n3")
@@ -36,7 +37,7 @@ class _Group(click.Group):
 FOLDER = click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 DAYS = click.option(
     "--days",
-    type=click.IntRange(1, authority.DAYS_MAX),
+    type=Integer(1, authority.DAYS_MAX),
     default=authority.DAYS,
     show_default=True,
     help=f"Validity period in days. macOS and iOS require fewer than {authority.APPLE_DAYS}.",

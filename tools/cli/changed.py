@@ -10,7 +10,7 @@ from lastgood.api.states import ChangedBy, ChangedSpace, Changes
 from lastgood_server.tools.cli.changed_fields import show_fields
 from lastgood_server.tools.cli.client import REFUSED, Client, client_options
 from lastgood_server.tools.cli.output import Output, moment, warn
-from lastgood_server.tools.cli.refs import TIME
+from lastgood_server.tools.cli.refs import TIME, Integer
 from lastgood_server.tools.cli.state import change_text, tell_other_authors
 
 
@@ -24,9 +24,7 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
 @click.option(
     "--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes and deletions by this program or token."
 )
-@click.option(
-    "--limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of rows to show.  [default: 20]"
-)
+@click.option("--limit", type=Integer(1, 1000), default=20, help="Maximum number of rows to show.  [default: 20]")
 @click.option(
     "--fields", is_flag=True, help="Show the fields that changed unusually, compared with the previous version."
 )
@@ -56,7 +54,10 @@ def changed(
             tell_other_authors(out, found.other_authors or [])
         if any(one.program or one.by or by for one in found.authors):
             out.say("")
-            out.table(["author", "changes", "first", "last", "for example", "differs"], [*map(_row, found.authors)])
+            columns = ["author", "changes", "first", "last"]
+            if not out.terminal:
+                columns += ["for example", "differs"]
+            out.table(columns, [_row(author)[: len(columns)] for author in found.authors])
         if found.spaces:
             out.say("")
             rows = [(_name(one), one.count, _differences(one)) for one in found.spaces[:limit]]

@@ -21,7 +21,7 @@ from lastgood.files.hidden_spaces import held_snapshot
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import size_text
-from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SNAPSHOT, SPACE, SPACE_AT
+from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SNAPSHOT, SPACE, SPACE_AT, with_moment
 from lastgood_server.tools.cli.update import tell_on_trial
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -61,7 +61,7 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
     epilog="\b\nExample:\n  lastgood read room-17 --offset 0 --length 16 | xxd\n  "
     "lastgood read room-17 --snapshot @v2.3.0 -o old.bin"
 )
-@click.argument("space", type=SPACE)
+@click.argument("source", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.option("--offset", type=NATURAL, default=0, help="Byte offset to read from.")
 @click.option("--length", type=NATURAL, default=None, help="Number of bytes to read.  [default: to the end]")
 @click.option("--snapshot", "ref", type=SNAPSHOT, default=None, metavar="ID|@LABEL", help="Read this snapshot.")
@@ -77,7 +77,7 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
 @client_options
 def read(
     client: Client,
-    space: str,
+    source: tuple[str, str | None],
     offset: int,
     length: int | None,
     ref: str | None,
@@ -89,8 +89,9 @@ def read(
 
     With --json, the bytes are base64-encoded unless they are written to a file.
     """
+    space, moment = with_moment(source, moment)
     if [ref, at_lvc, moment].count(None) < 2:
-        raise click.UsageError("--snapshot, --at-lvc and --at are mutually exclusive")
+        raise click.UsageError("SPACE@MOMENT, --snapshot, --at-lvc and --at are mutually exclusive")
     if output in _STDOUT:
         output = None
 

@@ -10,8 +10,8 @@ import click
 import lastgood
 from lastgood.api.keys import FLAGS_MAX
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.output import author, moment, shell_word, size_text
-from lastgood_server.tools.cli.refs import NATURAL, TIME
+from lastgood_server.tools.cli.output import author, counted, moment, shell_word, size_text
+from lastgood_server.tools.cli.refs import NATURAL, TIME, Integer
 
 VALUE_CHARS_SHOWN: Final = 60
 CAS: Final = click.option(
@@ -57,7 +57,7 @@ class _TakesDashes(click.Command):
 )
 @click.argument("key")
 @click.argument("value")
-@click.option("--flags", type=click.IntRange(0, FLAGS_MAX), default=0, help="A number to store with the value.")
+@click.option("--flags", type=Integer(0, FLAGS_MAX), default=0, help="A number to store with the value.")
 @CAS
 @client_options
 def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> None:
@@ -108,7 +108,7 @@ def list_(client: Client, prefix: str) -> None:
 @click.argument("prefix", default="")
 @click.option(
     "--limit",
-    type=click.IntRange(1, 1000),
+    type=Integer(1, 1000),
     default=100,
     show_default=True,
     help="Maximum number of entries to show, newest first.",
@@ -131,10 +131,10 @@ def history(client: Client, prefix: str, limit: int) -> None:
 @click.option(
     "--to",
     "index",
-    type=click.IntRange(1),
+    type=Integer(1),
     help="Roll back to this index from `kv list` or `kv history` instead of a time.",
 )
-@click.option("--undo", type=click.IntRange(1), help="Undo only the change with this index.")
+@click.option("--undo", type=Integer(1), help="Undo only the change with this index.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--reason", default=None, help="Reason to record in the event.")
 @client_options
@@ -171,7 +171,10 @@ def rollback(
             if done.keys > len(rows):
                 out.say(f"… ({len(rows):,} of {done.keys:,})")
         else:
-            out.show(done, "index to_index keys")
+            if out.terminal:
+                out.say(f"{counted(done.keys, 'key')} rolled back to index {done.to_index}")
+            else:
+                out.show(done, "index to_index keys")
             if done.undo:
                 which, undo = shell_word(prefix), f"--undo {done.undo}"
                 words = f"{undo} -- {which}" if prefix.startswith("-") else f"{which} {undo}"

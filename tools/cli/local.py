@@ -25,6 +25,7 @@ from lastgood_server.tools.certs import CertsError
 from lastgood_server.tools.cli.client import NO_ANSWER, USAGE, Client, Failure, failure, json_option
 from lastgood_server.tools.cli.fleet import make_fleet
 from lastgood_server.tools.cli.output import Output, announced
+from lastgood_server.tools.cli.refs import Integer
 from lastgood_server.tools.local import LocalCluster, LocalClusterError, NotReady, OptionsDiffer
 from lastgood_server.tools.localfiles import (
     CLUSTER_FILE,
@@ -61,12 +62,12 @@ existing_folder_option = _folder_option("the most recently started local cluster
 
 def _port_option(what: str, default: int) -> Callable[[FC], FC]:
     text = f"First {what} port.  [default: {default}]"
-    return click.option(f"--{what.lower()}-port", type=click.IntRange(1, 65535), help=text)
+    return click.option(f"--{what.lower()}-port", type=Integer(1, 65535), help=text)
 
 
 @click.command("up", epilog=UP_EXAMPLE)
-@click.option("--nodes", type=click.IntRange(1, 9), default=None, help=f"Number of nodes.  [default: {NODES}]")
-@click.option("--clusters", type=click.IntRange(2, 9), default=None, help="Start a fleet of N single-node clusters.")
+@click.option("--nodes", type=Integer(1, 9), default=None, help=f"Number of nodes.  [default: {NODES}]")
+@click.option("--clusters", type=Integer(2, 9), default=None, help="Start a fleet of N single-node clusters.")
 @_folder_option("~/.local/state/lastgood")
 @_port_option("HTTP", HTTP_PORT)
 @_port_option("Raft", RAFT_PORT)
@@ -357,7 +358,7 @@ def _stay(clusters: list[LocalCluster], stop: threading.Event) -> None:
     while running and not stop.wait(0.5):
         before, running = running, look()
         for node in set(before) - set(running):
-            click.echo(f"node {node} has ended; `lastgood up` starts it again", err=True)
+            click.echo(f"node {node} has exited; run `lastgood up` to restart it", err=True)
     for cluster in clusters:
         if running:
             cluster.stop()

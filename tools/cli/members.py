@@ -109,11 +109,11 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
         raise Failure(text, code="not_yet")
     state = "is a learner and is catching up; it becomes a voter automatically"
     if already:
-        state = "is a voter already; if it has lost its disk, remove it first"
+        state = "is already a voter; if it has lost its disk, remove it first"
     elif member.role == "voter":
         state = "is a voter"
     elif member.incarnation is None:
-        state = "is added as a learner; start its node, then it joins"
+        state = "is added as a learner and joins when you start its node"
     client.out.line(member, f"{member.id} {state}")
 
 
@@ -226,4 +226,4 @@ def show(client: Client) -> None:
 def move(client: Client, member_id: str | None) -> None:
     """Transfer leadership to ID, or to any member that has caught up. Writes pause for a few milliseconds."""
     done = client.run(lambda store: store.move_leader(member_id))
-    client.out.document(done, lambda: client.out.show(done, "leader term"))
+    client.out.result(done, f"{done.leader} is the leader", lambda: client.out.show(done, "leader term"))

@@ -59,6 +59,26 @@ class Reference(Word):
         return super()._error_text(value)
 
 
+class Integer(click.IntRange):
+    """An integer with a minimum. Help shows it as N, and mentions only a range that users can plausibly exceed."""
+
+    name = "integer"
+
+    def get_metavar(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
+        return "N"
+
+    def _describe_range(self) -> str:
+        return "" if self.max in (None, LVC_MAX) else f"{self.min} to {self.max}"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        number: int = click.INT.convert(value, param, ctx)
+        if self.min is not None and number < self.min:
+            self.fail(f"{number} is not in the range; the minimum is {self.min}", param, ctx)
+        if self.max is not None and number > self.max:
+            self.fail(f"{number} is not in the range; the maximum is {self.max}", param, ctx)
+        return number
+
+
 class Duration(click.ParamType[Any]):
     """A duration in seconds, written as 30, 30s, 500ms, 5m, 1.5h, 1d or 4w."""
 
@@ -157,6 +177,33 @@ def _space_at(text: str) -> tuple[str, str | None] | None:
     return next(((name, ref) for ref in (rest, f"@{rest}") if is_moment(ref)), None)
 
 
+def with_moment(source: tuple[str, str | None], separate: str | None) -> tuple[str, str | None]:
+    """Combines `SPACE[@MOMENT]` with a moment from another argument. Raises UsageError if both specify one."""
+    space, attached = source
+    if attached is not None and separate is not None:
+        raise click.UsageError(f"specify only one moment for {space}, not both {attached!r} and {separate!r}")
+    return space, attached or separate
+
+
+def compared_moments(source: tuple[str, str | None], first: str | None, second: str | None) -> tuple[str, str, str]:
+    """Returns the space and both moments of `SPACE FROM [TO]` or `SPACE@FROM [TO]`. Raises UsageError."""
+    space, attached = source
+    moments = [moment for moment in (attached, first, second) if moment is not None]
+    if not 1 <= len(moments) <= 2:
+        raise click.UsageError(f"specify one or two moments to compare, as in `{space}@good` or `{space} @good live`")
+    return space, moments[0], _without_space(space, moments[1]) if moments[1:] else "live"
+
+
+def _without_space(space: str, moment: str) -> str:
+    """Accepts the second moment of a comparison in the form `SPACE@MOMENT` too."""
+    name, attached = _space_at(moment) or (space, None)
+    if attached is None or is_moment(moment):
+        return moment
+    if name != space:
+        raise click.UsageError(f"cannot compare {space} with {name}: both moments must belong to the same space")
+    return attached
+
+
 def _bytes(text: str) -> int | None:
     try:
         return parse_bytes(text)
@@ -188,7 +235,7 @@ LABEL: Final = Word(
 )
 SPACE_OR_MOMENT: Final = Word(
     "space or moment",
-    when(lambda text: means_space(text) or is_moment(text)),
+    when(lambda text: _space_at(text) or is_moment(text)),
     f"is neither a space name nor a moment ({MOMENTS})",
 )
 MOMENT: Final = Reference("moment", when(is_moment), f"is not a valid moment; use {MOMENTS}")
@@ -198,6 +245,6 @@ MOMENT_OR_LIVE: Final = Reference(
 SPACE_AT: Final = Word("space[@moment]", _space_at, "is not of the form SPACE, SPACE@SNAPSHOT or SPACE@TIME")
 BYTES: Final = Word("size", _bytes, "is not a valid size; use a value such as 65536, 512KiB or 64MiB")
 TIME: Final = Word("time", _time, "is not a valid time; use a value such as 14:05, 'yesterday 18:00' or '5m ago'")
-NATURAL: Final = click.IntRange(0, LVC_MAX)
+NATURAL: Final = Integer(0, LVC_MAX)
 EVERY: Final = Duration(1)
 AGE: Final = Age()

@@ -17,8 +17,20 @@ from lastgood.answers import SpaceMended, StateDiff
 from lastgood.names import is_space_name, time_of
 from lastgood.rollbacks.record import UNDO_PREFIX
 from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
-from lastgood_server.tools.cli.output import Output, moment, named, notice, shell_word, size_text
-from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, means_space, time_told
+from lastgood_server.tools.cli.output import Output, counted, moment, named, notice, shell_word, size_text
+from lastgood_server.tools.cli.refs import (
+    MOMENT,
+    NATURAL,
+    SPACE,
+    SPACE_AT,
+    SPACE_OR_MOMENT,
+    Integer,
+    fixed,
+    is_moment,
+    means_space,
+    time_told,
+    with_moment,
+)
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
 from lastgood_server.tools.cli.state import change_text, difference, tell, tell_other_authors
 
@@ -67,7 +79,7 @@ _choice = partial(click.option, multiple=True, callback=_once)
 @_choice("--names", type=click.File("rb"), help="Only the spaces listed in this file, one per line.")
 @click.option(
     "--group-size",
-    type=click.IntRange(1),
+    type=Integer(1),
     default=None,
     metavar="N",
     help="Roll back N spaces at a time, in at most 32 groups. Repeat the command to resume it.",
@@ -113,6 +125,7 @@ def rollback(
         "names": None if names is None else names_in(names),
         "group_size": group_size,
     }
+    space, target = _detach_moment(space, target)
     # A name such as 14:05 means a space only if another argument specifies the moment.
     has_moment = (target, lvc, update) != (None, None, None)
     is_space = space is not None and (is_space_name(space) if has_moment else means_space(space))
@@ -165,11 +178,23 @@ def rollback(
         return await past_guards(store, back)
 
     done = client.run(work)
-    client.out.document(done, lambda: _tell_one(client.out, space, done, then, fields))
+    client.out.document(done, lambda: _tell_one(client.out, space, done, then, fields, target))
+
+
+def _detach_moment(first: str | None, target: str | None) -> tuple[str | None, str | None]:
+    """Reads `SPACE@MOMENT` as `SPACE MOMENT`."""
+    if first is None or "@" not in first or is_moment(first):
+        return first, target
+    return with_moment(SPACE_AT.convert(first, None, None), target)
 
 
 def _tell_one(
-    out: Output, space: str, done: lastgood.RolledBack | lastgood.DryRun, then: str | None, fields: StateDiff | None
+    out: Output,
+    space: str,
+    done: lastgood.RolledBack | lastgood.DryRun,
+    then: str | None,
+    fields: StateDiff | None,
+    target: str | None,
 ) -> None:
     """Prints the answer for one space. `then`: the time that was named."""
     if isinstance(done, lastgood.DryRun):
@@ -179,17 +204,43 @@ def _tell_one(
             + (f" (lvc:{done.to_lvc})" if then and done.to_lvc is not msgspec.UNSET else "")
         )
         _tell_undone(out, "changes to undo", done)
-        if done.ranges:
+        if done.ranges and not (out.terminal and fields is not None):
             out.table(["first page", "count"], done.ranges)
         if fields is not None:
             tell(out, fields)
         return
-    members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
-    back_to = [("back to", then)] if then is not None and done.snapshot is None else []
-    out.facts([("space", space), *back_to, *named(done, members)])
-    _tell_undone(out, "changes undone", done)
+    if out.terminal:
+        destination = then or f"lvc:{done.to_lvc}"
+        if done.snapshot is not None:
+            destination = target if target and target.startswith("@") else f"snapshot {done.snapshot}"
+        out.paragraph(f"{space} rolled back to {destination}{_undone_text(done.undone or 0)}")
+        _tell_authors(out, done)
+    else:
+        members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
+        back_to = [("back to", then)] if then is not None and done.snapshot is None else []
+        out.facts([("space", space), *back_to, *named(done, members)])
+        _tell_undone(out, "changes undone", done)
     if done.left_snapshot is not None:
         out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
+
+
+def _undone_text(count: int, *, dry_run: bool = False) -> str:
+    return f"; {counted(count, 'change')} {'would be ' * dry_run}undone" if count else ""
+
+
+def _summary_of_many(done: lastgood.SpacesRolledBack, destination: str | None, *, dry_run: bool) -> str:
+    would = "would be " * dry_run
+    text = f"{counted(done.changed, 'space')} {would}rolled back"
+    if destination:
+        text += f" to {destination}"
+    if done.earlier:
+        text += f" ({done.earlier:,} of them to an earlier state)"
+    text += _undone_text(done.writes or 0, dry_run=dry_run)
+    if done.made:
+        text += f"; {counted(done.made, 'newer space')} {would}deleted"
+    if done.restored:
+        text += f"; {counted(done.restored, 'deleted space')} {would}restored"
+    return text
 
 
 async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
@@ -293,7 +344,10 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         back_to = [] if then is None else [("back to", then)]
         counts = done.changed, done.writes, done.made, done.restored
         earlier = [("to a state before that", done.earlier)] if done.earlier else []
-        client.out.facts([*back_to, *zip(names, counts, strict=True), *earlier])
+        if client.out.terminal:
+            client.out.paragraph(_summary_of_many(done, then or done.to, dry_run=dry_run))
+        else:
+            client.out.facts([*back_to, *zip(names, counts, strict=True), *earlier])
         _tell_authors(client.out, done)
         if done.deleted:
             more = ", …" if done.made > len(done.deleted) else ""
@@ -403,7 +457,7 @@ def _tell_authors(
     """Says whose changes a rollback overwrites, and how to keep those of other programs than this one and `by`."""
     authors = done.authors or []
     for one in authors[:SHOWN] if any(one.program or one.by for one in authors) else ():
-        who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "others, or not known"
+        who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "other or unknown authors"
         out.say(f"  {one.count:,} by {who}")
     if len(authors) > SHOWN:
         out.say(f"  … ({SHOWN} of {len(authors):,} authors; --json has all)")
@@ -413,13 +467,13 @@ def _tell_authors(
     if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
         is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)
         way = "use `lastgood repair`" if is_dry else "undo this and use `lastgood repair --rolled-back-too`"
-        out.say(f"to keep the good ones, {way} instead")
+        out.paragraph(f"to keep the good ones, {way} instead")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")
 @click.argument("space", type=SPACE)
 @click.option("--from-seq", type=NATURAL, default=0, help="Begin with this log_seq.")
-@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of records to show.")
+@click.option("--limit", type=Integer(1), default=None, help="Maximum number of records to show.")
 @client_options
 def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
     """Show the undo log of a space, oldest first. With --json, also show the overwritten bytes."""
@@ -438,4 +492,6 @@ def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
     if client.out.as_json:
         return
     columns = "seq=log_seq kind lvc epoch offset length tx=tx_id at by program address"
+    if client.out.terminal:
+        columns = "seq=log_seq kind lvc offset length at program" + " by" * any(record.by for record in records)
     client.out.show(records, columns, length=size_text)

@@ -91,7 +91,8 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
         f"all users are routed to {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} rolled back{writes}"
     )
     if done.undo is not None:
-        said += f"; what was there: lastgood rollback {done.undo}"
+        label = "undo" if client.out.terminal else "what was there"  # scripts look for the released wording
+        said += f"; {label}: lastgood rollback {done.undo}"
     client.out.line(done, said)
 
 
@@ -161,7 +162,10 @@ def _change(client: Client, ask: Callable[[lastgood.Store], Awaitable[lastgood.R
 
 
 def _show(out: Output, found: lastgood.RouteState) -> None:
-    out.show(found, "service version index")
+    if out.terminal:
+        out.say(f"{found.service} uses the routing rules of {found.version}")
+    else:
+        out.show(found, "service version index")
     if text := _release_text(found.release):
         out.say(f"release  {text}")
     rules = found.rules

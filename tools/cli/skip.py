@@ -15,6 +15,7 @@ from lastgood_server.cluster.storage.skips import read_halt
 from lastgood_server.tools.cli.client import Client, Failure, failure, make_client, raw_client_options
 from lastgood_server.tools.cli.members import MEMBER
 from lastgood_server.tools.cli.output import announced, shell_word
+from lastgood_server.tools.cli.refs import Integer
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.localfiles import last_folder
 from lastgood_server.wal.disk import RealDisk
@@ -23,7 +24,7 @@ AGAIN_S: Final = 0.2
 
 
 @click.command(epilog="\b\nExample:\n  lastgood skip 1234 --dry-run\n  lastgood skip 1234")
-@click.argument("entry", type=click.IntRange(1, 2**63 - 1))
+@click.argument("entry", type=Integer(1, 2**63 - 1))
 @click.option(
     "--copy", is_flag=True, help="Keep the entry, and send halted nodes a snapshot from a node that has applied it."
 )

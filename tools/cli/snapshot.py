@@ -9,8 +9,8 @@ from msgspec import UNSET
 
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first
-from lastgood_server.tools.cli.output import Output, size_text
-from lastgood_server.tools.cli.refs import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT
+from lastgood_server.tools.cli.output import Output, counted, size_text
+from lastgood_server.tools.cli.refs import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
 from lastgood_server.tools.cli.update import tell_on_trial
 
 
@@ -66,6 +66,8 @@ def create(
     def human() -> None:
         if isinstance(made, lastgood.Cut) and made.spaces is not UNSET:
             client.out.say(f"took snapshots of {made.spaces} spaces")
+        elif client.out.terminal:
+            client.out.paragraph(_summary(made.snapshots if isinstance(made, lastgood.Cut) else [made]))
         elif isinstance(made, lastgood.Cut):
             _table(client.out, made.snapshots, with_space=True)
         else:
@@ -76,7 +78,7 @@ def create(
 
 @snapshot.command("list", epilog="\b\nExample:\n  lastgood snapshot list room-17")
 @click.argument("space", type=SPACE)
-@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of entries to show, newest first.")
+@click.option("--limit", type=Integer(1), default=None, help="Maximum number of entries to show, newest first.")
 @client_options
 def list_(client: Client, space: str, limit: int | None) -> None:
     """List the snapshots of a space, newest first."""
@@ -94,23 +96,22 @@ def list_(client: Client, space: str, limit: int | None) -> None:
 @client_options
 def show(client: Client, place: tuple[str, str | None], ref: str | None) -> None:
     """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
-    space, at = place
-    if (at is None) == (ref is None):
-        raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
-    ref = str(SNAPSHOT.convert(at or ref, None, None))
+    space, ref = _selected(place, ref)
     found = client.on(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(found, lambda: _show(client.out, found))
 
 
 @snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
-@click.argument("space", type=SPACE)
-@click.argument("a", metavar="ID|@LABEL", type=SNAPSHOT)
-@click.argument("b", metavar="[ID|@LABEL|live]", default="live")
+@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("a", metavar="ID|@LABEL", required=False)
+@click.argument("b", metavar="[ID|@LABEL|live]", required=False)
 @client_options
-def diff(client: Client, space: str, a: str, b: str) -> None:
+def diff(client: Client, place: tuple[str, str | None], a: str | None, b: str | None) -> None:
     """Show which pages differ between two snapshots, or between one and the live space."""
+    space, a, b = compared_moments(place, a, b)
+    base = str(SNAPSHOT.convert(a, None, None))
     other = None if b == "live" else str(SNAPSHOT.convert(b, None, None))
-    found = client.on(space, lambda handle: handle.diff(a, other))
+    found = client.on(space, lambda handle: handle.diff(base, other))
 
     def human() -> None:
         client.out.say(
@@ -123,23 +124,25 @@ def diff(client: Client, space: str, a: str, b: str) -> None:
 
 
 @snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 @v2.3.0 --holder release-notes")
-@click.argument("space", type=SPACE)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
+@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
-def pin(client: Client, space: str, ref: str, holder: str) -> None:
+def pin(client: Client, place: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Keep a snapshot until it is unpinned."""
+    space, ref = _selected(place, ref)
     found = client.on(space, lambda handle: handle.pin(ref, holder))
     client.out.line(found, f"snapshot {found.id} is pinned by {', '.join(found.pins)}")
 
 
 @snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
-@click.argument("space", type=SPACE)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
+@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
-def unpin(client: Client, space: str, ref: str, holder: str) -> None:
+def unpin(client: Client, place: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Remove a pin."""
+    space, ref = _selected(place, ref)
 
     async def work(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
         before = await handle.get_snapshot(ref)
@@ -153,11 +156,12 @@ def unpin(client: Client, space: str, ref: str, holder: str) -> None:
 
 
 @snapshot.command("delete", epilog="\b\nExample:\n  lastgood snapshot delete room-17 12")
-@click.argument("space", type=SPACE)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
+@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @client_options
-def delete(client: Client, space: str, ref: str) -> None:
+def delete(client: Client, place: tuple[str, str | None], ref: str | None) -> None:
     """Delete a snapshot."""
+    space, ref = _selected(place, ref)
 
     async def work(handle: lastgood.Space) -> str:
         gone = await handle.get_snapshot(ref)
@@ -169,6 +173,23 @@ def delete(client: Client, space: str, ref: str) -> None:
     client.out.line(document, f"deleted snapshot {ref} of {space}{client.on(space, work)}")
 
 
+def _selected(place: tuple[str, str | None], ref: str | None) -> tuple[str, str]:
+    """Returns the space and the snapshot of `SPACE SNAPSHOT` or `SPACE@SNAPSHOT`. Raises UsageError."""
+    space, at = place
+    if (at is None) == (ref is None):
+        raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
+    return space, str(SNAPSHOT.convert(at or ref, None, None))
+
+
+def _summary(snapshots: list[lastgood.Snapshot]) -> str:
+    label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
+    if len(snapshots) != 1:
+        return f"took snapshots of {counted(len(snapshots), 'space')}{label}"
+    taken = snapshots[0]
+    pages = counted(taken.pages, "page") if taken.kind == "full" else counted(taken.dirty_pages, "dirty page")
+    return f"snapshot {taken.id} of {taken.space}{label}: {taken.kind}, {pages}{', pinned' if taken.pins else ''}"
+
+
 def _show(out: Output, one: lastgood.Snapshot) -> None:
     members = "snapshot=id label space kind base lvc epoch root size pages dirty_pages bytes index created expires pins"
     out.show(one, members, kind=lambda kind: f"{kind} ({one.reason})", pins=lambda holders: ", ".join(holders) or None)
@@ -176,4 +197,7 @@ def _show(out: Output, one: lastgood.Snapshot) -> None:
 
 def _table(out: Output, found: list[lastgood.Snapshot], *, with_space: bool) -> None:
     members = f"{'space ' * with_space}id label kind reason lvc size dirty=dirty_pages created pins"
+    if out.terminal:
+        has_pins = any(listed.pins for listed in found)
+        members = f"{'space ' * with_space}id label kind lvc size created{' pins' * has_pins}"
     out.show(found, members, size=size_text, pins=lambda holders: ",".join(holders) or None)

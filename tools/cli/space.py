@@ -13,7 +13,7 @@ import msgspec
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first, together
 from lastgood_server.tools.cli.output import Output, named, rough_time, size_text
-from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration, Ttl
+from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration, Integer, Ttl
 
 
 @click.group(epilog="\b\nExample:\n  lastgood space create room-17 --page-size 8192")
@@ -25,15 +25,16 @@ _policy_options = together(
     click.option(
         "--dirty-ratio",
         type=click.FloatRange(0, 1, min_open=True),
+        metavar="NUMBER",
         help="Take a new baseline snapshot when this fraction of pages is dirty.  [default: 0.15]",
     ),
     click.option(
         "--dirty-pages-min",
-        type=click.IntRange(0),
+        type=Integer(0),
         help="Minimum number of dirty pages for --dirty-ratio to apply.  [default: 16]",
     ),
     click.option(
-        "--lvc-delta", type=click.IntRange(1), help="Take a snapshot after this many transactions.  [default: 10000]"
+        "--lvc-delta", type=Integer(1), help="Take a snapshot after this many transactions.  [default: 10000]"
     ),
     click.option(
         "--interval-s",
@@ -41,12 +42,8 @@ _policy_options = together(
         type=Duration(),
         help="Take a snapshot at this interval, such as 5m.  [default: off]",
     ),
-    click.option(
-        "--ring", type=click.IntRange(1, 65536), help="Number of unlabelled snapshots to keep.  [default: 16]"
-    ),
-    click.option(
-        "--labelled", type=click.IntRange(1, 65536), help="Number of labelled snapshots to keep.  [default: 64]"
-    ),
+    click.option("--ring", type=Integer(1, 65536), help="Number of unlabelled snapshots to keep.  [default: 16]"),
+    click.option("--labelled", type=Integer(1, 65536), help="Number of labelled snapshots to keep.  [default: 64]"),
     click.option("--ttl-s", "--ttl", type=Ttl(), help="Delete new snapshots after this duration.  [default: never]"),
     click.option("--undo-bytes", type=BYTES, help="Size of the undo log.  [default: 64 MiB]"),
     click.option(
@@ -60,10 +57,8 @@ _policy_options = together(
     epilog="\b\nExample:\n  lastgood space create room-17 --ring 32\n  lastgood space create copy --from room-17@good",
 )
 @click.argument("name", type=SPACE)
-@click.option(
-    "--page-size", type=click.IntRange(4096, 65536), help="Page size in bytes, a power of two.  [default: 4096]"
-)
-@click.option("--max-pages", type=click.IntRange(1), help="Maximum size of the space in pages.")
+@click.option("--page-size", type=Integer(4096, 65536), help="Page size in bytes, a power of two.  [default: 4096]")
+@click.option("--max-pages", type=Integer(1), help="Maximum size of the space in pages.")
 @click.option(
     "--from", "source", type=SPACE_AT, help="Copy the initial content from the current or a past state of this space."
 )
@@ -87,10 +82,13 @@ def create(
         raise click.BadParameter(f"{page_size} is not a power of two", param_hint="--page-size")
     fork = None if source is None else (source[0], source[1] or "")
     given = {key: value for key, value in policy.items() if value is not None}
+    existed = False
 
     async def make(store: lastgood.Store) -> lastgood.SpaceInfo:
+        nonlocal existed
         with suppress(lastgood.NotFound):
             await store.space_info(name)
+            existed = True
             change = "; `lastgood space set` changes its policy" if given else ""
             click.echo(f"space {name} already exists and was not changed{change}", err=True)
         handle = await store.space(
@@ -104,7 +102,9 @@ def create(
         return await handle.info()
 
     made = client.run(make)
-    client.out.document(made, lambda: _show(client.out, made))
+    if not (existed and client.out.terminal):
+        origin = "" if fork is None else f" from {fork[0]}{fork[1] and '@'}{fork[1].removeprefix('@')}"
+        client.out.result(made, f"created {name}{origin}", lambda: _show(client.out, made))
 
 
 @space.command("set", epilog="\b\nExample:\n  lastgood space set room-17 --labelled 200 --interval-s 3600")
@@ -126,7 +126,8 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     if not given:
         raise click.UsageError("specify a setting to change, such as --ring 32")
     changed = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**given)))  # type: ignore[arg-type]
-    client.out.document(changed, lambda: _show(client.out, changed))
+    settings = ", ".join(f"{key} = {_setting_text(key, getattr(changed.policy, key))}" for key in given)
+    client.out.result(changed, f"changed the policy of {name}: {settings}", lambda: _show(client.out, changed))
     if "ttl_s" in given:
         effect = "Future snapshots will not expire" if no_ttl else "The new TTL applies only to future snapshots"
         client.out.say(f"{effect}. Existing snapshots are not affected.")
@@ -171,6 +172,8 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
 
     found = client.run(ask)
     members = "space=name size stored=stored_bytes pages lvc epoch state dirty=dirty_pages snapshot=last_snapshot"
+    if client.out.terminal:
+        members = "space=name size stored=stored_bytes lvc state snapshot=last_snapshot"
     if sort == "size":
         found.sort(key=lambda one: one["stored_bytes"], reverse=True)
     elif sort == "writes":
@@ -228,7 +231,7 @@ def delete(client: Client, name: str, if_lvc: int | None) -> None:
 
 @space.command("restore", epilog="\b\nExample:\n  lastgood space list --deleted\n  lastgood space restore room-17")
 @click.argument("names", metavar="NAME…", type=SPACE, nargs=-1, required=True)
-@click.option("--uid", type=click.IntRange(1), help="UID of the space, if several deleted spaces have this name.")
+@click.option("--uid", type=Integer(1), help="UID of the space, if several deleted spaces have this name.")
 @client_options
 def restore(client: Client, names: tuple[str, ...], uid: int | None) -> None:
     """Restore deleted spaces and their snapshots.
@@ -250,11 +253,22 @@ async def _all(found: AsyncIterator[lastgood.DeletedSpace]) -> list[lastgood.Del
     return [one async for one in found]
 
 
+def _setting_text(name: str, value: float | msgspec.UnsetType | None) -> str | None:
+    if value is None or value is msgspec.UNSET or isinstance(value, bool):
+        return "on" if value is True else "off"
+    return size_text(int(value)) if name.endswith("_bytes") else f"{value:.15g}"
+
+
 def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str | None]) -> None:
     members = (
         "space=name uid state size page_size pages lvc epoch dirty_pages dirty_ratio baseline last_snapshot "
         "undo_from_lvc created policy"
     )
     rules = msgspec.structs.asdict(found.policy)
+    if out.terminal:
+        settings = [(f"policy.{name}", _setting_text(name, value)) for name, value in rules.items()]
+        facts = named(found, members.removesuffix(" policy"), size=size_text, page_size=size_text)
+        out.facts([*facts, *more, *settings])
+        return
     policy = " ".join(f"{name}={value}" for name, value in rules.items())
     out.facts([*named(found, members, policy=lambda _: policy), *more])

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from tempfile import TemporaryFile
 from typing import Final
 
@@ -72,7 +72,9 @@ class Sample:
         return f"is read as one column, but later lines have {name}; use --skip N to skip title lines"
 
 
-def import_csv(db: apsw.Connection, table: str, lines: Iterable[str], separator: str, skip: int) -> dict[str, str]:
+def import_csv(
+    db: apsw.Connection, table: str, lines: Iterable[str], separator: str, skip: int, warn: Callable[[str], object]
+) -> dict[str, str]:
     """Adds all rows after the first `skip`. A missing table is made, with the names in the first of them. Returns its
     columns that are TEXT, each with a value that needs that. Raises BadCsv."""
     csv.field_size_limit(db.limit(apsw.SQLITE_LIMIT_LENGTH))
@@ -84,19 +86,23 @@ def import_csv(db: apsw.Connection, table: str, lines: Iterable[str], separator:
             if columns := dict(db.execute(_COLUMNS, (table,))):
                 _insert(db, table, len(columns), _unchanged(_fitting(rows, table, len(columns)), columns))
             else:
-                texts = _create(db, table, rows)
+                texts = _create(db, table, rows, warn)
     except csv.Error as error:
         raise BadCsv(f"line {reader.line_num}: {error}; check its quotes") from None
     return texts
 
 
-def _create(db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]]]) -> dict[str, str]:
-    _, heads = next(rows, (0, []))
-    if not heads:
+def _create(
+    db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]]], warn: Callable[[str], object]
+) -> dict[str, str]:
+    line, heads = next(rows, (0, []))
+    first_rows = list(islice(rows, SAMPLE_LINES))
+    if not heads and not any(row for _, row in first_rows):
         raise BadCsv("the file is empty")
+    _check_header(line, heads, [row for _, row in first_rows], warn)
     texts: dict[str, str] = {}
     with TemporaryFile() as kept:  # the last row may decide a type, and a pipe can't be read twice
-        for _, row in _fitting(rows, table, len(heads)):
+        for _, row in _fitting(chain(first_rows, rows), table, len(heads)):
             for head, value in zip(heads, row, strict=True):
                 if head not in texts and value and _would_change(value):
                     texts[head] = value
@@ -106,6 +112,24 @@ def _create(db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]
         kept.seek(0)
         _insert(db, table, len(heads), map(msgspec.json.decode, kept))
     return texts
+
+
+def _check_header(line: int, heads: list[str], first_rows: list[list[str]], warn: Callable[[str], object]) -> None:
+    """Raises BadCsv for a title row, which spreadsheets pad with empty cells, and warns of a row that may be one.
+
+    A header can have one unnamed column: an index at the start, or an empty column after a trailing separator.
+    """
+    remedy = "use --skip N to skip the N rows above the header"
+    unnamed = [number for number, head in enumerate(heads) if not head.strip()]
+    if len(unnamed) == len(heads):
+        raise BadCsv(f"line {line} has no column names; {remedy}")
+    has_unnamed_values = any(0 < number < len(row) and row[number] for row in first_rows for number in unnamed)
+    named_count = len(heads) - len(unnamed)
+    problem = f"line {line} names only {named_count} of {len(heads)} columns; if it is a title row, {remedy}"
+    if len(unnamed) > 1 or (has_unnamed_values and named_count == 1):
+        raise BadCsv(problem)
+    if has_unnamed_values:
+        warn(problem)
 
 
 def _fitting(rows: Iterable[tuple[int, list[str]]], table: str, width: int) -> Iterator[tuple[int, Row]]:

@@ -167,6 +167,10 @@ class Shell(apsw.shell.Shell):
             given = asked.parse_args(cmd)
         except (argparse.ArgumentError, SystemExit):
             raise self.Error("expected .import FILE TABLE") from None
+
+        def warn(text: str) -> None:
+            self.stderr.write(readable(f"{given.file} {text}") + "\n")
+
         style = self.runner.style
         separator = "," if given.csv else style.between
         with open(given.file, "rb") as file:
@@ -180,9 +184,9 @@ class Shell(apsw.shell.Shell):
             elif separator != "," and given.file.lower().endswith(".csv"):
                 separator = sample.separator(separator if separator == style.separator else None)
             if warning := sample.warning(separator):
-                self.stderr.write(readable(f"{given.file} {warning}") + "\n")
+                warn(warning)
             try:
-                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, skip)
+                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, skip, warn)
             except BadCsv as error:
                 raise self.Error(f"{given.file}: {error}") from None
         for column, value in texts.items():

@@ -23,9 +23,18 @@ from lastgood.names import pointer
 from lastgood.requests import ListStates
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable, shell_word, warn
-from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT
+from lastgood_server.tools.cli.output import Output, author, counted, cut, json_text, moment, readable, shell_word, warn
+from lastgood_server.tools.cli.refs import (
+    MOMENT,
+    MOMENT_OR_LIVE,
+    SPACE,
+    SPACE_AT,
+    Integer,
+    compared_moments,
+    with_moment,
+)
 from lastgood_server.tools.cli.state_import import JSON_HEADERS, import_
+from lastgood_server.tools.cli.state_table import StateTable
 
 CHANGES_MAX: Final = 1000
 AUTHORS_SHOWN: Final = 20
@@ -45,10 +54,11 @@ state.add_command(import_)
 @state.command("show", epilog="\b\nExample:\n  lastgood state show room-17@14:05 players/ann")
 @click.argument("space", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.argument("path", default="")
+@click.option("--at", type=MOMENT, help="Show the state at this moment; the same as SPACE@MOMENT.")
 @client_options
-def show(client: Client, space: tuple[str, str | None], path: str) -> None:
+def show(client: Client, space: tuple[str, str | None], path: str, at: str | None) -> None:
     """Show the current or a past state, or only the field at PATH (such as players/ann/gold)."""
-    name, ref = space
+    name, ref = with_moment(space, at)
     params = {"path": pointer(path)}
 
     async def ask(store: lastgood.Store) -> bytes:
@@ -57,7 +67,17 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
             params["at"] = await home.moment_text(ref)
         return (await home.door.request("GET", f"{_path(name)}", params=params)).body
 
-    client.out.json(client.run(ask))
+    try:
+        client.out.json(client.run(ask))
+    except Failure as error:
+        if error.document["code"] != "not_found" or ref is not None or not path.startswith("@"):
+            raise
+        raise Failure(f"{error.message}\n{_moment_hint(name, path)}", lines=True, **error.document) from None
+
+
+def _moment_hint(space: str, path: str) -> str:
+    """A separate `@word` is a path, because fields such as `@type` exist."""
+    return f"{path!r} was read as a path. For a past state, write {shell_word(space + path)}"
 
 
 @state.command("list", epilog="\b\nExample:\n  lastgood state list --prefix player- --where 'gold > 100' gold")
@@ -68,9 +88,10 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
 def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> None:
     """List the current states of many spaces, or their field at PATH, ordered by name.
 
-    Each line shows the name, the ETag, the time of the last change and the beginning of the value. With --json, each
-    line is a JSON object with the complete value, which `lastgood state import` can read. Spaces that have no readable
-    state, or to which the condition does not apply, are skipped and counted on stderr.
+    A terminal shows a table with the field at PATH, or else the fields that the condition names. In a pipe, each line
+    has the name, the ETag, the time of the last change and the beginning of the value. With --json, each line is a JSON
+    object with the complete value, which `lastgood state import` can read. Spaces that have no readable state, or to
+    which the condition does not apply, are skipped and counted on stderr.
     """
     if len(where) > 1:
         raise click.UsageError("--where can be given only once; combine conditions with `and` or `or`")
@@ -79,6 +100,7 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
     async def print_states(store: lastgood.Store) -> None:
         listing = StateListing(store, request, exact.decoder(StatePage))
         printed = incomplete = 0
+        table = StateTable(client.out, path, request.where)
         async for row in listing:
             listed = row
             if row.state is msgspec.UNSET and (row.too_large or not path):  # nodes of 0.7.0 do not set `too_large`
@@ -88,10 +110,17 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
                     warn(f"cannot read the state of {row.space}: {error}")
                     incomplete += 1
             printed += 1
+            if client.out.terminal:
+                table.add(listed)
+                continue
             columns = listed.space, listed.etag, moment(listed.changed) or "-", _short(listed.state)
             client.out.line(listed, "  ".join(columns))
         if not printed:
             client.out.say("no matching states")
+        elif client.out.terminal:
+            table.flush()
+            matches = f"{printed:,} of {counted(listing.seen, 'space')} matched"
+            client.out.say(matches if where else counted(printed, "state"))
         if listing.unknown:
             _warn_of_unknown(listing, request.where)
         if incomplete:
@@ -122,7 +151,7 @@ def _warn_of_unknown(listing: StateListing, where: str | None) -> None:
 @state.command("set", epilog="\b\nExample:\n  lastgood state set room-17 state.json --if-lvc 41")
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
-@click.option("--if-lvc", type=click.IntRange(min=0), help="Refuse unless the space is at this version (LVC).")
+@click.option("--if-lvc", type=Integer(min=0), help="Refuse unless the space is at this version (LVC).")
 @click.option("--create", is_flag=True, help="Create the space if it does not exist.")
 @client_options
 def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create: bool) -> None:
@@ -227,7 +256,7 @@ def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | N
             if isinstance(done, Written):
                 return done
             wrong = done.detail
-        click.echo(readable(f"{file.name} can't be saved: {wrong}"), err=True)
+        click.echo(readable(f"{file.name} cannot be saved: {wrong}"), err=True)
         click.confirm("Edit it again?", default=True, abort=True, err=True)
 
 
@@ -237,17 +266,19 @@ def _spelled(body: bytes) -> str:
 
 
 @state.command("diff", epilog="\b\nExample:\n  lastgood state diff room-17 @v2")
-@click.argument("space", type=SPACE)
-@click.argument("first", metavar="FROM", type=MOMENT_OR_LIVE)
-@click.argument("second", metavar="[TO]", default="live", type=MOMENT_OR_LIVE)
+@click.argument("source", metavar="SPACE[@FROM]", type=SPACE_AT)
+@click.argument("first", metavar="[FROM]", required=False)
+@click.argument("second", metavar="[TO]", required=False)
 @client_options
-def diff(client: Client, space: str, first: str, second: str) -> None:
+def diff(client: Client, source: tuple[str, str | None], first: str | None, second: str | None) -> None:
     """Show the fields that differ between two moments.
 
     A moment is a snapshot ID, @LABEL, lvc:N, update:LABEL, a time such as 14:05 or '5m ago', or live. TO defaults to
     live.
     """
-    found = client.run(lambda store: difference(store, space, first, second))
+    space, *moments = compared_moments(source, first, second)
+    older, newer = (MOMENT_OR_LIVE.convert(text, None, None) for text in moments)
+    found = client.run(lambda store: difference(store, space, older, newer))
     client.out.document(found, lambda: tell(client.out, found))
 
 
@@ -257,7 +288,7 @@ def diff(client: Client, space: str, first: str, second: str) -> None:
 )
 @click.argument("space", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.argument("path", default="")
-@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of entries to show, newest first.")
+@click.option("--limit", type=Integer(1), default=None, help="Maximum number of entries to show, newest first.")
 @client_options
 def log(client: Client, space: tuple[str, str | None], path: str, limit: int | None) -> None:
     """Show the history of a field (such as players/ann/gold) with times and versions, newest first.
@@ -277,6 +308,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
         values_max = limit + 1 if limit and shows_differences else limit  # the last save needs the state before it
         newer: FieldValue | None = None
         count = 0
+        has_value = False
         async for entry in (await store.space(name))._log(path, ref, values_max, exact.decoder(FieldLog)):
             if not shows_differences:
                 client.out.line(entry, _log_line(entry, _short(entry.value)))
@@ -284,6 +316,9 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
                 await _print_save(client.out, store, name, entry, newer)
             newer = entry
             count += 1
+            has_value |= entry.value is not msgspec.UNSET
+        if not has_value and ref is None and path.startswith("@"):
+            warn(_moment_hint(name, path))
         if newer is None:
             client.out.say(f"no history was found for {path or 'a state'}")
         elif shows_differences and count != values_max:

@@ -19,9 +19,11 @@ from lastgood_server.node.tables.keys import BYTES_MAX as KEYS_BYTES_MAX
 from lastgood_server.node.tables.keys import KEYS_MAX
 from lastgood_server.tools.cli.client import Client, client_options, failure, first
 from lastgood_server.tools.cli.edge import Job
+from lastgood_server.tools.cli.health import node_state, unreachable_ids, verdict, waiting_text, with_readiness
 from lastgood_server.tools.cli.history_copy import state_of, why_incomplete
 from lastgood_server.tools.cli.members import LOOK_S, MEMBER
 from lastgood_server.tools.cli.output import (
+    Output,
     author,
     json_text,
     moment,
@@ -32,13 +34,15 @@ from lastgood_server.tools.cli.output import (
     span_text,
     warn,
 )
-from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration
+from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration, Integer
 from lastgood_server.tools.localfiles import Secrets
+from lastgood_server.tools.probe import ask as probe
 from lastgood_server.tools.probe import why_not_ready
 
 SOON_S: Final = 86_400  # warn if a disk will be full by then
 KEYS_FULL_RATIO: Final = 0.95  # from here on, one large transaction can exceed the limit
 CLOCK_S: Final = 5
+ELECTION_WAIT_S: Final = 2.0  # on a terminal; scripts wait for a starting cluster until --timeout
 KEPT: Final = "all_spaces_have for_the_last limited_by reason"
 REASONS: Final = {
     "archive_full": "the archive is full (archive_bytes)",
@@ -59,10 +63,12 @@ REASONS: Final = {
 def status(client: Client) -> None:
     """Show the leader, node and disk status, history retention, and any problems that need attention.
 
-    FREE is the free space on the node's disk. FULL IN is the time until the disk is full, at the rate of the last ten
-    minutes. RESTART is "yes" if the other nodes can commit writes without this one. HISTORY is "complete" if the node
-    has all the history that the other members have. The last table describes the leader's archive; LIMITED BY shows a
-    space that has less history than the others, and REASON explains why retention is shorter than the maximum.
+    FREE is the free space on the node's disk. LAG is the number of log entries that it lacks. HISTORY is "complete" if
+    it has all the history that the other members have. Retention is that of the leader's archive.
+
+    Piped output has no verdict and more columns. FULL IN is the time until the disk is full, at the rate of the last
+    ten minutes. RESTART is "yes" if the other nodes can commit writes without this one. LIMITED BY shows a space that
+    has less history than the others, and REASON explains why retention is shorter than the maximum.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
@@ -71,6 +77,8 @@ def status(client: Client) -> None:
 
     async def ask(store: lastgood.Store) -> lastgood.ClusterStatus:
         found = await store.cluster()
+        if found.leader is None and store.stream.fleet == "?":
+            found = await _await_first_leader(client, store)
         if (fleet := await store.fleet()) is not None:
             clusters.update(await fleet.all(lambda one: one.cluster()))
             with suppress(lastgood.Unavailable, lastgood.NoAnswer, lastgood.NoLeader):  # of the first cluster
@@ -83,18 +91,90 @@ def status(client: Client) -> None:
     if clusters:
         _show_fleet(client, clusters, open_steps, down, misplaced)
         return
+    _show_cluster(client, cluster)
+
+
+async def _await_first_leader(client: Client, store: lastgood.Store) -> lastgood.ClusterStatus:
+    """A node that has just started needs a leader to learn whether it belongs to a fleet. If none is elected, prints
+    that node's own view and fails."""
+    try:
+        async with asyncio.timeout(ELECTION_WAIT_S if client.out.terminal else None):
+            await store.fleet()
+    except (TimeoutError, lastgood.NoLeader, lastgood.NoAnswer) as error:
+        failed = failure(error)
+        _show_cluster(client, await store.cluster(), error=failed.document)
+        if not client.out.terminal:
+            click.echo(f"Error: {failed.message}", err=True)
+        raise click.exceptions.Exit(failed.exit_code) from None
+    return await store.cluster()
+
+
+def _is_forming(client: Client, cluster: lastgood.ClusterStatus) -> bool:
+    """A restarted node may not know its cluster's identity either, so only the readiness checks can decide this."""
+    if cluster.identity:
+        return False
+    for url in client.endpoints:
+        response = probe(url, "/readyz", trust=Secrets(client.cacert))
+        if response is not None and isinstance(response[1], list):
+            return any(check["name"] == "open" for check in response[1])
+    return False
+
+
+def _show_cluster(client: Client, cluster: lastgood.ClusterStatus, **json_fields: object) -> None:
+    out = client.out
+    is_forming = _is_forming(client, cluster)
+    shown = with_readiness(cluster, is_forming=is_forming)
 
     def human() -> None:
+        warnings = [*_warnings(cluster, Secrets(client.cacert))]
+        if out.terminal:
+            out.paragraph(waiting_text(cluster) if is_forming else verdict(cluster, has_warnings=bool(warnings)))
+            _print_overview(out, shown, warnings)
+            return
         members = "cluster=cluster_id leader term committed=commit_index applied=applied_index level=cluster_version"
-        client.out.show(cluster, members)
+        out.show(cluster, members)
         members = "node=id role state reachable free full_in restart lag=lag_entries http version level history"
-        client.out.show([_row(node) for node in cluster.nodes], members)
+        out.show([_row(node) for node in shown.nodes], members)
         if kept := _kept(cluster):
-            client.out.show(kept, KEPT)
-        for warning in _warnings(cluster, Secrets(client.cacert)):
-            client.out.say(warning)
+            out.show(kept, KEPT)
+        for warning in warnings:
+            out.say(warning)
+        if is_forming:
+            out.say(waiting_text(cluster))
 
-    client.out.document(cluster, human)
+    if is_forming:
+        json_fields["waiting_for"] = unreachable_ids(cluster)
+    out.document(msgspec.structs.asdict(shown) | json_fields, human)
+
+
+def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list[str]) -> None:
+    """Prints what follows the verdict on a terminal."""
+    rows = [_row(node) | {"state": node_state(node)} for node in cluster.nodes]
+    out.show(rows, "node=id role state free lag=lag_entries version history")
+    if cluster.identity:
+        out.paragraph(f"Cluster {cluster.cluster_id} is at feature level {cluster.cluster_version}.")
+        previous = None
+        for row in _kept(cluster):
+            limits = [row["limited_by"] and f"limited by {row['limited_by']}", row["reason"]]
+            retention = "; ".join(filter(None, [row["for_the_last"], *limits]))
+            if retention != previous:  # a finer resolution includes the coarser ones
+                out.paragraph(f"{row['all_spaces_have'].replace('each', 'Every')} is retained for {retention}.")
+            previous = retention
+    for warning in warnings:
+        out.paragraph(f"Warning: {warning}")
+
+
+def _print_fleet_overview(client: Client, clusters: dict[str, lastgood.ClusterStatus], down: dict[str, str]) -> None:
+    out = client.out
+    warnings = {name: [*_warnings(cluster, Secrets(client.cacert))] for name, cluster in clusters.items()}
+    for name in down:
+        out.paragraph(f"Cluster {name}: Unavailable: no node responded.")
+    for name, cluster in clusters.items():
+        out.paragraph(f"Cluster {name}: {verdict(cluster, has_warnings=bool(warnings[name]))}")
+    for name, cluster in clusters.items():
+        out.say("")
+        out.say(f"Cluster {name}")
+        _print_overview(out, with_readiness(cluster), warnings[name])
 
 
 def _show_fleet(
@@ -105,9 +185,10 @@ def _show_fleet(
     misplaced: dict[str, lastgood.SpacesFound],
 ) -> None:
     """Shows all clusters of a fleet as one."""
+    shown = {name: with_readiness(cluster) for name, cluster in clusters.items()}
 
-    def human() -> None:
-        rows = [{"cluster": name, **_row(node)} for name, one in clusters.items() for node in one.nodes]
+    def print_tables() -> None:
+        rows = [{"cluster": name, **_row(node)} for name, one in shown.items() for node in one.nodes]
         client.out.show(
             rows, "cluster node=id role state reachable free full_in restart lag=lag_entries http version history"
         )
@@ -116,29 +197,30 @@ def _show_fleet(
         for name, one in clusters.items():
             for warning in _warnings(one, Secrets(client.cacert)):
                 client.out.say(f"cluster {name}: {warning}")
+
+    def human() -> None:
+        if client.out.terminal:
+            _print_fleet_overview(client, clusters, down)
+        else:
+            print_tables()
         for step in open_steps:
             client.out.say(step)
         for name, found in misplaced.items():
             more = f" and {found.count - len(found.spaces):,} more" if found.count > len(found.spaces) else ""
             client.out.say(
-                f"cluster {name} has spaces that belong in another one, where programs look for them: "
-                f"{', '.join(names[name])}{more}. With --cluster {name} commands read or delete them"
+                f"cluster {name} has spaces that clients cannot find, because they belong in another cluster: "
+                f"{', '.join(names[name])}{more}. Use --cluster {name} to read or delete them"
             )
 
     names = {name: [one.name for one in found.spaces] for name, found in misplaced.items()}
-    client.out.document({"clusters": clusters, "open": open_steps, "down": down, "misplaced": names}, human)
+    client.out.document({"clusters": shown, "open": open_steps, "down": down, "misplaced": names}, human)
 
 
 def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
     disk = node.disk
-    state = node.state
-    if state == "ready" and disk is not None and disk.full:
-        state = "disk full"
-    elif state == "down" and node.reachable:
-        state = "not ready"
     return {
         **msgspec.structs.asdict(node),
-        "state": state,
+        "state": node_state(node) if node.reachable else node.state,
         "history": state_of(node),
         "free": disk and size_text(disk.free_bytes),
         "full_in": disk and disk.full_in_s and span_text(disk.full_in_s),
@@ -282,7 +364,7 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
 @click.option(
     "--after", type=NATURAL, default=None, help="Start after this event; 0 starts at the oldest retained event."
 )
-@click.option("--count", type=click.IntRange(1), default=None, help="Exit after this many events.")
+@click.option("--count", type=Integer(1), default=None, help="Exit after this many events.")
 @click.option("--exec", "words", type=PROGRAM, metavar="CMD", help="Run CMD FILE with each new state of SPACE.")
 @click.option("--every", "every_s", type=EVERY, default=None, help="Polling interval for --exec.  [default: 2s]")
 @click.option("--unconfirmed", is_flag=True, help="With --exec: include the writes of open updates.")
@@ -381,6 +463,8 @@ def transfers(client: Client) -> None:
         "endpoint purpose dir=direction peer state codec done=done_bytes total=total_bytes resent=resent_bytes "
         "resumes rate=rate_bytes_per_s limit=limit_bytes_per_s eta_s"
     )
+    if client.out.terminal:
+        members = "endpoint dir=direction peer state done=done_bytes total=total_bytes resumes rate=rate_bytes_per_s"
     sizes = dict.fromkeys(("done_bytes", "total_bytes", "resent_bytes"), size_text)
     rates = dict.fromkeys(("rate_bytes_per_s", "limit_bytes_per_s"), rate_text)
 
@@ -402,7 +486,7 @@ NEWEST_S: Final = 3.0  # after that the node answers from what it knows itself
 @click.command(epilog="\b\nExample:\n  lastgood history\n  lastgood history --limit 5 --json")
 @click.option(
     "--limit",
-    type=click.IntRange(1, 1000),
+    type=Integer(1, 1000),
     default=20,
     show_default=True,
     help="Maximum number of entries to show, newest first.",
@@ -425,14 +509,32 @@ def history(client: Client, limit: int) -> None:
 
     def human() -> None:
         for one in found:
-            click.echo(readable(f"{moment(one.at)}  {_text(one)}"))
+            _print_happening(client.out, one)
             for step in one.steps:
                 click.echo(readable(f"  {moment(step.at)}  {step.what}{f' by {step.by}' if step.by else ''}"))
 
     client.out.document(found, human)
 
 
-def _text(one: lastgood.Happening) -> str:
+def _print_happening(out: Output, event: lastgood.Happening) -> None:
+    what, *facts = _description(event)
+    label, undo = "undo it", None
+    if event.undo and event.service is None:
+        undo = f"lastgood rollback {event.undo}{f' --only {shell_word(event.only)}' if event.only else ''}"
+    elif event.kind == "rollback" and event.spaces == 1 and event.named and event.named[0].back is not None:
+        label = "what was there"  # scripts look for the released wording
+        undo = f"lastgood rollback {event.named[0].space} {event.named[0].back}"
+    heading = f"{moment(event.at)}  {what}"
+    if not out.terminal:
+        out.say("; ".join([heading, *facts]) + (f"; {label}: {undo}" if undo else ""))
+        return
+    out.paragraph(heading)
+    out.paragraph("; ".join(facts), indent="  ")
+    if undo:
+        out.say(f"  undo: {undo}")
+
+
+def _description(one: lastgood.Happening) -> list[str]:
     facts = []
     if who := author(one):
         facts.append(f"by {who}")
@@ -444,12 +546,8 @@ def _text(one: lastgood.Happening) -> str:
         facts.append(f"{one.undone:,} change{'s' * (one.undone > 1)} undone")
     if one.reason:
         facts.append(one.reason)
-    if one.undo and one.service is None:
-        facts.append(f"undo it: lastgood rollback {one.undo}{f' --only {shell_word(one.only)}' if one.only else ''}")
-    elif one.kind == "rollback" and one.spaces == 1 and one.named and one.named[0].back is not None:
-        facts.append(f"what was there: lastgood rollback {one.named[0].space} {one.named[0].back}")
     # The API keeps the older wording because released SDKs match it.
     what = one.what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
     if one.is_undo:
         what = "undid the rollback of " + re.sub("( was| were)? rolled back", "", what, count=1)
-    return "; ".join([what.replace(" deleted came back", " restored"), *facts])
+    return [what.replace(" deleted came back", " restored"), *facts]

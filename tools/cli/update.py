@@ -15,8 +15,8 @@ import lastgood
 from lastgood.names import is_space_name, time_text
 from lastgood.routes.state import ROUTES
 from lastgood_server.tools.cli.client import Client, client_options, past_guards
-from lastgood_server.tools.cli.output import Output, moment, shell_word
-from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration
+from lastgood_server.tools.cli.output import Output, counted, moment, rough_time, shell_word
+from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration, Integer
 
 REASON_CHARS_MAX = 1_024
 SNAPSHOTS_NAMED = 3
@@ -60,7 +60,7 @@ def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: st
         )
 
     opened = client.run(begin)
-    client.out.document(opened, lambda: _show(client.out, opened))
+    _print_change(client.out, opened)
 
 
 @update.command("confirm", epilog="\b\nExample:\n  lastgood update confirm room-17\n  lastgood update confirm v2.3.1")
@@ -69,7 +69,7 @@ def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: st
 def confirm(client: Client, which: tuple[str, ...]) -> None:
     """Confirm an update and keep its writes. A space name or label selects the matching open update."""
     found = _end(client, which, _confirm)
-    client.out.document(found, lambda: _show(client.out, found))
+    _print_change(client.out, found)
 
 
 @update.command(
@@ -87,7 +87,7 @@ def abort(client: Client, which: tuple[str, ...], reason: str | None) -> None:
     if reason is not None and len(reason) > REASON_CHARS_MAX:
         raise click.UsageError(f"--reason has {len(reason)} characters; the limit is {REASON_CHARS_MAX}")
     found = _end(client, which, lambda store, number: store.updates.abort(number, reason))
-    client.out.document(found, lambda: _show(client.out, found))
+    _print_change(client.out, found)
 
 
 @update.command(
@@ -119,7 +119,7 @@ def show(client: Client, which: str, spaces: bool) -> None:
 @click.argument("space", type=SPACE, required=False)
 @click.option(
     "--limit",
-    type=click.IntRange(1, LIST_MAX),
+    type=Integer(1, LIST_MAX),
     default=100,
     show_default=True,
     help="Maximum number of entries to show, newest first.",
@@ -133,6 +133,8 @@ def list_(client: Client, space: str | None, limit: int) -> None:
         over = {"spaces": one.space or one.count or len(one.spaces), "snapshot": one.snapshot or _snapshots(one)}
         rows.append(asdict(one) | over)
     members = "id label state spaces snapshot opened deadline ended reason"
+    if client.out.terminal:
+        members = "id label state spaces opened reason"
     client.out.document(found, lambda: client.out.show(rows, members))
 
 
@@ -290,7 +292,26 @@ def _show(out: Output, one: lastgood.Update) -> None:
         rows.append((part.space, part.snapshot, *turned))
     if rows:
         out.table(["space", "snapshot", "epoch", "left snapshot", "pages reverted"], rows)
-    undo = _undo(one)
-    if undo:
+    _print_undo(out, one)
+
+
+def _print_change(out: Output, changed: lastgood.Update) -> None:
+    spaces = changed.space or counted(changed.count or len(changed.spaces), "space")
+    outcome = f"{changed.state}; {spaces} rolled back"
+    if changed.state == "open":
+        outcome = f"opened for {spaces}; it rolls back unless it is confirmed by {rough_time(changed.deadline)}"
+    elif changed.state == "confirmed":
+        outcome = f"confirmed for {spaces}"
+    out.result(changed, f"update {changed.id} ({changed.label}) {outcome}", lambda: _show(out, changed))
+    if out.terminal:
+        _print_undo(out, changed)
+
+
+def _print_undo(out: Output, ended: lastgood.Update) -> None:
+    undo = _undo(ended)
+    if out.terminal and len(undo) > SNAPSHOTS_NAMED:
+        out.say(f"undo it: {undo[0]}")
+        out.say(f"for the other spaces, use LEFT SNAPSHOT from `lastgood update show {ended.id}`")
+    elif undo:
         more = ", and each other space to its left snapshot" if len(undo) > SNAPSHOTS_NAMED else ""
         out.say(f"undo it: {'; '.join(undo[:SNAPSHOTS_NAMED])}{more}")

@@ -29,7 +29,7 @@ from lastgood_server.tools.cli.client import (
     raw_client_options,
     wrong_usage,
 )
-from lastgood_server.tools.cli.output import Output, json_text, size_text
+from lastgood_server.tools.cli.output import Output, counted, json_text, size_text
 from lastgood_server.tools.localfiles import BadClusterFile, read_cluster
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
@@ -99,7 +99,7 @@ def _check(data: Path) -> VerifyReport:
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first, or verify it while it runs with --endpoints") from None
     except OSError as error:
-        raise Failure(f"{data} can't be checked: {plain(error)}") from None
+        raise Failure(f"{data} cannot be checked: {plain(error)}") from None
     try:
         with _progress(data) as progress:
             try:
@@ -110,7 +110,7 @@ def _check(data: Path) -> VerifyReport:
             report.damages += damages
             return report
     except OSError as error:
-        raise Failure(f"{data} can't be read: {error}") from None
+        raise Failure(f"{data} cannot be read: {error}") from None
     finally:
         lock.release()
 
@@ -142,10 +142,12 @@ def _document(data: Path, report: VerifyReport) -> dict[str, Any]:
 
 def _show(out: Output, data: Path, report: VerifyReport) -> None:
     read = report.journal_bytes + report.undo_bytes + report.page_bytes + report.archive_bytes
-    out.say(f"{data}: {verdict(report.damages)}; {size_text(read)} read")
-    out.show(report, FACTS)
+    out.say(f"{data}: {_verdict(out, report.damages, read)}")
+    if not out.terminal:
+        out.show(report, FACTS)
     if report.torn is not None:
-        out.say(f"torn tail, never acknowledged: {report.torn.nbytes} bytes at {report.torn.path}:{report.torn.offset}")
+        what = "incomplete last write" if out.terminal else "torn tail"
+        out.say(f"{what}, never acknowledged: {report.torn.nbytes} bytes at {report.torn.path}:{report.torn.offset}")
     for damage in report.damages:
         out.say(f"DAMAGED {damage}")
 
@@ -191,15 +193,23 @@ async def _one(client: Client, endpoint: str) -> dict[str, Any]:
             await asyncio.sleep(LOOK_S)
 
 
-def verdict(damages: Sequence[object]) -> str:
-    return f"{len(damages)} damages" if damages else "whole"
+def _verdict(out: Output, damages: Sequence[object], read_bytes: int, corrupt_pages: int = 0) -> str:
+    size = size_text(read_bytes)
+    if not out.terminal:  # scripts look for the released wording
+        pages = f", {corrupt_pages} corrupt pages found" if corrupt_pages else ""
+        return f"{f'{len(damages)} damages' if damages else 'whole'}; {size} read{pages}"
+    if damages:
+        return f"CORRUPT: {counted(len(damages), 'error')} in {size}"
+    if corrupt_pages:
+        return f"{counted(corrupt_pages, 'corrupt page')} found in {size}; no corruption remains"
+    return f"no corruption in {size}"
 
 
 def _show_running(client: Client, found: dict[str, Any]) -> None:
     out = client.out
     read = found["journal_bytes"] + found["undo_bytes"] + found["row_bytes"] + found["page_bytes"]
-    repaired = f", {found['pages_rotten']} corrupt pages found" if found["pages_rotten"] else ""
-    out.say(f"{found['node']}: {verdict(found['damages'])}; {size_text(read)} read{repaired}")
-    out.show(found, RUNNING_FACTS)
+    out.say(f"{found['node']}: {_verdict(out, found['damages'], read, found['pages_rotten'])}")
+    if not out.terminal:
+        out.show(found, RUNNING_FACTS)
     for damage in found["damages"]:
         out.say(f"DAMAGED {damage}")

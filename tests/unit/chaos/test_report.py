@@ -99,7 +99,7 @@ def test_what_the_files_say_is_read(folder):
     assert [(span.label, span.start, span.stop) for span in run.leaders] == [("n1", 0.5, 4), ("n3", 4, 8)]
     assert run.outcomes["write", "info"] == 1 and run.unknown_at == [2.0]
     assert [round(op["took"], 3) for op in run.slowest] == [0.25, 0.001]
-    assert run.windows[0].broken == "nodes are equal: n2 <differs>"
+    assert run.windows[0].broken == "replicas are identical: n2 <differs>"
 
 
 def test_the_page_shows_the_verdict_the_command_and_every_mark(folder):
@@ -110,9 +110,9 @@ def test_the_page_shows_the_verdict_the_command_and_every_mark(folder):
     assert "freeze (n2 5 s), 2.0 to 5.0 s" in titles
     assert "cut (n1&gt;n3), 2.0 to 8.0 s" in titles
     assert "n3 leads, term 3, 4.0 to 8.0 s" in titles
-    assert "n2: no answer, 1 to 3 s" in titles
+    assert "n2: no response, 1 to 3 s" in titles
     assert "6 s: 40 ok" in titles and "6 s: 2 info" in titles
-    assert "not possible here: shim" in page
+    assert "skipped on this machine: shim" in page
     assert "<script" not in page and "http" not in page.replace("http-equiv", "")
 
 

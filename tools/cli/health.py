@@ -1,0 +1,80 @@
+"""Summarizes the health of a cluster for `lastgood status`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+import lastgood
+
+PROBLEMS: Final = {
+    "disk full": "out of disk space",
+    "installing": "receiving a snapshot transfer",
+    "repairing": "repairing corrupt pages",
+}
+
+
+def node_state(node: lastgood.NodeStatus) -> str | None:
+    if node.reachable is False:
+        return "unreachable"
+    if node.state == "ready" and node.disk is not None and node.disk.full:
+        return "disk full"
+    return "not ready" if node.state == "down" and node.reachable else node.state
+
+
+def unreachable_ids(cluster: lastgood.ClusterStatus) -> list[str]:
+    return [node.id for node in cluster.nodes if node.reachable is False]
+
+
+def with_readiness(cluster: lastgood.ClusterStatus, *, is_forming: bool = False) -> lastgood.ClusterStatus:
+    """Nodes report `ready` for their own storage, but they cannot serve requests without a leader and a quorum."""
+    if cluster.leader is not None and _has_quorum(cluster, "unreachable") and not is_forming:
+        return cluster
+    nodes = [replace(node, state="down") if node.state == "ready" else node for node in cluster.nodes]
+    return replace(cluster, nodes=nodes)
+
+
+def waiting_text(cluster: lastgood.ClusterStatus) -> str:
+    missing = _joined(unreachable_ids(cluster), "and") or "the nodes to connect"
+    return f"Waiting for {missing}: a new cluster needs all its nodes."
+
+
+def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
+    """Says whether writes work, which nodes have problems, and which must keep running."""
+    problems = _problems(cluster)
+    if not _has_quorum(cluster, "unreachable"):  # the others may still have one, across a partition
+        reachable = _joined([node.id for node in cluster.nodes if node.reachable], "and")
+        return f"Unavailable: {problems}. Without a quorum, writes to {reachable} fail."
+    if cluster.leader is None:
+        return f"Unavailable: {problems + '; ' if problems else ''}there is no leader. Writes wait for an election."
+    if not _has_quorum(cluster, "unreachable", "not ready", "disk full", "installing"):
+        return f"Unavailable: {problems}. Too few nodes can store writes."
+    if problems:
+        essential = [node.id for node in cluster.nodes if node.reachable and node.safe_to_restart is False]
+        advice = f"; do not restart {_joined(essential, 'or')}" if essential else ""
+        return f"Degraded: {problems}. Writes work{advice}."
+    count = len(cluster.nodes)
+    ready = {1: "the only node is ready", 2: "both nodes are ready"}.get(count, f"all {count} nodes are ready")
+    return f"Needs attention: {ready}, but see the warnings below." if has_warnings else f"Healthy: {ready}."
+
+
+def _has_quorum(cluster: lastgood.ClusterStatus, *excluded_states: str) -> bool:
+    voters = [node for node in cluster.nodes if node.role != "learner"]
+    return 2 * sum(node_state(node) not in excluded_states for node in voters) > len(voters)
+
+
+def _problems(cluster: lastgood.ClusterStatus) -> str:
+    ids_by_problem: dict[str, list[str]] = {}
+    for node in cluster.nodes:
+        state = node_state(node) or "in an unknown state"
+        if state != "ready":
+            ids_by_problem.setdefault(PROBLEMS.get(state, state), []).append(node.id)
+    return "; ".join(
+        f"{_joined(ids, 'and')} {'is' if len(ids) == 1 else 'are'} {problem}" for problem, ids in ids_by_problem.items()
+    )
+
+
+def _joined(names: Sequence[str], conjunction: str) -> str:
+    return f"{', '.join(names[:-1])} {conjunction} {names[-1]}" if len(names) > 1 else "".join(names)

@@ -1,0 +1,57 @@
+"""The table that `lastgood state list` prints on a terminal."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from typing import Final
+
+from msgspec import UNSET
+
+from lastgood.answers import ListedState
+from lastgood.states.fields import ABSENT, escaped
+from lastgood_server.cluster.sandbox.where import ConditionError, parse
+from lastgood_server.tools.cli.output import Output, cut, json_text, moment
+
+ROWS_MAX: Final = 1000  # a longer listing is printed as several tables, so that it need not fit into memory
+VALUE_CHARS_MIN: Final = 20
+VALUE_CHARS_MAX: Final = 200
+FIXED_CHARS: Final = len("  2026-01-01 00:00:00.000   …")
+
+
+class StateTable:
+    """Shows the value at `path`. Without a path, shows the fields that match `where`, or else the state."""
+
+    def __init__(self, out: Output, path: str, where: str | None) -> None:
+        self._out = out
+        self._where = None if path else where
+        self._rows: list[tuple[str, str | None, str]] = []
+
+    def add(self, listed: ListedState) -> None:
+        value = "(none)" if listed.state is UNSET else self._matching_fields(listed.state) or json_text(listed.state)
+        self._rows.append((listed.space, moment(listed.changed), cut(value, VALUE_CHARS_MAX)))
+        if len(self._rows) == ROWS_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        if not self._rows:
+            return
+        name_chars = max(len("space"), *(len(space) for space, _, _ in self._rows))
+        value_chars = max(shutil.get_terminal_size().columns - name_chars - FIXED_CHARS, VALUE_CHARS_MIN)
+        rows = [(space, changed, cut(value, value_chars)) for space, changed, value in self._rows]
+        self._out.table(["space", "changed", "value"], rows)
+        self._rows.clear()
+
+    def _matching_fields(self, state: object) -> str:
+        if self._where is None:
+            return ""
+        fields: dict[str, object] = {}
+        with suppress(ConditionError):  # the node has accepted the condition, and may run another release
+            condition = parse(self._where)
+            matches = [binding for binding, is_match in condition.judge(state).items() if is_match]
+            for binding in matches:
+                for path in condition.paths:
+                    members = iter(binding)
+                    names = [str(next(members)) if name is None else name for name in path.names]
+                    fields["/".join(map(escaped, names))] = path.find(state, binding)
+        return ", ".join(f"{name}: {json_text(value)}" for name, value in fields.items() if value is not ABSENT)

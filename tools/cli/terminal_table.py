@@ -1,0 +1,76 @@
+"""Fits a table to the width of the terminal without splitting names or numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+GAP: Final = 2
+LAST_WORD_WIDTH_MAX: Final = 24  # the last column may hold JSON, which has no spaces to wrap at
+STYLES: Final = {
+    "leader": "bold green",
+    "ready": "green",
+    "active": "green",
+    "down": "bold red",
+    "unreachable": "bold red",
+    "installing": "yellow",
+    "disk full": "bold red",
+    "not ready": "bold red",
+    "no": "yellow",
+    "repairing": "yellow",
+    "failed": "bold red",
+    "retrying": "yellow",
+}
+
+
+def print_table(headings: Sequence[str], rows: list[list[str]], is_numeric: list[bool]) -> None:
+    """Wraps cells between words. If that is not enough, prints each row as a list of named values."""
+    console = Console()
+    headings = [heading.upper() for heading in headings]
+    widths = _widths([*zip(headings, *rows, strict=True)], console.width)
+    if widths is None:
+        _print_records(console, headings, rows)
+        return
+    table = Table(box=None, header_style="bold", padding=0)
+    for number, (heading, width, numeric) in enumerate(zip(headings, widths, is_numeric, strict=True)):
+        if number:
+            table.add_column(width=GAP)
+        table.add_column(Text(heading), justify="right" if numeric else "left", width=width, overflow="fold")
+    for row in rows:
+        cells = [part for cell in row for part in (Text(), Text(cell, style=STYLES.get(cell, "")))]
+        table.add_row(*cells[1:])
+    console.print(table)
+
+
+def _widths(columns: list[tuple[str, ...]], line_width: int) -> list[int] | None:
+    """Narrows the columns that have the most width to spare until all fit. Returns None if they cannot."""
+    available = line_width - GAP * (len(columns) - 1)
+    minimums = [max((cell_len(word) for cell in column for word in cell.split()), default=1) for column in columns]
+    minimums[-1] = min(minimums[-1], LAST_WORD_WIDTH_MAX)
+    if sum(minimums) > available:
+        return None
+    widths = [min(max(map(cell_len, column)), available) for column in columns]
+    while sum(widths) > available:
+        loosest = max(range(len(widths)), key=lambda number: widths[number] - minimums[number])
+        widths[loosest] -= 1
+    return widths
+
+
+def _print_records(console: Console, headings: Sequence[str], rows: list[list[str]]) -> None:
+    if not rows:
+        console.print("none")
+        return
+    table = Table.grid(padding=(0, GAP))
+    table.add_column(style="bold", no_wrap=True)
+    table.add_column(overflow="fold")
+    for number, row in enumerate(rows):
+        if number:
+            table.add_row()
+        for heading, cell in zip(headings, row, strict=True):
+            table.add_row(Text(heading), Text(cell, style=STYLES.get(cell, "")))
+    console.print(table)
