@@ -134,7 +134,7 @@ def _end(
     seconds: float,
 ) -> None:
     checks = [held for shown in played for _, held in shown.checks]
-    verdict = "All checks passed" if holds else "NOT all checks passed"
+    verdict = "every check held" if holds else "NOT every check held"
     say(f"\n{verdict}: {sum(checks)} of {len(checks)} in {seconds:.0f} s")
     if not holds:
         say(f"the nodes' logs are in {folder}")

@@ -58,7 +58,8 @@ def render(run: RunRecord) -> str:
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             f"<title>{escape(title)}: {verdict}</title><style>{STYLE}</style></head><body>",
             f'<h1>{escape(title)} <span class="verdict {kind}">{verdict}</span></h1>',
-            f"<p>{about['nodes']} nodes, {about['seconds']:.1f} s. Reproduce: <code>{escape(about['again'])}</code></p>",
+            f"<p>{about['nodes']} nodes, {about['seconds']:.1f} s. "
+            f"Reproduce: <code>{escape(about['again'])}</code></p>",
             _findings(about["findings"]),
             f'<h2>Timeline</h2><div class="legend">{_legend()}</div>',
             f'<div class="scroll">{Drawing(run).text}</div>',

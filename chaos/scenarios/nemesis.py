@@ -18,6 +18,7 @@ from lastgood_server.chaos.faults import FAULTS, Fault, Undo
 from lastgood_server.chaos.faults.base import victims_of
 from lastgood_server.chaos.scenarios.base import ON_DISKS, Scenario
 from lastgood_server.chaos.scenarios.machines import GAPS_S_MAX
+from lastgood_server.chaos.verdict.titles import title_of
 
 WINDOW_S: Final = 10.0
 SINGLE: Final = 0.15  # share of windows with one fault only
@@ -110,7 +111,7 @@ async def _judge(arena: ArenaDrill, number: int, told: str, recovered: str) -> N
     if arena.cut_history is None:
         raise RuntimeError("the nemesis scenario must be checked after each window")
     piece = await arena.cut_history()
-    verdict = "; ".join(f"{row.name}: {row.detail}" for row in piece.broken) or "holds"
+    verdict = "; ".join(f"{title_of(row.name)}: {row.detail}" for row in piece.broken) or "holds"
     arena.say(
         f"window {number}: {told} | {recovered} | {piece.ops} operations, checked in {piece.seconds:.1f} s: {verdict}"
     )
@@ -126,7 +127,7 @@ async def _judge(arena: ArenaDrill, number: int, told: str, recovered: str) -> N
         holds=not piece.broken,
         findings=[{"name": row.name, "detail": row.detail} for row in piece.broken],
     )
-    arena.failures += [f"window {number} ({told}): {row.name}" for row in piece.broken]
+    arena.failures += [f"window {number} ({told}): {title_of(row.name)}" for row in piece.broken]
 
 
 SCENARIOS = (

@@ -26,6 +26,7 @@ from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
 from lastgood_server.chaos.verdict.judge import Finding
+from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.localfiles import Secrets
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -259,7 +260,7 @@ def main(arguments: list[str] | None = None) -> int:
             print(f"FAIL  {error}")
             return 1
     for finding in findings:
-        print(f"{'ok  ' if finding.holds else 'FAIL'}  {finding.name}: {finding.detail}")
+        print(f"{'ok  ' if finding.holds else 'FAIL'}  {title_of(finding.name)}: {finding.detail}")
     return 0 if all(finding.holds for finding in findings) else 1
 
 

@@ -141,7 +141,7 @@ def test_after_damage_there_are_sound_backups_again(user: User) -> None:
     rotten.unlink()
     told = user.run("backup", "verify", "bk", code=1)
     assert "2 of 2 backups are damaged" in told and "--full" in told, "the second one builds on the first"
-    assert "2 runs can't be restored" in told
+    assert "2 runs cannot be restored" in told
     assert "d: full backup" in user.run("backup", "run", "bk", "d"), "its chain is not whole"
     assert "unchanged" in user.run("backup", "run", "bk", "d")
     made = user.json("backup", "run", "bk", "d", "--full")

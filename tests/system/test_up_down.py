@@ -168,7 +168,7 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
         cluster = LocalCluster(folder)
         for node_id in cluster.ids:  # as the `up` of a later release does
             cluster.stop([node_id])
-            assert process.stderr.readline() == f"node {node_id} has ended; `lastgood up` starts it again\n"
+            assert process.stderr.readline() == f"node {node_id} has exited; run `lastgood up` to restart it\n"
             cluster.start([node_id])
             until(partial(holder, cluster.node(node_id).data))  # `up` can't find a fork by its command line
         assert run("up", "--data", folder, "--detach").returncode == 0
@@ -180,7 +180,7 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
 
 def test_in_the_foreground_a_node_is_named_that_ends_right_after_ready(folder, capsys):
     _stay([LocalCluster.create(folder, nodes=1)], threading.Event())
-    assert capsys.readouterr().err == "node n1 has ended; `lastgood up` starts it again\n"
+    assert capsys.readouterr().err == "node n1 has exited; run `lastgood up` to restart it\n"
 
 
 def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):

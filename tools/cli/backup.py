@@ -191,6 +191,8 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
 
     def show() -> None:
         members = "space backup=id builds_on=base size pages stored=bytes created root"
+        if out.terminal:
+            members = "space backup=id stored=bytes created"
         out.show(good, members, size=size_text, bytes=size_text)
         for one in bad:
             out.say(f"{one['space']}@{one['id']} can't be read: {one['problem']}")

@@ -94,7 +94,7 @@ class Saving:
                 await self._prune_keys(repository, saved, Named(repository), rules_changed=False)
                 await tell_backed_up(store, scope, repository.objects.place)
                 return
-            raise lastgood.NotFound(f"no space has the prefix {prefix!r}")
+            raise lastgood.NotFound(f"no space begins with {prefix!r}")
         await tell_on_trial(store, self._chosen.spaces, prefix, self._out.say)
         self.report.expect(len(infos))
         done = await self._make_present(store, repository, scope, infos, last)

@@ -467,7 +467,7 @@ def _tell_authors(
     if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
         is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)
         way = "use `lastgood repair`" if is_dry else "undo this and use `lastgood repair --rolled-back-too`"
-        out.paragraph(f"to keep the good ones, {way} instead")
+        out.say(f"to keep the good ones, {way}{'' if out.terminal and not is_dry else ' instead'}")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")

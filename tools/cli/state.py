@@ -311,7 +311,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
         has_value = False
         async for entry in (await store.space(name))._log(path, ref, values_max, exact.decoder(FieldLog)):
             if not shows_differences:
-                client.out.line(entry, _log_line(entry, _short(entry.value)))
+                client.out.line(entry, _log_line(entry, _short(entry.value), is_compact=client.out.terminal))
             elif newer is not None:
                 await _print_save(client.out, store, name, entry, newer)
             newer = entry
@@ -328,13 +328,13 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
     client.run(ask)
 
 
-def _log_line(entry: FieldValue, value: str = "") -> str:
+def _log_line(entry: FieldValue, value: str = "", *, is_compact: bool = True) -> str:
     version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
     is_named = entry.tx_id and not _NUMBERED.fullmatch(entry.tx_id)
-    if not value and _GENERATED.fullmatch(entry.tx_id or ""):  # a heading has to fit into 80 columns
+    if is_compact and _GENERATED.fullmatch(entry.tx_id or ""):  # the line has to fit into 80 columns
         is_named = False
     facts = [f"({entry.tx_id})" if is_named else "", f"by {who}" if (who := author(entry)) else ""]
-    return "  ".join(filter(None, (f"{version:<37}", value, *facts)))
+    return "  ".join(filter(None, (version.ljust(32 if is_compact and value else 37), value, *facts)))
 
 
 async def _print_save(out: Output, store: lastgood.Store, space: str, older: FieldValue, newer: FieldValue) -> None:

@@ -524,6 +524,8 @@ def _print_happening(out: Output, event: lastgood.Happening) -> None:
     elif event.kind == "rollback" and event.spaces == 1 and event.named and event.named[0].back is not None:
         label = "what was there"  # scripts look for the released wording
         undo = f"lastgood rollback {event.named[0].space} {event.named[0].back}"
+    if out.terminal:
+        what = re.sub(" leads$", " became the leader", what.replace(" below '", " with prefix '"))
     heading = f"{moment(event.at)}  {what}"
     if not out.terminal:
         out.say("; ".join([heading, *facts]) + (f"; {label}: {undo}" if undo else ""))

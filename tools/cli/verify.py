@@ -166,7 +166,7 @@ RUNNING_FACTS: Final = (
 def verify_running(client: Client) -> None:
     """Lets every endpoint check all that it has stored, and waits for the results. Exits with 1 if any damage is
     found."""
-    doing = f"checking all data stored on {', '.join(client.endpoints)}"
+    doing = f"checking all data stored on {counted(len(client.endpoints), 'node')}"
     try:
         found = client.at_each(partial(_one, client), doing=doing)
     except (lastgood.LastgoodError, OSError) as error:

@@ -155,3 +155,18 @@ def test_a_folder_without_a_run_is_refused(tmp_path):
     done = CliRunner().invoke(chaos, ["report", str(tmp_path)])
     assert done.exit_code == 2 and "run.json is not there" in done.stderr
     assert not (tmp_path / "report.html").exists()
+
+
+def test_isolated_node_is_drawn_once_and_is_not_ready(folder):
+    cuts = [
+        {"at": 2 + number / 1000, "kind": "fault", "phase": "start", "number": number, "name": "cut", "target": link}
+        for number, link in enumerate(["n2>n1", "n2>n3", "n1>n2", "n3>n2"])
+    ]
+    during = sample(3, n1=0, n2=9, n3=0)
+    during["nodes"]["n2"]["has_leader"] = False
+    (folder / "timeline.jsonl").write_text("".join(json.dumps(row) + "\n" for row in [*TIMELINE[:2], *cuts, during]))
+    run = read_run(folder)
+    assert [(span.label, span.lane) for span in run.faults] == [("n2 isolated", "n2")]
+    page = render(run)
+    assert "n2: no quorum, 1 to 3 s" in page and "n1: ready, 0 to 3 s" in page
+    assert {"n1, term 2", "p50", "p99", "max"} <= set(re.findall(r">([^<]+)</text>", page))
