@@ -392,7 +392,7 @@ async def test_a_second_space_stays_readable_and_is_named(fleet):
         assert fleet.ask("a", "GET", f"{space}/data", **headers).body == b"second"
     assert fleet.good("a", "GET", f"{space}/state") == {"gold": 17}
     at = "--endpoints", fleet.urls["b"][0]
-    assert f"where programs look for them: {room}." in await asyncio.to_thread(run, "status", *at)
+    assert f"they belong in another cluster: {room}." in await asyncio.to_thread(run, "status", *at)
     assert await asyncio.to_thread(run, "read", room, "--cluster", "a", *at) == "second"
     await asyncio.to_thread(run, "space", "delete", room, "--cluster", "a", *at)
     assert json.loads(await asyncio.to_thread(run, "status", "--json", *at))["misplaced"] == {}

@@ -236,13 +236,9 @@ class Restoring:
             "drill": self._drill,
             "took_s": round(time.monotonic() - started, 3),
         }
-        what = (
-            f"drill: {one.space} was restored completely"
-            if self._drill
-            else f"restored {done['space']}@{done['snapshot']}"
-        )
+        what = f"drill: all of {one.space} came back" if self._drill else f"restored {done['space']}@{done['snapshot']}"
         text = f"{what}, root {whole.root}, {size_text(whole.size)} in {done['took_s']:.1f} s (backup {one.id})"
-        counted = "spaces restored in the drill" if self._drill else "spaces restored"
+        counted = "spaces came back in the drill" if self._drill else "spaces restored"
         if done["left_snapshot"] is not None:
-            counted = "spaces replaced (each has a snapshot of its previous state)"
+            counted = "spaces replaced (each has a snapshot of its state before)"
         self.report.line(done, text + way_back(done), counted)

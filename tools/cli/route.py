@@ -37,7 +37,12 @@ def route() -> None:
 @click.argument("service", type=SIMPLE_NAME)
 @click.argument("version", type=SIMPLE_NAME)
 @click.option(
-    "--percent", type=PERCENT, default=0, show_default=True, help="Percentage of users to route to this version."
+    "--percent",
+    type=PERCENT,
+    metavar="NUMBER",
+    default=0,
+    show_default=True,
+    help="Percentage of users to route to this version.",
 )
 @click.option("--url", help="URL of this version for gateways, such as http://10.0.0.7:8080.")
 @client_options
@@ -54,7 +59,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
 
 @route.command("weight", epilog="\b\nExample:\n  lastgood route weight shop 50")
 @click.argument("service", type=SIMPLE_NAME)
-@click.argument("percent", type=PERCENT)
+@click.argument("percent", type=PERCENT, metavar="NUMBER")
 @client_options
 def weight(client: Client, service: str, percent: float) -> None:
     """Change the percentage of users on the new version."""

@@ -153,7 +153,7 @@ def test_the_command_writes_the_page_beside_the_run(folder):
 
 def test_a_folder_without_a_run_is_refused(tmp_path):
     done = CliRunner().invoke(chaos, ["report", str(tmp_path)])
-    assert done.exit_code == 2 and "run.json is not there" in done.stderr
+    assert done.exit_code == 2 and "run.json does not exist" in done.stderr
     assert not (tmp_path / "report.html").exists()
 
 
