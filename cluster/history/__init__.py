@@ -1,7 +1,7 @@
-"""History across members: reads that need another node's archive, and the copy that fills this node's gaps.
+"""Reads history from the archives of other members, and copies it to fill the gaps in this node's archive.
 
-`History` (complete.py) is the one place that decides whether a range of history is missing. Every reader that walks or
-counts changes goes through it, so a request gets the same result on every node or is refused. `Filler` (filling.py)
-fetches the missing ranges in the background. Both ask through `PeerHistory` (peers.py), and `HistoryServer`
-(serving.py) answers from the local archive alone, so a request is never passed on.
+complete.py is the only module that decides whether a range of history is missing. Every reader that traverses or counts
+changes uses it, so a request either has the same result on every node or is refused. filling.py fetches the missing
+ranges in the background. Both send their requests through `PeerHistory` (peers.py). `HistoryServer` (serving.py)
+responds from local history only, so a request is never forwarded.
 """

@@ -1,7 +1,8 @@
-"""The rule for all readers of history: a missing range is never treated as "no changes".
+"""Enforces the rule for all readers of history: a missing range is never treated as "no changes".
 
-What this node lacks is read from another member. If no reachable member has it, the reader gets `MissingHistory`.
-History that was thinned is not missing, but a member that has thinned less is preferred.
+A *hole* is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes after `low`
+up to and including `high`. Holes are read from other members. If no reachable member has the range, the reader gets
+`MissingHistory`. Thinned history is not missing, but a member that retains more detail is preferred.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class Missing(NamedTuple):
 
 
 class MissingHistory(ProblemError):
+    """Refuses a read that would have to skip a missing range."""
+
     def __init__(self, space: str, missing: Missing) -> None:
         super().__init__(
             "outside_window", f"space {space!r}: {missing.reason}", before_lvc=None, after_lvc=missing.high
@@ -54,26 +57,31 @@ class MissingHistory(ProblemError):
 
 
 def is_single(step: Back) -> bool:
+    """Returns whether a step spans at most one change."""
     return step.lvc + 1 == step.newer_lvc or is_same_state(step.lvc, step.newer_lvc)
 
 
-def _common(holes: Iterable[tuple[int, int]], others: list[tuple[int, int]]) -> list[tuple[int, int]]:
+def _intersect_holes(holes: Iterable[tuple[int, int]], others: list[tuple[int, int]]) -> list[tuple[int, int]]:
     overlaps = ((max(low, other[0]), min(high, other[1])) for low, high in holes for other in others)
     return [(low, high) for low, high in overlaps if low < high and not is_same_state(low, high)]
 
 
-def _attributed(authors: dict[int, Authored]) -> int:
-    return sum(own.changes for author, own in authors.items() if author)
+def _count_attributed(authors: dict[int, Authored]) -> int:
+    """Counts the changes whose author is known."""
+    return sum(totals.changes for author, totals in authors.items() if author)
 
 
 class History:
-    """Loop thread only. With `is_local`, for a stale read, no other member is asked."""
+    """Combines this node's history with that of the other members. Use it only on the event loop's thread.
+
+    Stale reads pass `is_local`, which prevents requests to other members.
+    """
 
     def __init__(self, archivist: Archivist | None, machine: StateMachine, peers: PeerHistory) -> None:
         self._archivist, self._machine, self._peers = archivist, machine, peers
 
     async def own_coverage(self, uid: int, low: int, high: int) -> Coverage:
-        """Tells what neither the undo log nor the archive of this node has."""
+        """Returns the parts of a range that are in neither the undo log nor the archive of this node."""
         high = min(high, self._machine.of_versions.undo_from_lvc(uid, high))
         if low >= high or is_same_state(low, high):
             return Coverage([], is_final=True, oldest_lvc=low)
@@ -86,45 +94,48 @@ class History:
         """Returns the time at which a read begins, for `missing` and `require`."""
         return self._peers.now()
 
-    def has_copied_since(self, uid: int, mark: float) -> bool:
-        return self._peers.copy_age_s(uid) <= self._peers.now() - mark
+    def has_copied_since(self, uid: int, began_s: float) -> bool:
+        """Returns whether this node may have stored copied history of the space since the read began."""
+        return self._peers.copy_age_s(uid) <= self._peers.now() - began_s
 
-    async def missing(self, uid: int, low: int, high: int, mark: float, *, is_local: bool = False) -> Missing | None:
-        """Returns the newest range between two versions that was unavailable to the read that began at `mark`.
+    async def missing(self, uid: int, low: int, high: int, began_s: float, *, is_local: bool = False) -> Missing | None:
+        """Returns the newest part of a range that was unavailable to the read that began at `began_s`.
 
-        If nothing is missing, the reader concludes that what it did not find was thinned. That is wrong if a member
-        that has the range has failed during the read, or has copied it since from a member that the reader could not
-        ask. Members report the age of their last copy instead of its time, so their clocks need not agree.
+        If nothing is missing, the reader concludes that whatever it did not find was thinned. That conclusion is wrong
+        if a member that has the range failed during the read, or has since copied it from a member that the reader
+        could not reach. Members report the age of their last copy instead of its time, so their clocks need not agree.
         """
         holes, is_final, oldest_lvc, is_lost, copy_age_s = await self.own_coverage(uid, low, high)
         has_archive = self._archivist is not None and self._archivist.is_enabled
-        failed_peers = set() if is_local else self._peers.failed_since(mark)
-        if (failed_peers or is_local) and copy_age_s <= self._peers.now() - mark:
+        failed_peers = set() if is_local else self._peers.failed_since(began_s)
+        if (failed_peers or is_local) and copy_age_s <= self._peers.now() - began_s:
             holes, is_final = [(low, high)], False
         peer_expects_more = False
         for peer in () if is_local else self._peers.members:
             if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                common_holes = _common(holes, other.holes)
-                has_copied = other.copy_age_s <= self._peers.now() - mark
+                common_holes = _intersect_holes(holes, other.holes)
+                has_copied = other.copy_age_s <= self._peers.now() - began_s
                 if failed_peers and (peer in failed_peers or has_copied) and common_holes != holes:
                     is_final = False
                     continue
                 holes, oldest_lvc = common_holes, min(oldest_lvc, other.oldest_lvc)
                 peer_expects_more |= not other.is_final
-        if peer_expects_more and not has_archive and self._peers.failed_since(mark):
+        if peer_expects_more and not has_archive and self._peers.failed_since(began_s):
             is_final = False  # without an archive, only the others know
         if not holes:
             return None
         is_beginning = is_final and holes[0][1] <= oldest_lvc
         return Missing(*holes[0], is_final, is_beginning, is_beginning and not is_lost)
 
-    async def require(self, space: PinnedVersion, low: int, high: int, mark: float, *, is_local: bool = False) -> None:
+    async def require(
+        self, pinned: PinnedVersion, low: int, high: int, began_s: float, *, is_local: bool = False
+    ) -> None:
         """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""
-        if (missing := await self.missing(space.uid, low, high, mark, is_local=is_local)) is not None:
-            raise MissingHistory(space.space, missing)
+        if (missing := await self.missing(pinned.uid, low, high, began_s, is_local=is_local)) is not None:
+            raise MissingHistory(pinned.space, missing)
 
     async def until_hole(self, uid: int, steps: list[Back]) -> list[Back]:
-        """Returns the first of this node's steps, as far as none leads across a range that it lacks."""
+        """Truncates this node's steps, which are ordered newest first, so that none of them crosses a hole."""
         if not steps or is_single(steps[0]):
             steps = [*takewhile(is_single, steps)]
             # The samples around a single missed change are consecutive versions too, but they lack its author.
@@ -139,39 +150,46 @@ class History:
             if not pinned.lvc or (steps and is_single(steps[0])):
                 break
             # Each node samples other versions of a large state, so only single changes are an improvement there.
-            above = -1 if not steps else steps[0].lvc if pinned.size <= MEDIUM_BYTES else pinned.lvc - 2
-            steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above, steps_max)) or steps
+            above_lvc = -1 if not steps else steps[0].lvc if pinned.size <= MEDIUM_BYTES else pinned.lvc - 2
+            steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above_lvc, steps_max)) or steps
         return steps
 
     async def own_authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
+        """Counts the changes of a range in this node's archive, by author."""
         return {} if self._archivist is None else (await self._archivist.authors([(uid, low, high)]))[0]
 
     async def authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
-        """Counts the archived changes between two versions by author. Leaves out those that no reachable member has."""
+        """Counts the archived changes of a range by author, omitting those that no reachable member has."""
         authors = await self.own_authors(uid, low, high)
-        if _attributed(authors) == high - low or not self._peers.members:
+        if _count_attributed(authors) == high - low or not self._peers.members:
             return authors
-        edges = {lvc for hole in (await self.own_coverage(uid, low, high)).holes for lvc in hole}
-        for peer in self._peers.members if edges else ():  # each may have other parts of this node's holes
+        boundaries = {lvc for hole in (await self.own_coverage(uid, low, high)).holes for lvc in hole}
+        for peer in self._peers.members if boundaries else ():  # each may have other parts of this node's holes
             if (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                edges.update(*other.holes)
+                boundaries.update(*other.holes)
         authors = {}
-        for start, stop in pairwise(sorted({low, high, *edges})):
-            best = await self.own_authors(uid, start, stop)
+        for start, stop in pairwise(sorted({low, high, *boundaries})):
+            best_authors = await self.own_authors(uid, start, stop)
             for peer in self._peers.members:
-                if _attributed(best) < stop - start:
-                    best = max(best, await self._peers.query(peer, GetAuthors(uid, start, stop)) or {}, key=_attributed)
-            add_authors(authors, best.items())
+                if _count_attributed(best_authors) < stop - start:
+                    best_authors = max(
+                        best_authors,
+                        await self._peers.query(peer, GetAuthors(uid, start, stop)) or {},
+                        key=_count_attributed,
+                    )
+            add_authors(authors, best_authors.items())
         return authors
 
     async def versions(self, uid: int, lvcs: range, *, is_local: bool = False) -> list[VersionRow]:
-        """Lists the archived changes that made these descending versions, as far as some member has each."""
+        """Lists the archived versions `lvcs`, which must descend, and stops at the first one that no member has."""
         rows: list[VersionRow] = []
-        while left := lvcs[len(rows) :]:
-            more = [] if self._archivist is None else await self._archivist.versions(uid, left)
+        while remaining_lvcs := lvcs[len(rows) :]:
+            batch = [] if self._archivist is None else await self._archivist.versions(uid, remaining_lvcs)
             for peer in () if is_local else self._peers.members:
-                more = more or await self._peers.query(peer, GetVersions(uid, left.start, left.stop, left.step))
-            if not more:
+                batch = batch or await self._peers.query(
+                    peer, GetVersions(uid, remaining_lvcs.start, remaining_lvcs.stop, remaining_lvcs.step)
+                )
+            if not batch:
                 break
-            rows += more
+            rows += batch
         return rows

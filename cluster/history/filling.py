@@ -1,4 +1,19 @@
-"""Fills the gaps of this node's archive from the other members in the background, and reports how far that has come."""
+"""Fills the gaps in this node's archive from the other members in the background, and reports the progress.
+
+The work is done in *sweeps* (sweep.py), one at a time, and only while this node's replicated state is current. Sweeps
+that store nothing are retried with increasing delays. The delay is reset when the archive is reopened, a gap is added,
+or the members or their connections change.
+
+The reported state is one of:
+
+- `disabled`: the node has no archive.
+- `unavailable`: the archive has an error.
+- `checking`: no gap is open, but the node may not know all of its gaps yet.
+- `complete`: no gap is open. Gaps that no member could fill are counted as lost.
+- `copying`: gaps are being filled.
+- `waiting`: gaps are open, and several sweeps have stored nothing.
+- `full`: gaps are open, and there is no disk space for them.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +38,23 @@ from lastgood_server.wal.checks import FailStop
 
 log = get_log("cluster.history")
 
-LOOK_S: Final = 0.25
-RETRY_S: Final = (0.25, 0.5, 1.0, 2.0, 5.0, 15.0)  # after each further sweep that has left gaps, unless a link changes
-PATIENT_SWEEPS: Final = 2  # a member may lag for a moment, so only a further fruitless sweep is reported as waiting
+POLL_INTERVAL_S: Final = 0.25
+RETRY_DELAYS_S: Final = (
+    0.25,
+    0.5,
+    1.0,
+    2.0,
+    5.0,
+    15.0,
+)  # after each further sweep that has left gaps, unless a link changes
+GRACE_SWEEPS: Final = 2  # a member may lag for a moment, so only a further fruitless sweep is reported as waiting
 
 
 class Filler:
-    """Loop thread only. `bucket`: the rate limit that the copy shares with snapshot transfers."""
+    """Schedules the sweeps that fill the archive's gaps. Use it only on the event loop's thread.
+
+    `bucket` is the rate limit that they share with snapshot transfers.
+    """
 
     def __init__(
         self,
@@ -45,8 +70,8 @@ class Filler:
         self._archivist, self._bucket, self._machine, self._peers = archivist, bucket, machine, peers
         self._is_caught_up, self._replica, self._wall_ms = is_caught_up, replica, wall_ms
         self._conditions: object = None  # of the last sweep
-        self._index = 0  # applied when these were first seen
-        self._fruitless = 0  # sweeps that have left gaps since anything was stored
+        self._required_index = 0  # applied when these were first seen
+        self._sweeps_without_progress = 0  # sweeps that have left gaps since anything was stored
         self._waiting_for: list[str] = []
         self._due_s = 0.0
         self._sweep: Sweep | None = None
@@ -70,7 +95,7 @@ class Filler:
         elif archivist.archive.room.free_bytes <= 0:
             state = "full"
         else:
-            is_stuck = self._fruitless > PATIENT_SWEEPS and not (self._sweep and self._sweep.has_stored)
+            is_stuck = self._sweeps_without_progress > GRACE_SWEEPS and not (self._sweep and self._sweep.has_stored)
             state = "waiting" if is_stuck else "copying"
         waiting_for = self._waiting_for if state == "waiting" else []
         return HistoryStatus(state, summary.open, summary.lost, self._peers.copied_bytes, waiting_for, error or None)
@@ -90,38 +115,52 @@ class Filler:
                 raise
             except Exception as error:  # no error of the archive may stop the node
                 log.error("history.failed", error=error)
-                self._fruitless, self._due_s = PATIENT_SWEEPS + 1, self._replica.now() + RETRY_S[-1]
-            await asyncio.sleep(LOOK_S)
+                self._sweeps_without_progress, self._due_s = GRACE_SWEEPS + 1, self._replica.now() + RETRY_DELAYS_S[-1]
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def tick(self) -> None:
-        """Runs a sweep, if there are gaps and it may find something."""
+        """Runs a sweep if there are gaps and the retry delay has passed."""
         archivist = self._archivist
         if archivist is None or (runs := archivist.archive.changes.opened) is None:
             return
         if archivist.error or not self._is_current:
             return
         conditions = runs, runs.gaps.additions, self._replica.linked, sorted(self._peers.members)
-        if is_new := conditions != self._conditions:
-            self._conditions, self._index, self._fruitless, self._due_s = conditions, self._machine.applied_index, 0, 0
+        if conditions_changed := conditions != self._conditions:
+            self._conditions, self._required_index, self._sweeps_without_progress, self._due_s = (
+                conditions,
+                self._machine.applied_index,
+                0,
+                0,
+            )
         # Lost ranges are tried once more whenever a member connects: an operator may have put an archive back.
-        kinds = [Kind.CHANGES] + [Kind.LOST] * (is_new and runs.gaps.summary.lost > 0)
+        kinds = [Kind.CHANGES] + [Kind.LOST] * (conditions_changed and runs.gaps.summary.lost > 0)
         if self._replica.now() < self._due_s or not (runs.gaps.summary.open or Kind.LOST in kinds):
             return
-        is_patient = self._fruitless < PATIENT_SWEEPS
-        sweep = Sweep(archivist, self._peers, self._bucket, self._index, self._wall_ms(), is_patient=is_patient)
+        waits_for_detail = self._sweeps_without_progress < GRACE_SWEEPS
+        sweep = Sweep(
+            archivist,
+            self._peers,
+            self._bucket,
+            self._required_index,
+            self._wall_ms(),
+            waits_for_detail=waits_for_detail,
+        )
         self._sweep = sweep
-        samples = SampleSweep(sweep, self._partial_states)
+        sample_sweep = SampleSweep(sweep, self._partial_states)
         try:
             with suppress(Interrupted):
                 for kind in kinds:
                     await sweep.fill_changes(kind)
-                await samples.run()
+                await sample_sweep.run()
         finally:
             self._sweep = None
-        await sweep.of_runs(lambda runs: runs.gaps.sum_up())
-        self._fruitless = 0 if sweep.has_stored or samples.waits_for_sampler else self._fruitless + 1
+        await sweep.with_runs(lambda runs: runs.gaps.sum_up())
+        self._sweeps_without_progress = (
+            0 if sweep.has_stored or sample_sweep.waits_for_sampler else self._sweeps_without_progress + 1
+        )
         self._waiting_for = sorted(sweep.waiting_for)
-        self._due_s = self._replica.now() + RETRY_S[min(self._fruitless, len(RETRY_S) - 1)]
+        self._due_s = self._replica.now() + RETRY_DELAYS_S[min(self._sweeps_without_progress, len(RETRY_DELAYS_S) - 1)]
         if not runs.gaps.summary.open:
             self._partial_states.clear()
             log.info("history.complete", copied_bytes=self._peers.copied_bytes, lost_gaps=runs.gaps.summary.lost)

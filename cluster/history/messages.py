@@ -25,11 +25,13 @@ FIRST_RELEASE: Final = (0, 7)  # older members do not know the operation
 
 
 class _Query(msgspec.Struct, array_like=True, tag=True):
+    """The base of all queries. The class name is the wire tag and fields are positional, so neither may change."""
+
     response: ClassVar[Any]
 
 
 class GetCoverage(_Query):
-    """Asks what the member lacks of the changes after `low`, up to `high`."""
+    """Requests the ranges that the member lacks among the changes after `low`, up to `high`."""
 
     response = Coverage
     uid: int
@@ -38,7 +40,7 @@ class GetCoverage(_Query):
 
 
 class GetAuthors(_Query):
-    """Asks for the authors of the changes after `low`, up to `high`."""
+    """Requests the authors of the changes after `low`, up to `high`."""
 
     response = dict[int, Authored]
     uid: int
@@ -47,7 +49,7 @@ class GetAuthors(_Query):
 
 
 class GetVersions(_Query):
-    """Asks for the changes that made the versions of `range(start, stop, step)`, which descends."""
+    """Requests the changes that created the versions in the descending `range(start, stop, step)`."""
 
     response = list[VersionRow]
     uid: int
@@ -57,7 +59,7 @@ class GetVersions(_Query):
 
 
 class GetSteps(_Query):
-    """Asks for the states before `lvc`, if the first of them is newer than the version `above`."""
+    """Requests the steps back from `lvc`. The response is empty unless the first leads to a version after `above`."""
 
     response = list[Back]
     uid: int
@@ -67,8 +69,11 @@ class GetSteps(_Query):
 
 
 class GetRuns(_Query):
-    """See `run_copy.parcel_for`. The response also tells whether the member has archived the log up to `index`; only
-    then does an empty parcel mean that it lacks these changes."""
+    """Requests archived changes for the gaps. See `run_copy.parcel_for` for the arguments.
+
+    The response also states whether the member has archived the log up to `index`. Only then does an empty parcel mean
+    that it lacks these changes.
+    """
 
     response = tuple[Parcel, bool]
     index: int
@@ -78,7 +83,10 @@ class GetRuns(_Query):
 
 
 class GetSamples(_Query):
-    """See `sample_copy.offer_for`. For each gap, the response also tells whether the member has no gap there itself."""
+    """Requests samples for the gaps, from a member that has applied `index`. See `sample_copy.offer_for`.
+
+    For each gap, the response also states whether the member's own samples of that range are complete.
+    """
 
     response = list[tuple[Offer | None, bool]]
     index: int
@@ -88,7 +96,7 @@ class GetSamples(_Query):
 
 
 class SampleFacts(NamedTuple):
-    """A sampled state, with the numbers of the leaves of its page table."""
+    """The metadata of a sampled state. `leaves` contains the leaf numbers of its page table."""
 
     epoch: int
     size: int
@@ -97,13 +105,15 @@ class SampleFacts(NamedTuple):
 
 
 class GetSample(_Query):
+    """Requests the metadata of the sample of version `lvc`."""
+
     response = SampleFacts
     uid: int
     lvc: int
 
 
 class GetPages(_Query):
-    """Asks for those pages of a sampled state, from `first` on, that have other digests than these."""
+    """Requests those pages of a sample, starting at page `first`, whose digests differ from `digests`."""
 
     response = dict[int, bytes]
     uid: int
@@ -113,7 +123,7 @@ class GetPages(_Query):
 
 
 Query: TypeAlias = GetCoverage | GetAuthors | GetVersions | GetSteps | GetRuns | GetSamples | GetSample | GetPages
-COPYING: Final = (GetRuns, GetSamples, GetSample, GetPages)
+COPY_QUERIES: Final = (GetRuns, GetSamples, GetSample, GetPages)
 
 
 class ReadHistory(Request, kw_only=True):
@@ -126,7 +136,7 @@ def encode(response: object) -> bytes:
 
 
 def decode(query: Query, body: bytes) -> Any:
-    """Returns the response to a query, or None if it is damaged."""
+    """Decodes the response to a query. Returns None if it is corrupt."""
     try:
         return msgspec.msgpack.decode(zstandard.ZstdDecompressor().decompress(body), type=query.response)
     except (zstandard.ZstdError, msgspec.DecodeError, MemoryError):

@@ -1,4 +1,11 @@
-"""Asks the other members for history that this node lacks. A member that is not heard is never waited for."""
+"""Requests history that this node lacks from the other members.
+
+A request never waits long for a silent member. If Raft does not hear from the member at two consecutive checks, all
+requests to it fail, and new ones fail immediately until it is heard again.
+
+The times of failed requests and of stored copies are recorded, so that complete.py can determine whether a read may
+have missed some history.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +26,17 @@ from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 HISTORY_TIMEOUT_S: Final = 120.0  # for a member that is heard: it may have to rebuild a large state
-SILENT_S: Final = 1.0  # how often a request checks that its member is still heard
+LIVENESS_CHECK_S: Final = 1.0  # how often a request checks that its member is still heard
 PIECE_BYTES: Final = 1 << 20
 SIZE_MAX: Final = 64 << 20  # largest state that is copied
 COPY_SLOTS: Final = 1 << 16  # beyond this number, spaces share the time of their last copy
 
 
 class TooLargeToCopy(ProblemError):
-    """Like the refusal for a state that no member has. `reason` names the member that has this one."""
+    """Another member has the state, but it exceeds SIZE_MAX.
+
+    The response is the same as for a state that no member has. `reason` names the member and the size.
+    """
 
     def __init__(self, refusal: Answer, reason: str) -> None:
         super().__init__("outside_window", reason)
@@ -42,12 +52,15 @@ class Forwarder(Protocol):
 
 
 class PeerHistory:
-    """Loop thread only; `close` at the end. Each member gets a forwarder of its own from `make_forwarder`."""
+    """Sends history requests to other members, through a separate forwarder for each.
+
+    Use it only on the event loop's thread, and call `close` at shutdown.
+    """
 
     def __init__(self, replica: Replica, make_forwarder: Callable[[], Forwarder]) -> None:
         self._replica, self._make_forwarder = replica, make_forwarder
         self._forwarders: dict[str, Forwarder] = {}
-        self._silent: set[str] = set()  # members that fell silent during a request
+        self._silent_peers: set[str] = set()  # members that fell silent during a request
         self.copied_bytes = 0  # received for the copy of history
         self.now = replica.now
         self._started_s = self.now()
@@ -60,9 +73,11 @@ class PeerHistory:
         return sorted((peer.id for peer in self._replica.peers()), key=lambda peer: peer == self._replica.leader)
 
     async def query(self, peer: str, query: messages.Query) -> Any:
-        """Returns a member's response. None if it is unreachable, cannot answer now, or runs a release before 0.7.0."""
-        body = await self._ask(peer, messages.OPERATION, messages.ReadHistory(version=messages.VERSION, query=query))
-        if body is not None and isinstance(query, messages.COPYING):
+        """Returns a member's response, or None if it is unreachable, cannot respond now, or is older than 0.7.0."""
+        body = await self._request_body(
+            peer, messages.OPERATION, messages.ReadHistory(version=messages.VERSION, query=query)
+        )
+        if body is not None and isinstance(query, messages.COPY_QUERIES):
             self.copied_bytes += len(body)
         response = None if body is None else messages.decode(query, body)
         if body is not None and response is None:
@@ -70,7 +85,9 @@ class PeerHistory:
         return response
 
     def failed_since(self, began_s: float) -> set[str]:
-        """Returns the members that have neither supplied some requested history nor stated that they lack it."""
+        """Returns the members that, since `began_s`, have failed to either supply history or state that they
+        lack it.
+        """
         return {peer for peer, failure_s in self._last_failure_s.items() if failure_s >= began_s}
 
     def _note_failure(self, peer: str) -> None:
@@ -94,69 +111,85 @@ class PeerHistory:
         for forwarder in [*self._forwarders.values()]:
             await forwarder.close()
 
-    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer, index: int = 0) -> OlderState:
-        """Returns the state of a space at the moment `at`, as the present state `live` and the pages that differ.
+    async def find(self, space: str, at: str, live: PinnedVersion, refusal: Answer, index: int = 0) -> OlderState:
+        """Fetches the state of a space at the moment `at`, as the pages in which it differs from `live`.
 
-        `refused`: answer of this node, which does not have that moment. Raises ProblemError if no other node has it, or
-        it is too large; the problem names the nearest moments of all nodes. `index`: see `_has_applied`.
+        `refusal` is this node's own response for that moment. Only members that have applied `index` are used. If none
+        has the state or it is too large, raises a ProblemError that names the nearest moments on any member.
         """
-        refusals, too_large = [refused], ""
+        refusals, too_large_reason = [refusal], ""
         for peer in self._replica.peers():
             if not await self._has_applied(peer.id, index):
                 self._note_failure(peer.id)
                 continue
-            answer = await self._call(peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale"))
-            body: Any = answer.body
-            if answer.status == 200 and body["size"] <= SIZE_MAX:
-                past = await self._fetch(peer.id, space, at, body, live)
-                if past is not None:
-                    return past
-            elif answer.status == 200:
-                too_large = (
+            response = await self._call(
+                peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale")
+            )
+            body: Any = response.body
+            if response.status == 200 and body["size"] <= SIZE_MAX:
+                state = await self._fetch_state(peer.id, space, at, body, live)
+                if state is not None:
+                    return state
+            elif response.status == 200:
+                too_large_reason = (
                     f"lvc:{body['lvc']} is on member {peer.id} and has {body['size']} bytes, "
                     f"but the limit for reading a state from another member is {SIZE_MAX}"
                 )
-            if is_outside(answer):
-                refusals.append(answer)
+            if is_outside(response):
+                refusals.append(response)
             else:
                 self._note_failure(peer.id)
-        nearest = _nearest(space, refusals)
-        raise TooLargeToCopy(nearest, too_large) if too_large else ProblemError.of(nearest)
+        merged_refusal = _merge_refusals(space, refusals)
+        raise TooLargeToCopy(merged_refusal, too_large_reason) if too_large_reason else ProblemError.of(merged_refusal)
 
     async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
-        """Returns the values of a field before that LVC, from the first member of a release before 0.7.0 that has any.
-        These offer no other way to walk their history. Newer members are not asked, because this can skip a gap."""
-        asked = msgspec.structs.replace(args, from_=f"lvc:{lvc}", consistency="stale")
+        """Returns the values of a field before version `lvc`, from the first member older than 0.7.0 that has any.
+
+        Such members offer no other way to traverse their history. Newer members are not queried in this way, because
+        the result can skip a gap.
+        """
+        request = msgspec.structs.replace(args, from_=f"lvc:{lvc}", consistency="stale")
         for peer in self._replica.peers():
             if self._replica.release_of(peer.id) >= messages.FIRST_RELEASE:
                 continue
-            found = await self._ask(peer.id, "logState", asked) if await self._has_applied(peer.id, index) else None
-            if found is None:
+            body = (
+                await self._request_body(peer.id, "logState", request)
+                if await self._has_applied(peer.id, index)
+                else None
+            )
+            if body is None:
                 continue
-            log = exact.decoder(FieldLog)(found)
-            oldest = min([lvc if log.next is None else log.next, *(one.lvc for one in log.values)])
-            if oldest < lvc:
-                return log
+            field_log = exact.decoder(FieldLog)(body)
+            oldest_lvc = min(
+                [lvc if field_log.next is None else field_log.next, *(value.lvc for value in field_log.values)]
+            )
+            if oldest_lvc < lvc:
+                return field_log
         return None
 
-    async def reach(self, space: str, here: Reach) -> Reach:
-        """Returns how far back the space can go on any node. `here`: how far it can go on this node."""
-        found = [msgspec.structs.astuple(here)]
+    async def reach(self, space: str, local_reach: Reach) -> Reach:
+        """Returns how far back the history of a space reaches on any member, including this node."""
+        reaches = [msgspec.structs.astuple(local_reach)]
         for peer in self._replica.peers():
-            there = await self._ask(peer.id, "getReach", requests.GetReach(space=space, consistency="stale"))
-            if there is not None:
-                found.append(tuple(there[name] for name in Reach.__struct_fields__))
-        return Reach(*(min(filter(None, since), default=None) for since in zip(*found, strict=True)))
+            peer_reach = await self._request_body(
+                peer.id, "getReach", requests.GetReach(space=space, consistency="stale")
+            )
+            if peer_reach is not None:
+                reaches.append(tuple(peer_reach[name] for name in Reach.__struct_fields__))
+        return Reach(*(min(filter(None, times), default=None) for times in zip(*reaches, strict=True)))
 
     async def _has_applied(self, peer: str, index: int) -> bool:
-        """Tells whether a node has applied that log entry. One that lags takes its present for any later time, and an
-        earlier space of the same name for this one."""
+        """Returns whether a member has applied the log entry `index`.
+
+        A lagging member would return its current state for any later time, and could mistake an earlier space with the
+        same name for the requested one.
+        """
         if not index:
             return True
-        view = await self._ask(peer, "getCluster", requests.GetCluster())
+        view = await self._request_body(peer, "getCluster", requests.GetCluster())
         return view is not None and int(view["applied_index"]) >= index
 
-    async def _fetch(
+    async def _fetch_state(
         self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion
     ) -> OlderState | None:
         """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it, or
@@ -168,7 +201,7 @@ class PeerHistory:
             piece = b""
             if wanted:
                 args = requests.GetData(space=space, offset=start, length=wanted, at=when, consistency="stale")
-                found = await self._ask(peer, "getData", args)
+                found = await self._request_body(peer, "getData", args)
                 if found is None or (found["uid"], found["lvc"], len(found["data"])) != (live.uid, then["lvc"], wanted):
                     return None
                 piece = found["data"]
@@ -178,44 +211,44 @@ class PeerHistory:
                     pages[(start + at) // size] = page
         return OlderState(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
 
-    async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:
-        """Returns the body of a successful answer, else None."""
-        answer = await self._call(peer, op, args)
-        if answer.status != 200 and not is_outside(answer):
+    async def _request_body(self, peer: str, op: str, args: requests.Request) -> Any:
+        """Returns the body of a successful response, or None. Any error except `outside_window` counts as a failure."""
+        response = await self._call(peer, op, args)
+        if response.status != 200 and not is_outside(response):
             self._note_failure(peer)
-        return answer.body if answer.status == 200 else None
+        return response.body if response.status == 200 else None
 
     async def _call(self, peer: str, op: str, args: requests.Request) -> Answer:
-        if peer not in self._replica.linked or (peer in self._silent and not self._replica.hears(peer)):
+        if peer not in self._replica.linked or (peer in self._silent_peers and not self._replica.hears(peer)):
             return problem("no_leader", f"member {peer} is unreachable")
-        self._silent.discard(peer)
+        self._silent_peers.discard(peer)
         if (forwarder := self._forwarders.get(peer)) is None:
             forwarder = self._forwarders[peer] = self._make_forwarder()
-        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        forwarder.call(peer, op, args, answer.set_result)
-        silences = 0
-        while not answer.done():
-            await asyncio.wait([answer], timeout=SILENT_S)
-            silences = 0 if self._replica.hears(peer) else silences + 1
-            if silences > 1:  # this answers all its requests, and the next one dials again
-                self._silent.add(peer)
+        response: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        forwarder.call(peer, op, args, response.set_result)
+        failed_checks = 0
+        while not response.done():
+            await asyncio.wait([response], timeout=LIVENESS_CHECK_S)
+            failed_checks = 0 if self._replica.hears(peer) else failed_checks + 1
+            if failed_checks > 1:  # this answers all its requests, and the next one dials again
+                self._silent_peers.add(peer)
                 await forwarder.close()
-        return answer.result()
+        return response.result()
 
 
-def is_outside(answer: Answer) -> bool:
-    return is_problem(answer.body) and bool(answer.body["code"] == "outside_window")
+def is_outside(response: Answer) -> bool:
+    return is_problem(response.body) and bool(response.body["code"] == "outside_window")
 
 
-def _nearest(space: str, refusals: list[Answer]) -> Answer:
-    """Refusal that names the nearest moments, before and after, that any node has."""
-    bodies: list[Any] = [refused.body for refused in refusals]
+def _merge_refusals(space: str, refusals: list[Answer]) -> Answer:
+    """Returns a refusal that names the nearest earlier and later versions on any member. The local one comes first."""
+    bodies: list[Any] = [refusal.body for refusal in refusals]
     before = max((body["before_lvc"] for body in bodies if body.get("before_lvc") is not None), default=None)
     after = min((body["after_lvc"] for body in bodies if body.get("after_lvc") is not None), default=None)
-    for refused, body in zip(refusals, bodies, strict=True):
+    for refusal, body in zip(refusals, bodies, strict=True):
         if (body.get("before_lvc"), body.get("after_lvc")) == (before, after):
-            return refused
-    told = " and ".join(f"lvc:{lvc}" for lvc in (before, after) if lvc is not None)
-    detail = f"no node has that moment of space {space!r}: the nearest are {told}"
+            return refusal
+    nearest_text = " and ".join(f"lvc:{lvc}" for lvc in (before, after) if lvc is not None)
+    detail = f"no node has that moment of space {space!r}: the nearest are {nearest_text}"
     window = {name: bodies[0][name] for name in ("oldest_lvc", "newest_lvc") if name in bodies[0]}
     return problem("outside_window", detail, **window, before_lvc=before, after_lvc=after)

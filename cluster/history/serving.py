@@ -1,4 +1,4 @@
-"""Answers other members' requests for history, from this node's own undo log and archive."""
+"""Responds to other members' requests for history, using only this node's undo log and archive."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 
-class Reads(Protocol):
+class LocalReads(Protocol):
     """Reads of this node's own history; see cluster/service/reading/reads.py."""
 
     history: History
@@ -33,19 +33,24 @@ class Reads(Protocol):
     async def own_steps(self, pinned: PinnedVersion, steps_max: int) -> list[Back]: ...
 
 
-def _offers(archive: Archive, query: messages.GetSamples, knows_gaps: bool) -> list[tuple[Offer | None, bool]] | None:
+def _make_offers(
+    archive: Archive, query: messages.GetSamples, knows_gaps: bool
+) -> list[tuple[Offer | None, bool]] | None:
+    """Builds the response to `GetSamples` on the archive's thread. Returns None if the archive fails meanwhile."""
+
     def has_no_gap(runs: Runs, gap: Gap) -> bool:
         return runs.gaps.is_complete and not runs.gaps.overlap(Kind.SAMPLES, gap)
 
-    failures, offers = archive.failures, list[tuple[Offer | None, bool]]()
+    failures_before, offers = archive.failures, list[tuple[Offer | None, bool]]()
     for gap in query.gaps:
-        offer = partial(sample_copy.offer_for, gap=gap, since_ms=query.since_ms, with_rows=query.with_rows)
-        is_whole = knows_gaps and archive.changes.do(partial(has_no_gap, gap=gap), False)
-        offers.append((archive.of_samples(gap.uid, offer, None), is_whole))
-    return offers if archive.samples.opened is not None and archive.failures == failures else None
+        make_offer = partial(sample_copy.offer_for, gap=gap, since_ms=query.since_ms, with_rows=query.with_rows)
+        is_complete = knows_gaps and archive.changes.do(partial(has_no_gap, gap=gap), False)
+        offers.append((archive.of_samples(gap.uid, make_offer, None), is_complete))
+    return offers if archive.samples.opened is not None and archive.failures == failures_before else None
 
 
-def _part_of(state: StateRef, query: messages.GetSample | messages.GetPages) -> object:
+def _read_sample(state: StateRef, query: messages.GetSample | messages.GetPages) -> object:
+    """Returns the metadata of a sample, or the requested pages that differ from those of the requester."""
     if isinstance(query, messages.GetSample):
         return messages.SampleFacts(state.epoch, state.size, state.checksum(), sorted(state.leaves))
     digests = enumerate(query.digests, query.first)
@@ -53,10 +58,16 @@ def _part_of(state: StateRef, query: messages.GetSample | messages.GetPages) -> 
 
 
 class HistoryServer:
-    """Loop thread only."""
+    """Handles the operation `readHistory`. Use it only on the event loop's thread."""
 
     def __init__(
-        self, reads: Reads, *, archivist: Archivist | None, machine: StateMachine, metrics: Metrics, replica: Replica
+        self,
+        reads: LocalReads,
+        *,
+        archivist: Archivist | None,
+        machine: StateMachine,
+        metrics: Metrics,
+        replica: Replica,
     ) -> None:
         self._reads, self._archivist, self._machine = reads, archivist, machine
         self._metrics, self._replica = metrics, replica
@@ -68,53 +79,60 @@ class HistoryServer:
         if response is None:
             raise ProblemError("conflict", "this node cannot read that history now")
         body = messages.encode(response)
-        if isinstance(args.query, messages.COPYING):
+        if isinstance(args.query, messages.COPY_QUERIES):
             self._metrics.add("history_sent_bytes", len(body))
         reply(Answer(200, body))
 
     async def _respond(self, query: messages.Query) -> object:
+        """Returns the response to a query, or None if this node cannot provide it now."""
         history = self._reads.history
         archivist = self._archivist if self._archivist is not None and self._archivist.is_enabled else None
         match query:
             case messages.GetCoverage(uid, low, high):
-                return await history.own_coverage(uid, low, high) if self._has(uid, high) else None
+                return await history.own_coverage(uid, low, high) if self._has_applied_version(uid, high) else None
             case messages.GetAuthors(uid, low, high):
                 return await history.own_authors(uid, low, high)
             case messages.GetVersions(uid, start, stop, step):
                 return await history.versions(uid, range(start, stop, step), is_local=True)
             case messages.GetSteps():
-                return await self._steps(query)
+                return await self._read_steps(query)
             case messages.GetRuns():
-                return (run_copy.Parcel([], []), True) if archivist is None else await self._runs(archivist, query)
+                return (run_copy.Parcel([], []), True) if archivist is None else await self._read_runs(archivist, query)
             case messages.GetSamples():
-                return [(None, False)] * len(query.gaps) if archivist is None else await self._samples(archivist, query)
+                return (
+                    [(None, False)] * len(query.gaps)
+                    if archivist is None
+                    else await self._offer_samples(archivist, query)
+                )
         if archivist is None or (state := await archivist.state_of(query.uid, query.lvc)) is None:
             return None
-        return await archivist.thread.do(partial(_part_of, state, query))
+        return await archivist.thread.do(partial(_read_sample, state, query))
 
-    def _has(self, uid: int, lvc: int) -> bool:
-        """Tells whether this node has applied that version. It may lag behind the one that asks."""
+    def _has_applied_version(self, uid: int, lvc: int) -> bool:
+        """Returns whether this node has applied version `lvc`. It may lag behind the requesting member."""
         key = self._machine.of_versions.key_of(uid)
         present = None if key is None else self._machine.of_versions.present(key)
         return present is not None and present[2] >= lvc
 
-    async def _steps(self, query: messages.GetSteps) -> list[Back] | None:
+    async def _read_steps(self, query: messages.GetSteps) -> list[Back] | None:
         if (key := self._machine.of_versions.key_of(query.uid)) is None:
             return None
         pinned = await self._reads.pin_own(key, query.lvc)
         first = await self._reads.own_steps(pinned, 1) if pinned.uid == query.uid else []
         return await self._reads.own_steps(pinned, query.steps_max) if first and first[0].lvc > query.above else []
 
-    async def _runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
+    async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
         has_applied = self._machine.applied_index >= query.index
         await archivist.recorder.catch_up({gap.uid: gap.high for gap in query.gaps})
-        pack = partial(
+        make_parcel = partial(
             run_copy.parcel_for, gaps=query.gaps, since_ms=query.since_ms, unthinned_at_ms=query.unthinned_at_ms
         )
-        parcel: run_copy.Parcel | None = await archivist.thread.do(partial(archivist.archive.changes.do, pack, None))
+        parcel: run_copy.Parcel | None = await archivist.thread.do(
+            partial(archivist.archive.changes.do, make_parcel, None)
+        )
         return None if parcel is None else (parcel, has_applied and not archivist.error)
 
-    async def _samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
+    async def _offer_samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
         if self._machine.applied_index < query.index:
             return None
-        return await archivist.thread.do(partial(_offers, archivist.archive, query, archivist.recorder.knows_gaps))
+        return await archivist.thread.do(partial(_make_offers, archivist.archive, query, archivist.recorder.knows_gaps))

@@ -1,8 +1,8 @@
-"""Finds entries that apply is known to fail on.
+"""Predicts which operations may trigger a known bug in apply, so that the leader can refuse them.
 
-Below level SAFE_BULK_PRUNING apply drops old bulk operations in the middle of an entry, once their table is full. It
-fails if it drops the bulk snapshot that a rollback goes back to, or one that the entry has just added. The leader does
-not know the state that an entry will meet, so it counts upper bounds of what the entries before it may add.
+Below feature level SAFE_BULK_PRUNING, apply drops old bulk operations in the middle of an entry when their table is
+full. It fails if it drops the target of a rollback, or a bulk snapshot that the entry has just added. The leader does
+not know the state to which an entry will be applied, so it uses upper bounds for what earlier entries may add.
 """
 
 from __future__ import annotations
@@ -23,42 +23,48 @@ DUE_SOON_MS: Final = 10_000  # an update may expire before an entry that is subm
 NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
 
 
-def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, under_way: int = 0) -> str | None:
-    """Names the request if apply may fail on it after `under_way` further bulk operations; None if it can't."""
+def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, in_flight: int = 0) -> str | None:
+    """Describes the request if apply may fail on it after `in_flight` more bulk operations, or returns None."""
     if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, NEVER_FAIL):
         return None
-    bulk, opened = registry.bulk, registry.updates.open
-    expiring = sum(len(bulk.of_update(one.id)) for one in opened.values() if one.due_ms <= now_ms + DUE_SOON_MS)
-    wanted = places_of(registry, operation) + under_way + expiring
-    if wanted > bulk.room(opened):
+    bulk, open_updates = registry.bulk, registry.updates.open
+    rows_for_expiry = sum(
+        len(bulk.of_update(one.id)) for one in open_updates.values() if one.due_ms <= now_ms + DUE_SOON_MS
+    )
+    needed_rows = places_of(registry, operation) + in_flight + rows_for_expiry
+    if needed_rows > bulk.room(open_updates):
         return "keeping more open updates, pinned snapshots and rolled-back prefixes"
-    takes = _targets(registry, operation) if isinstance(operation, ops.RollbackSpacesOp) else []
-    if any(take.pin is None and wanted > bulk.room(opened, before=take.seq) for take in takes):
+    targets = _target_snapshots(registry, operation) if isinstance(operation, ops.RollbackSpacesOp) else []
+    if any(snapshot.pin is None and needed_rows > bulk.room(open_updates, before=snapshot.seq) for snapshot in targets):
         return "a rollback to one of the oldest snapshots of many spaces"
     return None
 
 
 def places_of(registry: Registry, operation: ops.LogOperation) -> int:
-    """Returns the most bulk operations that the operation adds, or keeps from being dropped. A snapshot for an update
-    counts twice, because the update's end adds another."""
+    """Returns an upper bound for the bulk operations that an operation adds or prevents from being dropped.
+
+    A snapshot for an update counts twice, because the end of the update adds another bulk operation.
+    """
     match operation:
         case ops.TakeSnapshotsOp():
-            many = len(operation.spaces) if operation.spaces is not None else registry.count(operation.prefix or "")
-            labelled = operation.prefix is not None and operation.label is not None
-            return int(labelled or many > registry.limits.update_spaces_max)
+            space_count = (
+                len(operation.spaces) if operation.spaces is not None else registry.count(operation.prefix or "")
+            )
+            labels_prefix = operation.prefix is not None and operation.label is not None
+            return int(labels_prefix or space_count > registry.limits.update_spaces_max)
         case ops.BulkSnapshotOp():
             return 1
         case ops.OpenUpdateOp() | ops.OpenHeldUpdateOp():
             return 2 if operation.prefix is not None else 0
         case ops.ExtendUpdateOp():
-            info = registry.updates.open.get(operation.update)
-            return 2 if operation.spaces and info is not None and info.prefix is not UNSET else 0
+            update = registry.updates.open.get(operation.update)
+            return 2 if operation.spaces and update is not None and update.prefix is not UNSET else 0
         case ops.GrowUpdateOp():
             return 4
         case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
             return len(registry.bulk.of_update(operation.update))
         case ops.RollbackSpacesOp():  # for each target the way back, its end, and the target itself; then a fence
-            return 3 * max(1, len(_targets(registry, operation))) + 1
+            return 3 * max(1, len(_target_snapshots(registry, operation))) + 1
         case ops.ReplaceSpacesOp():
             return 2
         case ops.RollbackKvOp() | ops.UndoKvOp():  # a fence for the old and the new spaces of each route
@@ -66,15 +72,15 @@ def places_of(registry: Registry, operation: ops.LogOperation) -> int:
     return 0
 
 
-def _targets(registry: Registry, asked: ops.RollbackSpacesOp) -> list[BulkSnapshot]:
-    """Returns the bulk snapshots that a rollback goes back to."""
+def _target_snapshots(registry: Registry, request: ops.RollbackSpacesOp) -> list[BulkSnapshot]:
+    """Returns the bulk snapshots that a rollback restores."""
     bulk = registry.bulk
-    if asked.then is not None:
-        take = bulk.at(asked.then.snapshot_index)
-        return [] if take is None else [take]
-    if not asked.to.startswith(UPDATE):
-        return bulk.labelled(asked.to[1:], asked.prefix)
-    info = registry.updates.named(
-        asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= SCOPED_UPDATE_LABELS else None
+    if request.then is not None:
+        snapshot = bulk.at(request.then.snapshot_index)
+        return [] if snapshot is None else [snapshot]
+    if not request.to.startswith(UPDATE):
+        return bulk.labelled(request.to[1:], request.prefix)
+    update = registry.updates.named(
+        request.to.removeprefix(UPDATE), request.prefix if registry.level >= SCOPED_UPDATE_LABELS else None
     )
-    return [] if info is None else bulk.takes(bulk.of_update(info.id), None)
+    return [] if update is None else bulk.takes(bulk.of_update(update.id), None)

@@ -1,4 +1,4 @@
-"""Questions about keys: their values, their changes, and what a rollback would make of them."""
+"""Queries of the key-value store: current values, changes, and the values that a rollback would restore."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from lastgood_server.node.writes.keys import ROUTES, OldRows, before_change, cha
 
 
 class KeyReader(Reader):
-    """An index is that of a change of keys, which may run ahead of the log's."""
+    """Reads keys. All indexes belong to the keys' own sequence, which can run ahead of the log index."""
 
     def get(self, key: str) -> KvRow | None:
         return self.registry.kv.get(key)
 
     def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
+        """Yields the keys under a prefix with their rows, beginning at `start`."""
         return self.registry.kv.below(prefix, start)
 
     def index_of(self, key: str) -> int:
@@ -38,34 +39,37 @@ class KeyReader(Reader):
         return max(self.registry.kv.living / KEYS_MAX, self.registry.kv.bytes / BYTES_MAX)
 
     def is_before_recovery(self, index: int) -> bool:
-        """Tells whether the cluster was recovered since that index."""
+        """Returns whether the cluster has been recovered since that index."""
         return recoveries(index) < recoveries(self.newest_index)
 
     def author_of(self, index: int) -> tuple[str | None, str | None, str | None]:
-        """Returns token, program and address of the author of a change."""
+        """Returns the token, program and address of the author of a change."""
         return self.registry.authors.facts(self.registry.kv.authors.rows.get(index, 0))
 
     def has_fleet_map(self) -> bool:
         return has_fleet_map(self.registry.kv)
 
     def open_release(self, prefix: str) -> UpdateInfo | None:
-        """Returns the open release whose keys overlap `prefix`. Only updates with a holder count, because the
-        holding program continues on its own and would not notice other changes of these keys."""
-        for info in self.registry.updates.open.values():
-            if isinstance(info.keys, KeptKeys) and info.holder is not UNSET:
-                kept = info.keys.prefix
+        """Returns the open release whose keys overlap `prefix`.
+
+        Only updates with a holder count, because the holder continues automatically and would not notice other changes
+        to these keys.
+        """
+        for update in self.registry.updates.open.values():
+            if isinstance(update.keys, KeptKeys) and update.holder is not UNSET:
+                kept = update.keys.prefix
                 if kept.startswith(ROUTES) and (kept.startswith(prefix) or prefix.startswith(kept)):
-                    return info
+                    return update
         return None
 
     def change_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
-        """Finds the newest changes below a prefix, or of only that key, each with the row that it made."""
+        """Finds the newest changes under a prefix, each with its resulting row. With `exact`, `prefix` is one key."""
         return changes(self.registry.kv, prefix, limit, exact=exact)
 
     def index_at_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
-        """Finds the last change before a time."""
+        """Finds the index of the last change before a time."""
         return keys_then(self.registry, prefix, at_ms)
 
     def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
-        """Finds the rows that changed keys had at that index; with `undo`, those that this one change has replaced."""
+        """Finds the rows that changed keys had at `index`. With `undo`, finds those that change `index` replaced."""
         return (before_change if undo else past)(self.registry, prefix, index)

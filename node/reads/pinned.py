@@ -1,4 +1,9 @@
-"""Pins one version of a space for reading: its leaves, and so its slots, stay unchanged as long as the object lives."""
+"""Pins a version of a space for reading.
+
+A `PinnedVersion` references frozen page table leaves, so its pages stay unchanged for as long as the object exists. The
+exceptions are `glance` and `pin_live` without `for_long`. They avoid freezing the table, so their results are valid
+only until the caller returns to the event loop.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves, sealed_pages
-from lastgood_server.node.rollback.catch_up import find, live
+from lastgood_server.node.rollback.catch_up import find, live_view
 from lastgood_server.node.snapshots.take import before_update, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
@@ -31,7 +36,10 @@ invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIG
 
 
 class PinnedVersion(msgspec.Struct, frozen=True):
-    """One pinned version. Its slots are released when the object is freed. `snapshot` is None for the live state."""
+    """A readable version of a space. Its slots are released when the object is freed.
+
+    `snapshot` is set only if the version was requested as a snapshot.
+    """
 
     space: str
     uid: int
@@ -49,27 +57,31 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         try:
             return read_leaves(self.heap, self.leaves, start, stop)
         except RottenSlot as error:
-            raise self._named(start, stop, error) from error
+            raise self._corrupt_page_error(start, stop, error) from error
 
     def sealed_pages(self) -> list[memoryview]:
-        """Returns the pages of a saved state of at most 1 MiB, whose own checksums the caller has to check. They are
-        valid within this tick. Raises RottenPage."""
+        """Returns the pages of a saved state of at most 1 MiB. Raises RottenPage.
+
+        The caller must verify the state's own checksums, and use the views before it returns to the event loop.
+        """
         try:
             return sealed_pages(self.heap, self.leaves, self.size)
         except RottenSlot as error:
-            raise self._named(0, self.size, error) from error
+            raise self._corrupt_page_error(0, self.size, error) from error
 
     def pages(self, ranges: Sequence[tuple[int, int]]) -> bytes:
-        """Returns whole pages, one after the other, of ranges (first page, count). Raises RottenPage."""
-        size = self.heap.page_size
-        return b"".join([self.read(first * size, (first + count) * size) for first, count in ranges])
+        """Returns the concatenated pages of `ranges`, each given as (first page, count). Raises RottenPage."""
+        page_size = self.heap.page_size
+        return b"".join([self.read(first * page_size, (first + count) * page_size) for first, count in ranges])
 
     def digest_rows(self, first_leaf: int, limit: int) -> bytes:
-        """Returns digests of the pages of up to `limit` leaves from `first_leaf` on (DIGEST_ROW), without absent
-        leaves. Only for versions whose root is known: then hardly anything has to be hashed here."""
-        numbers = sorted(number for number in self.leaves if number >= first_leaf)[:limit]
+        """Returns a DIGEST_ROW for each of up to `limit` present leaves, starting at `first_leaf`.
+
+        Call it only for a version whose root is known, so that almost all pages are already hashed.
+        """
+        leaf_numbers = sorted(number for number in self.leaves if number >= first_leaf)[:limit]
         rows = []
-        for number in numbers:
+        for number in leaf_numbers:
             leaf = self.leaves[number]
             if leaf.digest is None:
                 hash_leaf(self.heap, leaf)
@@ -77,24 +89,24 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         return b"".join(rows)
 
     def root_of(self, content: bytes) -> bytes:
-        """Returns the root of all its bytes, which the caller has read."""
+        """Returns the root digest of this version, given its entire `content`."""
         return root_of_data(content, self.heap.page_size)
 
     def pages_unlike(self, other: PinnedVersion) -> list[int]:
-        """Returns those of its pages that may differ in another version."""
+        """Returns the numbers of the pages of this version that may differ in `other`."""
         return [page for page, _, _ in moved(other.leaves, self.leaves) if page * self.heap.page_size < self.size]
 
     def step_to(self, older: PinnedVersion, made_ms: int) -> Back:
-        """Returns one step back to an older version. Raises RottenSlot."""
+        """Returns the reverse delta from this version to an older one. Raises RottenSlot."""
         return Back(self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves))
 
     def as_base(self, name: str) -> StateRef:
-        """Returns it as the base of an older state of the space that has this name."""
+        """Returns a reference to this version, from which an older state of the space `name` can be built."""
         return StateRef(self.uid, name, self.lvc, self.epoch, self.size, 0, self.heap, self.leaves)
 
-    def _named(self, start: int, stop: int, error: RottenSlot) -> RottenPage:
-        size = self.heap.page_size
-        for page in range(start // size, -(-stop // size)):
+    def _corrupt_page_error(self, start: int, stop: int, error: RottenSlot) -> RottenPage:
+        page_size = self.heap.page_size
+        for page in range(start // page_size, -(-stop // page_size)):
             leaf = self.leaves.get(page >> 8)
             if leaf is not None and leaf.slot_of[page & 255] == error.slot:
                 return RottenPage(self.space, page, str(error), error)
@@ -102,42 +114,48 @@ class PinnedVersion(msgspec.Struct, frozen=True):
 
 
 def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
-    """Pins the live state. `for_long`: it is read after this tick too, so the table is frozen (later writes copy)."""
-    now = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
-    if now is not None and not registry.bulk.reverts(now):
-        epoch = registry.bulk.epoch_of(now)
-        return PinnedVersion(name, now.uid, now.size, now.lvc, epoch, None, *registry.spaces.frozen(now.uid))
-    found = registry.by_name.get(name)
-    if found is None:
+    """Pins the live state.
+
+    Set `for_long` to read it after returning to the event loop. That freezes the table, so later writes must copy
+    pages.
+    """
+    facts = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
+    if facts is not None and not registry.bulk.reverts(facts):
+        epoch = registry.bulk.epoch_of(facts)
+        return PinnedVersion(name, facts.uid, facts.size, facts.lvc, epoch, None, *registry.spaces.frozen(facts.uid))
+    stored_space = registry.by_name.get(name)
+    if stored_space is None:
         return unknown_space(name)
-    space, epoch = live(registry, found)
+    space, epoch = live_view(registry, stored_space)
     leaves = space.table.freeze() if for_long else space.table.leaves
     return PinnedVersion(name, space.uid, space.size, space.lvc, epoch, None, space.heap, leaves)
 
 
 def glance(registry: Registry, name: str) -> PinnedVersion | Refusal:
-    """Returns the live state for one read within this tick. The space is not unpacked, and usually the next write need
-    not copy its pages."""
+    """Returns the live state for one immediate read, before the caller returns to the event loop.
+
+    The space is not unpacked, and the next write usually does not have to copy its pages.
+    """
     uid, bulk = registry.spaces.uids.get(name, 0), registry.bulk
-    if (found := registry.spaces.present(uid)) is not None:
-        now, heap, leaves = found
-        if now.seen == bulk.seq and uid not in bulk.replacements:
-            return PinnedVersion(name, uid, now.size, now.lvc, now.epoch, None, heap, leaves)
+    if (stored_state := registry.spaces.present(uid)) is not None:
+        facts, heap, leaves = stored_state
+        if facts.seen == bulk.seq and uid not in bulk.replacements:
+            return PinnedVersion(name, uid, facts.size, facts.lvc, facts.epoch, None, heap, leaves)
     return pin_live(registry, name, for_long=True)
 
 
 def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Refusal:
-    """Pins a living snapshot, given by id, `@label` or `update:LABEL`."""
+    """Pins a snapshot. `ref` is its ID, `@label` or `update:LABEL`."""
     space = find(registry, name)
     if space is None:
         return unknown_space(name)
     if ref.startswith(UPDATE):
-        found = before_update(registry, space, ref.removeprefix(UPDATE))
-        if isinstance(found, Refusal):
-            return found
-        snapshot = found
-    elif (known := space.find(ref)) is not None:
-        snapshot = known
+        update_snapshot = before_update(registry, space, ref.removeprefix(UPDATE))
+        if isinstance(update_snapshot, Refusal):
+            return update_snapshot
+        snapshot = update_snapshot
+    elif (named_snapshot := space.find(ref)) is not None:
+        snapshot = named_snapshot
     else:
         return unknown_snapshot(space, ref)
     facts = snapshot.facts
@@ -145,7 +163,7 @@ def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Ref
 
 
 class SmallSpace(Struct, gc=False):
-    """Content and version of a space."""
+    """A copy of the entire content of a small space, with its version."""
 
     content: bytes
     uid: int
@@ -167,4 +185,5 @@ class AtIndex(NamedTuple):
 
     @property
     def small(self) -> PinnedVersion | None:
+        """The state, if it is retained and no larger than STATE_BYTES_MAX."""
         return self.pinned if self.pinned and self.pinned.size <= STATE_BYTES_MAX else None

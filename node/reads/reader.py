@@ -1,4 +1,4 @@
-"""Base of the objects that answer the service's questions about the replicated state."""
+"""The base class of the objects through which the service layer queries the replicated state."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ T = TypeVar("T")
 
 
 class Reader:
-    """Reads on the thread that applies, between two entries. The machine sets `registry`, also after a transfer.
+    """Queries the registry on the apply thread, between two log entries.
 
-    A method named `…_slices` is a long read. It yields None where other work may run, and at last its result.
+    The state machine sets `registry`, and replaces it after a snapshot transfer. A method whose name ends in `_slices`
+    is a long read: it yields None where other work may run, and finally its result.
     """
 
     registry: Registry
 
-    def _of_present(self, begin: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
-        """Runs a read in slices, and starts it again if an install has replaced the state meanwhile: the undo records
-        of the old state are gone, and would look damaged."""
-        found = None
-        while found is None:
+    def _run_restartable(self, start_read: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
+        """Runs a long read, and restarts it whenever a snapshot transfer has replaced the registry.
+
+        The undo records of the old registry no longer exist then, and would appear to be corrupt.
+        """
+        outcome = None
+        while outcome is None:
             registry = self.registry
-            steps = begin(registry)
-            while found is None and registry is self.registry:
-                found = next(steps)
-                yield found
+            slices = start_read(registry)
+            while outcome is None and registry is self.registry:
+                outcome = next(slices)
+                yield outcome

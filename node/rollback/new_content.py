@@ -1,8 +1,8 @@
-"""Replaces the content of many spaces at once: the last step of a rollback of only what is bad.
+"""Replaces the content of many spaces atomically, as the last step of a selective rollback.
 
-The leader computes the new content outside of apply, and names the version of each space that it is based on
-(cluster/service/rollback/plan.py). One entry decides for all: if any space has changed since, nothing happens.
-Each space changes when the log next writes to it, or as pending work (node/tables/bulk.py).
+The leader computes the new content outside of apply, and states which version of each space it is based on
+(cluster/service/rollback/plan.py). If any of the spaces has changed since then, the whole entry is refused. Otherwise
+it records a bulk operation (node/tables/bulk.py), which is applied to each space later.
 """
 
 from __future__ import annotations
@@ -16,92 +16,99 @@ import msgspec
 
 from lastgood_server.node.log.commands import Replacement, ReplacePartsOp, ReplaceSpacesOp
 from lastgood_server.node.log.results import Refusal, Result, SpacesRolledBack
-from lastgood_server.node.rollback.catch_up import brief
+from lastgood_server.node.rollback.catch_up import find_metadata
 from lastgood_server.node.rollback.many_spaces import undo_label
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkReplace, BulkReplacePart
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, in_progress
 from lastgood_server.node.writes.keys import KeyChanges
 
-LOOKED_AT_A_SLICE: Final = 64
-STORED_A_SLICE: Final = 256
-_rows: Final = msgspec.msgpack.Decoder(list[Replacement])
+SPACES_PER_SLICE: Final = 64
+REPLACEMENTS_PER_SLICE: Final = 256
+_replacements_decoder: Final = msgspec.msgpack.Decoder(list[Replacement])
 
 
-def moved(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
-    """Returns uids of those of these spaces that were deleted or are no longer at that LVC."""
-    found = []
-    for number, (uid, lvc) in enumerate(bases, 1):
-        if not _is_at(registry, uid, lvc):
-            found.append(uid)
-        if number % LOOKED_AT_A_SLICE == 0:
+def find_outdated(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
+    """Finds the uids of the spaces that were deleted or have changed. `bases` contains each uid and its
+    expected LVC.
+    """
+    changed_uids = []
+    for count, (uid, lvc) in enumerate(bases, 1):
+        if not _is_at_version(registry, uid, lvc):
+            changed_uids.append(uid)
+        if count % SPACES_PER_SLICE == 0:
             yield None
-    yield found
+    yield changed_uids
 
 
-def _is_at(registry: Registry, uid: int, lvc: int) -> bool:
-    """Tells whether the space exists and is still at that LVC."""
+def _is_at_version(registry: Registry, uid: int, lvc: int) -> bool:
+    """Returns whether the space exists and is still at version `lvc`."""
     if registry.spaces.is_plainly_at(uid, lvc, registry.bulk.seq):
         return True  # of ten thousand, nearly all
-    now = brief(registry, uid, snapshots=False)
-    return now is not None and now.gone is None and now.lvc == lvc
+    space = find_metadata(registry, uid, snapshots=False)
+    return space is not None and space.gone is None and space.lvc == lvc
 
 
 def replace_spaces(
-    registry: Registry, catalogue: Catalogue, keys: KeyChanges, asked: ReplaceSpacesOp
+    registry: Registry, catalogue: Catalogue, keys: KeyChanges, request: ReplaceSpacesOp
 ) -> Iterator[Result | None]:
-    """Replaces the content of all spaces, or refuses. After a refusal the staged replacements stay, because the leader
-    tries again."""
-    staged = check_reason(asked.reason) or registry.stages.collect(asked.stage or "", asked.stage_parts)
-    if isinstance(staged, Refusal):
-        yield staged
+    """Replaces the content of all spaces, or of none. A refusal keeps the staged replacements for the
+    leader's retry.
+    """
+    staged_parts = check_reason(request.reason) or registry.stages.collect(request.stage or "", request.stage_parts)
+    if isinstance(staged_parts, Refusal):
+        yield staged_parts
         return
     yield None
-    earlier = _rows.decode(b"".join(part for _, part in staged)) if staged else []
-    found = {one.uid: one for one in [*earlier, *asked.spaces]}
-    for uid in asked.without:
-        found.pop(uid, None)
-    writes = 0
-    for number, one in enumerate(found.values(), 1):
-        if not _is_at(registry, one.uid, one.base):
-            space = registry.by_uid.get(one.uid)
-            name = f"a space (uid {one.uid})" if space is None else f"space {space.name!r}"
+    staged_replacements = (
+        _replacements_decoder.decode(b"".join(part for _, part in staged_parts)) if staged_parts else []
+    )
+    replacement_by_uid = {replacement.uid: replacement for replacement in [*staged_replacements, *request.spaces]}
+    for uid in request.without:
+        replacement_by_uid.pop(uid, None)
+    undone_writes = 0
+    for count, replacement in enumerate(replacement_by_uid.values(), 1):
+        if not _is_at_version(registry, replacement.uid, replacement.base):
+            space = registry.by_uid.get(replacement.uid)
+            name = f"a space (uid {replacement.uid})" if space is None else f"space {space.name!r}"
             yield Refusal("rate_limited", f"{name} was changed while this was prepared: try it again")
             return
-        if registry.updates.open and (update := registry.update_over(registry.by_uid[one.uid])):
-            yield in_progress(update, f"space {registry.by_uid[one.uid].name!r}")
+        if registry.updates.open and (update_id := registry.update_over(registry.by_uid[replacement.uid])):
+            yield in_progress(update_id, f"space {registry.by_uid[replacement.uid].name!r}")
             return
-        writes += one.undone or 0
-        if number % LOOKED_AT_A_SLICE == 0:
+        undone_writes += replacement.undone or 0
+        if count % SPACES_PER_SLICE == 0:
             yield None
-    if not found:
+    if not replacement_by_uid:
         yield Refusal("bad_request", "no space is named")
         return
-    kind: Callable[..., BulkReplace] = BulkReplace
-    if isinstance(asked, ReplacePartsOp):
-        kind = partial(BulkReplacePart, only=asked.only or "", everywhere=asked.everywhere)
-        for outcome in keys.run(asked.steps, asked.reason) if asked.steps else ():
+    make_operation: Callable[..., BulkReplace] = BulkReplace
+    if isinstance(request, ReplacePartsOp):
+        make_operation = partial(BulkReplacePart, only=request.only or "", everywhere=request.everywhere)
+        for outcome in keys.run(request.steps, request.reason) if request.steps else ():
             yield outcome if isinstance(outcome, Refusal) else None
             if isinstance(outcome, Refusal):
                 return
-    registry.stages.drop(asked.stage or "")
-    undo, uids = undo_label(catalogue, asked.ident), tuple(sorted(found))
-    catalogue.add_bulk_snapshot(asked.prefix or "", (), reason="rollback", label=undo, uids=uids)
+    registry.stages.drop(request.stage or "")
+    undo, uids = undo_label(catalogue, request.ident), tuple(sorted(replacement_by_uid))
+    catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=undo, uids=uids)
     registry.counter += 1
-    operation = kind(
-        prefix=asked.prefix or "", uids=uids, fence=registry.counter, reason=asked.reason, **catalogue.placed()
+    operation = make_operation(
+        prefix=request.prefix or "", uids=uids, fence=registry.counter, reason=request.reason, **catalogue.placed()
     )
     registry.add_bulk(operation)
-    replacements = iter(found.values())
-    while some := list(islice(replacements, STORED_A_SLICE)):
-        registry.bulk.replace(operation, some)
+    replacements = iter(replacement_by_uid.values())
+    while batch := list(islice(replacements, REPLACEMENTS_PER_SLICE)):
+        registry.bulk.replace(operation, batch)
         yield None
-    moment = catalogue.moment
-    done = SpacesRolledBack(
-        index=moment.index, prefix=asked.prefix, to=asked.to, changed=len(found), writes=writes, made=0, restored=0,
+    entry = catalogue.moment
+    response = SpacesRolledBack(
+        index=entry.index, prefix=request.prefix, to=request.to, changed=len(replacement_by_uid), writes=undone_writes, made=0, restored=0,
         undo=undo, epoch=operation.fence,
     )  # fmt: skip
-    body = {name: getattr(done, name) for name in ("prefix", "to", "changed", "writes", "made", "restored", "undo")}
-    body |= {"epoch": done.epoch, "reason": asked.reason, "only": asked.only}
-    registry.events.add(moment.index, "spaces.rolled_back", "", moment.wall_ms, body)
-    yield done
+    event_body = {
+        name: getattr(response, name) for name in ("prefix", "to", "changed", "writes", "made", "restored", "undo")
+    }
+    event_body |= {"epoch": response.epoch, "reason": request.reason, "only": request.only}
+    registry.events.add(entry.index, "spaces.rolled_back", "", entry.wall_ms, event_body)
+    yield response

@@ -1,6 +1,7 @@
-"""Rollbacks: to a snapshot by swapping leaves, to an LVC by undoing the records of the window backwards.
+"""Rolls back one space: to a snapshot by swapping page table leaves, or to an LVC by applying undo records.
 
-The live state changes only after everything was checked.
+Every rollback builds the target state as a scratch copy and preserves the current state as a snapshot. The live content
+changes only in `Reverter._finish`, after all checks have passed.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.damage import LocalCorruption, Repairable
 from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
-from lastgood_server.node.rollback.count import WHOLE, changes_since, remember
-from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_back
+from lastgood_server.node.rollback.count import WHOLE, changes_since, record_rollback
+from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_to_version
 from lastgood_server.node.snapshots.take import EntryTime, resolve_kind, take_snapshot
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
@@ -42,7 +43,7 @@ from lastgood_server.node.writes.transact import check_pages, cut, touch_page
 
 
 def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
-    """Returns the refusal of an LVC that can't be reached; None if it can."""
+    """Returns a refusal if version `lvc` is outside the undo window of the space."""
     oldest, newest = space.window.from_lvc, space.lvc
     if oldest <= lvc <= newest:
         return None
@@ -50,17 +51,20 @@ def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
     return Refusal("outside_window", detail, {"oldest_lvc": oldest, "newest_lvc": newest})
 
 
-class _Left(NamedTuple):
+class _ReplacedState(NamedTuple):
     """The state that a rollback leaves: its snapshot, the dirtiness before that was taken, and how many of its changes
     the target lacks."""
 
-    taken: SnapshotState
+    snapshot: SnapshotState
     context: Context
     undone: int | UnsetType
 
 
 class Reverter:
-    """Carries out rollbacks that were decided. `key`: the place of the undo record in the log."""
+    """Executes rollbacks whose conditions the caller has checked.
+
+    In all methods, `undo_key` is the log position under which the rollback's own undo record is stored.
+    """
 
     def __init__(self, book: UndoBook, events: EventBook, limits: StateLimits) -> None:
         self.book = book
@@ -71,200 +75,219 @@ class Reverter:
         self,
         space: SpaceState,
         target: SnapshotState,
-        moment: EntryTime,
-        key: int,
+        entry: EntryTime,
+        undo_key: int,
         reason: str | None,
         *,
         update: int | None = None,
         epoch: int = 0,
     ) -> RollbackDone:
-        """Rolls a space back to one of its snapshots by swapping the leaves. Keeps the state before as a snapshot.
-        `update`: the update whose end this is. `epoch`: the new one, if it is not the next."""
+        """Rolls a space back to one of its snapshots.
+
+        `update` is the ID of the update that this rollback ends. `epoch` is the new epoch; 0 increments the current
+        one.
+        """
         facts = target.facts
-        past = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
-        left = self._keep_left(space, facts.lvc, moment, target)
+        restored_state = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
+        previous = self._preserve_current(space, facts.lvc, entry, target)
         # A prepared state was made from a later one. A leaf that both share may have later versions: skip none.
-        is_prepared = facts.reason == MOMENT and moment.level >= CACHE_INDEPENDENT_APPLY
-        changed = pages_since(left.taken.leaves, {}, facts.lvc) if is_prepared else None
-        return self._finish(space, past, left, facts.lvc, target.id, moment, key, reason, changed, update, epoch)
+        is_prepared = facts.reason == MOMENT and entry.level >= CACHE_INDEPENDENT_APPLY
+        changed_pages = pages_since(previous.snapshot.leaves, {}, facts.lvc) if is_prepared else None
+        return self._finish(
+            space, restored_state, previous, facts.lvc, target.id, entry, undo_key, reason, changed_pages, update, epoch
+        )
 
     def to_foreign(
         self,
         space: SpaceState,
         target: SnapshotState | None,
-        moment: EntryTime,
-        key: int,
+        entry: EntryTime,
+        undo_key: int,
         reason: str | None,
         *,
         lvc: int | None = None,
     ) -> RollbackDone:
-        """Like `to_snapshot`, for a snapshot of another space with the same page size. `lvc`: the version of this space
-        that it goes back to; the present one if it only gets new content. Without a target the space becomes empty.
+        """Replaces the content with a snapshot of another space that has the same page size, or empties the space.
 
-        Versions and marks of the other space mean nothing here: every page gets a version of this one, and dirtiness
-        begins anew, without a baseline.
+        `lvc` is the version of this space that the content represents. It is the current version if the content is new.
+
+        The page versions and dirty marks of the other space are meaningless here. Every page therefore gets a version
+        of this space, and dirty-page tracking restarts without a baseline.
         """
-        leaves, size, pages, from_lvc, its_interval = dict[int, Leaf](), 0, 0, space.lvc, 0
+        leaves, size, pages, source_lvc, source_interval = dict[int, Leaf](), 0, 0, space.lvc, 0
         if target is not None:
-            facts, its_interval = target.facts, target.after.interval
-            leaves, size, pages, from_lvc = target.leaves, facts.size, facts.pages, facts.lvc
-        left = self._keep_left(space, None if lvc == space.lvc else lvc, moment)
-        interval = min(max(space.interval, its_interval) + 1, INTERVAL_MAX)
-        past = PastState(Table(space.heap, leaves), size, pages, Context(interval, interval))
-        changed = used_pages(left.taken.leaves, leaves)
-        to_lvc = from_lvc if lvc is None else lvc
-        return self._finish(space, past, left, to_lvc, 0, moment, key, reason, changed)
+            facts, source_interval = target.facts, target.after.interval
+            leaves, size, pages, source_lvc = target.leaves, facts.size, facts.pages, facts.lvc
+        previous = self._preserve_current(space, None if lvc == space.lvc else lvc, entry)
+        interval = min(max(space.interval, source_interval) + 1, INTERVAL_MAX)
+        restored_state = PastState(Table(space.heap, leaves), size, pages, Context(interval, interval))
+        changed_pages = used_pages(previous.snapshot.leaves, leaves)
+        to_lvc = source_lvc if lvc is None else lvc
+        return self._finish(space, restored_state, previous, to_lvc, 0, entry, undo_key, reason, changed_pages)
 
     def to_replacement(
         self,
         space: SpaceState,
-        made: Replacement,
-        moment: EntryTime,
-        key: int,
+        replacement: Replacement,
+        entry: EntryTime,
+        undo_key: int,
         reason: str | None,
         *,
         epoch: int,
         part: int,
     ) -> RollbackDone:
-        """Changes the content to what was made from the present state: see node/rollback/new_content.py."""
+        """Installs content that the leader computed from the current state (node/rollback/new_content.py)."""
         if part != WHOLE:
-            remember(space, made.lvc, part)
-        left = self._keep_left(space, None if made.undone is None else made.lvc, moment)
-        then = self.made_of(space, made, space.lvc)
-        past = PastState(then.table, then.size, then.pages, then.context())
-        changed = pages_since(then.table.leaves, left.taken.leaves, space.lvc)
-        return self._finish(space, past, left, made.lvc, 0, moment, key, reason, changed, epoch=epoch)
+            record_rollback(space, replacement.lvc, part)
+        previous = self._preserve_current(space, None if replacement.undone is None else replacement.lvc, entry)
+        copy = self.copy_with_replacement(space, replacement, space.lvc)
+        restored_state = PastState(copy.table, copy.size, copy.pages, copy.context())
+        changed_pages = pages_since(copy.table.leaves, previous.snapshot.leaves, space.lvc)
+        return self._finish(
+            space, restored_state, previous, replacement.lvc, 0, entry, undo_key, reason, changed_pages, epoch=epoch
+        )
 
-    def made_of(self, space: SpaceState, made: Replacement, lvc: int) -> SpaceState:
-        """Returns the space with the content that was made from its present state, and with the LVC after `lvc`.
+    def copy_with_replacement(self, space: SpaceState, replacement: Replacement, lvc: int) -> SpaceState:
+        """Returns a copy of the space with the replacement applied as version `lvc + 1`.
 
-        Raises LocalCorruption: a space that follows a bulk operation can't wait for a repair and begin again.
+        Raises LocalCorruption for a corrupt last page, because a space that is catching up with a bulk operation cannot
+        wait for a repair and retry.
         """
-        space.heap.ensure(len(made.pages) + 1)
-        then = space.with_content(space, space.epoch, space.table.freeze(), space.context())
-        then.lvc, then.transactions = lvc + 1, space.transactions + 1
-        for offset, block in writes_of(made, space.page_size):
+        space.heap.ensure(len(replacement.pages) + 1)
+        copy = space.with_content(space, space.epoch, space.table.freeze(), space.context())
+        copy.lvc, copy.transactions = lvc + 1, space.transactions + 1
+        for offset, block in writes_of(replacement, space.page_size):
             page = offset // space.page_size
-            leaf = then.table.own(page >> 8)
-            if old := leaf.slot_of[page & 255]:  # its bytes are not needed, and may have rotted
+            leaf = copy.table.own(page >> 8)
+            if old_slot := leaf.slot_of[page & 255]:  # its bytes are not needed, and may have rotted
                 leaf.slot_of[page & 255] = space.heap.alloc()
-                space.heap.drop(old)
-            start = touch_page(then, leaf, page, then.lvc, []) * space.page_size
+                space.heap.drop(old_slot)
+            start = touch_page(copy, leaf, page, copy.lvc, []) * space.page_size
             space.heap.view[start : start + space.page_size] = block
-        if made.size < space.size:
+        if replacement.size < space.size:
             try:
-                for _ in check_pages(then, Tx(space.name, [], size=made.size), []):
+                for _ in check_pages(copy, Tx(space.name, [], size=replacement.size), []):
                     pass
             except Repairable as error:
                 raise LocalCorruption(f"the last page of space {space.name!r} is damaged: {error}") from error
-            for _ in cut(then, made.size, then.lvc):
+            for _ in cut(copy, replacement.size, copy.lvc):
                 pass
-        then.size = made.size
-        return then
+        copy.size = replacement.size
+        return copy
 
     def to_lvc(
-        self, space: SpaceState, lvc: int, moment: EntryTime, key: int, reason: str | None
+        self, space: SpaceState, lvc: int, entry: EntryTime, undo_key: int, reason: str | None
     ) -> Iterator[RollbackDone | None]:
-        """Undoes all changes after `lvc`, which is in the window. Yields None between slices, and at last the answer.
+        """Undoes all changes after `lvc`, which must be in the undo window.
 
-        Raises Repairable with nothing changed.
+        Yields None where other work may run, and finally the result. If it raises Repairable, nothing has changed.
         """
         space.heap.ensure(slots_to_undo(space, lvc))
         space.state = "rolling_back"
-        past = PastState.of(space, space.table.freeze())
+        restored_state = PastState.of(space, space.table.freeze())
         try:
-            for _ in undo_back(past, self.book, space, lvc):
+            for _ in undo_to_version(restored_state, self.book, space, lvc):
                 yield None
         except Repairable:
             space.state = "active"  # nothing was changed: it is tried again when the bytes are right
             raise
-        left = self._keep_left(space, lvc, moment)
+        previous = self._preserve_current(space, lvc, entry)
         space.state = "active"
-        yield self._finish(space, past, left, lvc, 0, moment, key, reason)
+        yield self._finish(space, restored_state, previous, lvc, 0, entry, undo_key, reason)
 
-    def _keep_left(
-        self, space: SpaceState, led_to: int | None, moment: EntryTime, target: SnapshotState | None = None
-    ) -> _Left:
-        """Takes a snapshot of the state before a rollback, unless a bulk rollback has just taken one. If the ring is
-        full, `target` is not the one dropped, because it may be needed again. `led_to`: the version that comes back;
-        None if the new content is not that of a version."""
-        undone = 0 if led_to is None else changes_since(space, led_to) or 0
-        if led_to is not None and moment.level >= ROLLBACK_HISTORY:
-            remember(space, led_to, WHOLE)
+    def _preserve_current(
+        self, space: SpaceState, to_lvc: int | None, entry: EntryTime, target: SnapshotState | None = None
+    ) -> _ReplacedState:
+        """Takes a snapshot of the state before a rollback, unless a bulk rollback has just taken one.
+
+        `to_lvc` is the version that is restored, or None if the new content is not an earlier version. If the snapshot
+        ring is full, `target` is protected from eviction, because it may be needed again.
+        """
+        undone = 0 if to_lvc is None else changes_since(space, to_lvc) or 0
+        if to_lvc is not None and entry.level >= ROLLBACK_HISTORY:
+            record_rollback(space, to_lvc, WHOLE)
         context = space.context()
-        taken = space.snapshots.get(space.snapshot_seq) if moment.level >= PREPARED_ROLLBACKS else None
-        facts = None if taken is None else (taken.facts.index, taken.facts.reason, taken.facts.lvc)
-        if taken is None or facts != (moment.index, "rollback", space.lvc):
+        snapshot = space.snapshots.get(space.snapshot_seq) if entry.level >= PREPARED_ROLLBACKS else None
+        snapshot_origin = (
+            None if snapshot is None else (snapshot.facts.index, snapshot.facts.reason, snapshot.facts.lvc)
+        )
+        if snapshot is None or snapshot_origin != (entry.index, "rollback", space.lvc):
             kind = resolve_kind(space, "incremental", self.limits)
-            covered = target if target is not None and not target.covered else None
-            if covered is not None:
-                space.set_covered(covered, covered=True)
-            taken = take_snapshot(space, moment, self.events, self.limits, kind=kind, reason="rollback")
-            if covered is not None:
-                space.set_covered(covered, covered=False)
-        if moment.level < UNDONE_CHANGE_COUNTS:
-            return _Left(taken, context, UNSET)
-        if led_to is not None:
-            taken.facts = replace(taken.facts, led_to=led_to)
-        return _Left(taken, context, undone)
+            protected_target = target if target is not None and not target.covered else None
+            if protected_target is not None:
+                space.set_covered(protected_target, covered=True)
+            snapshot = take_snapshot(space, entry, self.events, self.limits, kind=kind, reason="rollback")
+            if protected_target is not None:
+                space.set_covered(protected_target, covered=False)
+        if entry.level < UNDONE_CHANGE_COUNTS:
+            return _ReplacedState(snapshot, context, UNSET)
+        if to_lvc is not None:
+            snapshot.facts = replace(snapshot.facts, led_to=to_lvc)
+        return _ReplacedState(snapshot, context, undone)
 
     def _finish(
         self,
         space: SpaceState,
-        past: PastState,
-        left: _Left,
+        restored_state: PastState,
+        previous: _ReplacedState,
         to_lvc: int,
-        target: int,
-        moment: EntryTime,
-        key: int,
+        target_id: int,
+        entry: EntryTime,
+        undo_key: int,
         reason: str | None,
-        changed: tuple[list[int], Bools] | None = None,
+        changed_pages: tuple[list[int], Bools] | None = None,
         update: int | None = None,
         epoch: int = 0,
     ) -> RollbackDone:
-        """Makes the past state the present one, with the next LVC and epoch, an undo record and an event."""
-        leaves, from_lvc = left.taken.leaves, space.lvc
+        """Makes `restored_state` the live state with a new LVC and epoch, and records an undo record and an event.
+
+        `target_id` is the ID of the restored snapshot, or 0. `changed_pages` contains the leaf numbers and the mask of
+        the pages that get the new version. By default, these are the pages that changed after `to_lvc`.
+        """
+        old_leaves, from_lvc = previous.snapshot.leaves, space.lvc
         size_before, pages_before = space.size, space.pages
-        numbers, differ = pages_since(leaves, past.table.leaves, to_lvc) if changed is None else changed
-        reverted = stamp_versions(past.table, numbers, differ, from_lvc + 1)
-        if len(leaves) == 1 and numbers:  # in a large space it would not pay
-            shrink(*leaves.values())
-        space.table = past.table
-        space.size = past.size
-        space.pages = past.pages
-        space.set_context(past.context)
-        space.lvc, space.changed = from_lvc + 1, moment.stamp
+        leaf_numbers, page_mask = (
+            pages_since(old_leaves, restored_state.table.leaves, to_lvc) if changed_pages is None else changed_pages
+        )
+        pages_reverted = stamp_versions(restored_state.table, leaf_numbers, page_mask, from_lvc + 1)
+        if len(old_leaves) == 1 and leaf_numbers:  # in a large space it would not pay
+            shrink(*old_leaves.values())
+        space.table = restored_state.table
+        space.size = restored_state.size
+        space.pages = restored_state.pages
+        space.set_context(restored_state.context)
+        space.lvc, space.changed = from_lvc + 1, entry.stamp
         space.epoch = epoch or space.epoch + 1
         space.log_seq += 1
         author = AUTHOR.pack(self.book.author) if self.book.author else b""
         head = HEAD.pack(
             ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
-            moment.index, moment.wall_ms, space.log_seq, size_before, space.size, pages_before, *left.context,
+            entry.index, entry.wall_ms, space.log_seq, size_before, space.size, pages_before, *previous.context,
         )  # fmt: skip
-        record = head + author + ROLLED_BACK.pack(from_lvc, to_lvc, target, left.taken.id, reverted)
-        space.window.retain(space.lvc, leaves)
-        self.book.show_retained(space.uid, space.lvc, space.heap, leaves, range(size_before), moment.level)
+        record = head + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
+        space.window.retain(space.lvc, old_leaves)
+        self.book.show_retained(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
         self.book.append(
             space.window,
-            key=key,
+            key=undo_key,
             record=record,
-            counted=reverted * space.page_size + len(record),
+            counted=pages_reverted * space.page_size + len(record),
             seq=space.log_seq,
             pages=0,
             bytes_max=space.policy.undo_bytes,
         )
-        done = RollbackDone(
+        response = RollbackDone(
             lvc=space.lvc,
             epoch=space.epoch,
             from_lvc=from_lvc,
             to_lvc=to_lvc,
-            snapshot=target or None,
-            left_snapshot=left.taken.id,
-            pages_reverted=reverted,
+            snapshot=target_id or None,
+            left_snapshot=previous.snapshot.id,
+            pages_reverted=pages_reverted,
             verified=True,
-            undone=left.undone,
+            undone=previous.undone,
         )
-        body = {name: value for name, value in asdict(done).items() if value is not UNSET}
-        body |= {"reason": reason, "uid": space.uid, "update": update}
-        self.events.add(moment.index, "rollback.confirmed", space.name, moment.wall_ms, body)
-        return done
+        event_body = {name: value for name, value in asdict(response).items() if value is not UNSET}
+        event_body |= {"reason": reason, "uid": space.uid, "update": update}
+        self.events.add(entry.index, "rollback.confirmed", space.name, entry.wall_ms, event_body)
+        return response

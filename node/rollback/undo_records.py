@@ -1,7 +1,7 @@
-"""Undoes changes: makes an earlier state of a space from a later one, with the records of its undo window.
+"""Reconstructs an earlier state of a space by applying the records of its undo window, newest first.
 
-`PastState` is a scratch copy of a state (leaves by reference, pages copied when undone). So rollbacks, reads of an LVC
-and dry runs use the same code, and the live state changes only after everything was checked.
+The records are applied to a scratch copy (`PastState`). Rollbacks, reads of an LVC and dry runs can therefore share
+this code, and a failed check leaves the live state unchanged. Generators yield where other work may run.
 """
 
 from __future__ import annotations
@@ -46,24 +46,28 @@ FEW_RECORDS: Final = 3  # up to so many are faster without NumPy
 
 
 def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
-    """Returns an upper bound of the slots that going back to `to_lvc` takes. A page is copied once, however often it
-    has changed, and only if it is present. The number of slots in use is no bound, because equal pages share one after
-    an install."""
+    """Returns an upper bound for the number of heap slots that are needed to reconstruct version `to_lvc`.
+
+    A page is copied at most once, and only if it is present. The number of slots in use is not a bound, because
+    identical pages share a slot after a snapshot transfer.
+    """
     window = space.window
-    left = [lvc for lvc in window.retained if lvc > to_lvc]  # there may have been more pages than there are now
-    pages = space.pages + sum(map(window.retained_by, left)) // space.page_size
-    changes = min(window.pages_since(to_lvc), space.max_pages, pages)
-    numbers = set(space.table.leaves)
-    for lvc in left:
-        if len(numbers) * LEAF_PAGES >= changes:
+    retaining_lvcs = [
+        lvc for lvc in window.retained if lvc > to_lvc
+    ]  # there may have been more pages than there are now
+    present_pages_max = space.pages + sum(map(window.retained_by, retaining_lvcs)) // space.page_size
+    copied_pages_max = min(window.pages_since(to_lvc), space.max_pages, present_pages_max)
+    leaf_numbers = set(space.table.leaves)
+    for lvc in retaining_lvcs:
+        if len(leaf_numbers) * LEAF_PAGES >= copied_pages_max:
             break
-        numbers.update(window.retained[lvc])
-    return min(changes, len(numbers) * LEAF_PAGES) + 1
+        leaf_numbers.update(window.retained[lvc])
+    return min(copied_pages_max, len(leaf_numbers) * LEAF_PAGES) + 1
 
 
 @dataclass
 class PastState:
-    """A state that is being undone."""
+    """A scratch copy of a state. It shares leaves and pages with the original until they are modified."""
 
     table: Table
     size: int
@@ -72,56 +76,56 @@ class PastState:
 
     @classmethod
     def of(cls, space: SpaceState, leaves: Leaves) -> PastState:
-        """Copies the present state of `space`, whose frozen leaves are given."""
+        """Copies the current state of `space`. `leaves` must be its frozen leaves."""
         return cls(Table(space.heap, leaves), space.size, space.pages, space.context())
 
 
-def undo_back(past: PastState, book: UndoBook, space: SpaceState, to_lvc: int) -> Iterator[None]:
-    """Changes `past` from the present state of `space` to the one right after `to_lvc`. In slices.
+def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc: int) -> Iterator[None]:
+    """Turns `state`, a copy of the current state of `space`, into version `to_lvc`.
 
-    Checks that log_seq descends without a gap, and that the bytes at each range are what the transaction wrote. Raises
-    LocalCorruption, RottenSlot, HeapFull.
+    Verifies that `log_seq` descends without a gap, and that each range contains what its transaction wrote. Raises
+    LocalCorruption, RottenSlot or HeapFull.
     """
-    window, from_lvc, sources = space.window, space.lvc, SnapshotPages(space)
+    window, from_lvc, snapshot_pages = space.window, space.lvc, SnapshotPages(space)
     seq_stop: int | None = None
-    lvc, raw, start = from_lvc, memoryview(b""), 0
+    lvc, raw, oldest_record_start = from_lvc, memoryview(b""), 0
     while lvc > to_lvc:
         if lvc != from_lvc:
             yield
         yield from book.read_ahead(window, lvc)
         if lvc - to_lvc <= FEW_RECORDS:
-            raw, start = book.raw(window, lvc), 0
+            raw, oldest_record_start = book.raw(window, lvc), 0
             record = decode_record(raw)
             seq_stop = _check_link(record.head, window.uid, lvc, seq_stop)
-            yield from undo_record(past.table, record, window)
+            yield from undo_record(state.table, record, window)
             lvc -= 1
             continue
         raw, starts = book.joined(window, lvc, to_lvc)
-        links = rows_at(raw, starts, LINKS)
-        seq_stop = _check_chain(links, window.uid, lvc, seq_stop)
-        small = (links["kind"] == TX) & (links["ranges"] == 1) & (links["pages"] == 1)
-        small &= links["flags"] & KEEPS_TAIL == 0
+        heads = rows_at(raw, starts, HEAD_COLUMNS)
+        seq_stop = _check_chain(heads, window.uid, lvc, seq_stop)
+        is_small = (heads["kind"] == TX) & (heads["ranges"] == 1) & (heads["pages"] == 1)
+        is_small &= heads["flags"] & KEEPS_TAIL == 0
         if window.retained:
-            small &= ~np.isin(links["lvc"], list(window.retained))
+            is_small &= ~np.isin(heads["lvc"], list(window.retained))
         lvc -= len(starts)
-        borders = np.flatnonzero(np.diff(small)) + 1  # between small records and others
-        for first, stop in pairwise([0, *borders.tolist(), len(starts)]):
-            if small[first]:
-                yield from undo_small_records(past.table, raw, starts[first:stop], links[first:stop], sources)
+        boundaries = np.flatnonzero(np.diff(is_small)) + 1  # between small records and others
+        for first, stop in pairwise([0, *boundaries.tolist(), len(starts)]):
+            if is_small[first]:
+                yield from undo_small_records(state.table, raw, starts[first:stop], heads[first:stop], snapshot_pages)
                 continue
             ends = [*starts[first + 1 : stop + 1].tolist(), len(raw)]
-            undone = 0
-            for at, end in zip(starts[first:stop].tolist(), ends, strict=False):
-                if undone >= SLICE_BYTES:
+            slice_bytes = 0
+            for start, end in zip(starts[first:stop].tolist(), ends, strict=False):
+                if slice_bytes >= SLICE_BYTES:
                     yield
-                    undone = 0
-                yield from undo_record(past.table, decode_record(raw[at:end]), window)
-                undone += end - at
-        start = int(starts[-1])
+                    slice_bytes = 0
+                yield from undo_record(state.table, decode_record(raw[start:end]), window)
+                slice_bytes += end - start
+        oldest_record_start = int(starts[-1])
     if from_lvc > to_lvc:
-        head = UndoHead._make(HEAD.unpack_from(raw, start))
-        past.size, past.pages = head.size_before, head.pages_before
-        past.context = Context(*head[HEAD_CONTEXT:])
+        head = UndoHead._make(HEAD.unpack_from(raw, oldest_record_start))
+        state.size, state.pages = head.size_before, head.pages_before
+        state.context = Context(*head[HEAD_CONTEXT:])
 
 
 def _check_link(head: UndoHead, uid: int, lvc: int, seq_stop: int | None) -> int:
@@ -133,73 +137,77 @@ def _check_link(head: UndoHead, uid: int, lvc: int, seq_stop: int | None) -> int
     return head.seq
 
 
-def _check_chain(links: Rows, uid: int, newest: int, seq_stop: int | None) -> int:
-    """Checks that these are the space's records from `newest` down, and that each ends where the next newer one begins.
-    Returns the first log_seq of the oldest one."""
-    lvcs = newest - np.arange(len(links))
-    right = (links["lvc"] == lvcs) & (links["uid"] == uid) & (links["version"] == RECORD_VERSION)
-    if not right.all():
-        at = int(np.argmin(right))
-        raise LocalCorruption(f"the undo record of LVC {lvcs[at]} of uid {uid} is another one: {links[at]}")
-    seqs = links["seq"].astype(np.int64)
-    took = seqs_of(links["ranges"].astype(np.int64), links["flags"].astype(np.int64))
-    ends = seqs + np.where(links["kind"] == ROLLBACK, 1, took)
+def _check_chain(heads: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
+    """Checks that the records belong to the space, descend from `newest_lvc`, and leave no gap in `log_seq`.
+
+    Returns the first `log_seq` of the oldest record.
+    """
+    lvcs = newest_lvc - np.arange(len(heads))
+    is_expected = (heads["lvc"] == lvcs) & (heads["uid"] == uid) & (heads["version"] == RECORD_VERSION)
+    if not is_expected.all():
+        row = int(np.argmin(is_expected))
+        raise LocalCorruption(f"the undo record of LVC {lvcs[row]} of uid {uid} is another one: {heads[row]}")
+    seqs = heads["seq"].astype(np.int64)
+    seq_counts = seqs_of(heads["ranges"].astype(np.int64), heads["flags"].astype(np.int64))
+    ends = seqs + np.where(heads["kind"] == ROLLBACK, 1, seq_counts)
     expected = np.concatenate(([ends[0] if seq_stop is None else seq_stop], seqs[:-1]))
     if not (ends == expected).all():
-        at = int(np.argmax(ends != expected))
-        raise LocalCorruption(f"undo record of LVC {lvcs[at]} ends at log_seq {ends[at]}, expected {expected[at]}")
+        row = int(np.argmax(ends != expected))
+        raise LocalCorruption(f"undo record of LVC {lvcs[row]} ends at log_seq {ends[row]}, expected {expected[row]}")
     return int(seqs[-1])
 
 
 def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterator[None]:
-    """Undoes one record of any kind in the table. In slices, because it may have 64 MiB."""
+    """Undoes one record of any kind in the table. It yields periodically, because a record can contain 64 MiB."""
     head = record.head
     if head.kind == ROLLBACK:
         table.swap(window.retained[head.lvc])
         return
     if head.flags & SETS_SIZE:
-        retained = window.retained.get(head.lvc)
-        if retained is not None:
-            table.leaves.update(retained)
-    undone = 0
+        retained_leaves = window.retained.get(head.lvc)
+        if retained_leaves is not None:
+            table.leaves.update(retained_leaves)
+    slice_bytes = 0
     for image in reversed(record.ranges):
-        if undone >= SLICE_BYTES:
+        if slice_bytes >= SLICE_BYTES:
             yield
-            undone = 0
+            slice_bytes = 0
         undo_range(table.writable_page, table.heap.page_size, image, head)
-        undone += image.length
-    for number, (page, version, mark, present) in enumerate(record.pages, 1):
-        if number % LEAF_PAGES == 0:
+        slice_bytes += image.length
+    for count, (page, version, mark, was_present) in enumerate(record.pages, 1):
+        if count % LEAF_PAGES == 0:
             yield
         leaf = table.own(page >> 8)
-        at = page & 255
-        leaf.version_of[at] = version
-        leaf.mark_of[at] = mark
-        if not present:
-            table.clear(leaf, at)
+        index = page & 255
+        leaf.version_of[index] = version
+        leaf.mark_of[index] = mark
+        if not was_present:
+            table.clear(leaf, index)
 
 
 def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, head: UndoHead) -> None:
-    """Compares the present bytes with what was written, then restores those before; zeros beyond the old size.
-    `page_of`: returns a page that may be changed."""
+    """Verifies that a range contains what was written, and restores its before-image, padded with zeros.
+
+    `page_of` must return a writable page.
+    """
     offset, length, before, _, after_crc = image
-    stop, at, crc = offset + length, offset, 0
+    stop, position, crc = offset + length, offset, 0
     parts = []
-    while at < stop:
-        low = at % page_size
-        part = page_of(at // page_size)[low : low + stop - at]
+    while position < stop:
+        page_offset = position % page_size
+        part = page_of(position // page_size)[page_offset : page_offset + stop - position]
         crc = crc32(part, crc)
         parts.append(part)
-        at += len(part)
+        position += len(part)
     if crc != after_crc:
-        raise wrong_bytes(offset, length, head.uid, head.lvc, crc, after_crc)
-    at = 0
+        raise checksum_error(offset, length, head.uid, head.lvc, crc, after_crc)
+    position = 0
     for part in parts:
-        old = before[at : at + len(part)]
-        part[: len(old)] = old
-        if len(old) < len(part):
-            part[len(old) :] = bytes(len(part) - len(old))
-        at += len(part)
+        old_bytes = before[position : position + len(part)]
+        part[: len(old_bytes)] = old_bytes
+        if len(old_bytes) < len(part):
+            part[len(old_bytes) :] = bytes(len(part) - len(old_bytes))
+        position += len(part)
 
 
 # ------------------------------------------------------------ many small records at once
@@ -212,25 +220,25 @@ def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: Undo
 
 Rows = npt.NDArray[Any]
 
-SLICE_PAGES: Final = 8  # undone between two looks at the clock
+PAGES_PER_SLICE: Final = 8  # undone between two looks at the clock
 # The layouts HEAD (as far as the chain is checked by it) and SMALL as columns.
-LINKS: Final = np.dtype({
+HEAD_COLUMNS: Final = np.dtype({
     "names": ["kind", "flags", "id_bytes", "ranges", "version", "pages", "uid", "lvc", "seq"],
     "formats": ["u1", "u1", ">u2", ">u2", ">u2", ">u4", ">u8", ">u8", ">u8"],
     "offsets": [0, 1, 2, 4, 6, 8, 12, 20, 52],
     "itemsize": 60,
 })  # fmt: skip
-SMALLS: Final = np.dtype([
+SMALL_COLUMNS: Final = np.dtype([
     ("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1"),
     ("offset", ">u8"), ("length", ">u4"), ("nbytes", ">u4"), ("before_crc", ">u4"), ("after_crc", ">u4"),
 ])  # fmt: skip
-invariant(SMALLS.itemsize == SMALL.size, "docs/format.md, undo record", size=SMALLS.itemsize)
+invariant(SMALL_COLUMNS.itemsize == SMALL.size, "docs/format.md, undo record", size=SMALL_COLUMNS.itemsize)
 
 
 def rows_at(raw: memoryview, starts: npt.NDArray[np.int64], layout: np.dtype[Any]) -> Rows:
-    """Reads one row of that layout at each of `starts` in `raw`."""
-    around = starts[:, None] + np.arange(layout.itemsize)
-    rows: Rows = np.frombuffer(raw, np.uint8)[around].view(layout).ravel()
+    """Reads one row with the given layout at each of the offsets `starts` in `raw`."""
+    byte_offsets = starts[:, None] + np.arange(layout.itemsize)
+    rows: Rows = np.frombuffer(raw, np.uint8)[byte_offsets].view(layout).ravel()
     return rows
 
 
@@ -242,29 +250,29 @@ class SnapshotPages:
     """
 
     def __init__(self, space: SpaceState) -> None:
-        known = sorted((snapshot.facts.lvc, identity) for identity, snapshot in space.snapshots.items())
-        self._lvcs = [lvc for lvc, _ in known]
-        self._leaves = [space.snapshots[identity].leaves for _, identity in known]
+        lvcs_and_ids = sorted((snapshot.facts.lvc, snapshot_id) for snapshot_id, snapshot in space.snapshots.items())
+        self._lvcs = [lvc for lvc, _ in lvcs_and_ids]
+        self._leaves = [space.snapshots[snapshot_id].leaves for _, snapshot_id in lvcs_and_ids]
 
     def find(
         self, heap: Heap, page: int, version: int, before_lvc: int, offset: int, nbytes: int, before_crc: int
     ) -> int:
-        """Returns a sound slot with that version of the page, 0 if none is known.
+        """Returns a slot that holds this version of the page, from a snapshot older than `before_lvc`, or 0.
 
-        Sound: verified, and with the bytes of the before-image at [offset, offset + nbytes).
+        The slot is verified, and its bytes at [offset, offset + nbytes) match the before-image.
         """
-        at = bisect_left(self._lvcs, before_lvc) - 1
-        while at >= 0 and self._lvcs[at] >= version:
-            leaf = self._leaves[at].get(page >> 8)
+        position = bisect_left(self._lvcs, before_lvc) - 1
+        while position >= 0 and self._lvcs[position] >= version:
+            leaf = self._leaves[position].get(page >> 8)
             if leaf is not None and leaf.version_of[page & 255] == version:
                 slot = leaf.slot_of[page & 255]
                 start = offset - page * heap.page_size
-                return slot if slot and _sound(heap, slot, start, nbytes, before_crc) else 0
-            at -= 1
+                return slot if slot and _is_intact(heap, slot, start, nbytes, before_crc) else 0
+            position -= 1
         return 0
 
 
-def _sound(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
+def _is_intact(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
     try:
         return crc32(heap.page(slot)[start : start + nbytes]) == crc
     except RottenSlot:
@@ -272,84 +280,84 @@ def _sound(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
 
 
 def undo_small_records(
-    table: Table, raw: memoryview, starts: npt.NDArray[np.int64], links: Rows, sources: SnapshotPages
+    table: Table, raw: memoryview, starts: npt.NDArray[np.int64], heads: Rows, snapshot_pages: SnapshotPages
 ) -> Iterator[None]:
-    """Undoes the small records that begin at `starts`, newest first, whose heads are `links`. In slices.
+    """Undoes the small records at the offsets `starts` in `raw`, which are ordered newest first.
 
-    Raises LocalCorruption if the bytes of a page are not what the newest record wrote, RottenSlot.
+    Raises RottenSlot, or LocalCorruption if a page does not contain what its newest record wrote.
     """
-    ranges_at = starts + HEAD.size + links["id_bytes"]
-    rows = rows_at(raw, ranges_at, SMALLS)
-    images_at = (ranges_at + SMALL.size).tolist()
+    range_offsets = starts + HEAD.size + heads["id_bytes"]
+    rows = rows_at(raw, range_offsets, SMALL_COLUMNS)
+    image_offsets = (range_offsets + SMALL.size).tolist()
     order = np.argsort(rows["page"], kind="stable")
     pages = rows["page"][order]
-    ends = np.flatnonzero(np.append(pages[1:] != pages[:-1], True)).tolist()
-    order_of: list[int] = order.tolist()
+    group_ends = np.flatnonzero(np.append(pages[1:] != pages[:-1], True)).tolist()
+    records_by_page: list[int] = order.tolist()
     row_of: list[tuple[int, ...]] = rows.tolist()
-    lvc_of: list[int] = links["lvc"].tolist()
-    uid = int(links["uid"][0])
+    lvc_of: list[int] = heads["lvc"].tolist()
+    uid = int(heads["uid"][0])
     first = 0
-    for done, last in enumerate(ends, 1):
-        oldest = order_of[last]
-        page, version, mark, present, offset, _, nbytes, before_crc, _ = row_of[oldest]
+    for page_count, last in enumerate(group_ends, 1):
+        oldest = records_by_page[last]
+        page, version, mark, was_present, offset, _, nbytes, before_crc, _ = row_of[oldest]
         leaf = table.own(page >> 8)
         index = page & 255
         heap = table.heap
         slot = leaf.slot_of[index]
-        newest = order_of[first]
-        _check(heap, slot, row_of[newest], uid, lvc_of[newest])
-        if not present:
+        newest = records_by_page[first]
+        _check_written_bytes(heap, slot, row_of[newest], uid, lvc_of[newest])
+        if not was_present:
             table.clear(leaf, index)
         elif heap.ref_of[slot] != 1 and (
-            source := sources.find(heap, page, version, lvc_of[oldest], offset, nbytes, before_crc)
+            snapshot_slot := snapshot_pages.find(heap, page, version, lvc_of[oldest], offset, nbytes, before_crc)
         ):
-            heap.ref_of[source] += 1
+            heap.ref_of[snapshot_slot] += 1
             heap.drop(slot)
-            leaf.slot_of[index] = source
+            leaf.slot_of[index] = snapshot_slot
         else:
-            for at in order_of[first : last + 1]:
-                _restore_range(table, leaf, row_of[at], raw, images_at[at], uid, lvc_of[at])
+            for record in records_by_page[first : last + 1]:
+                _restore_range(table, leaf, row_of[record], raw, image_offsets[record], uid, lvc_of[record])
         leaf.version_of[index] = version
         leaf.mark_of[index] = mark
         first = last + 1
-        if done % SLICE_PAGES == 0:
+        if page_count % PAGES_PER_SLICE == 0:
             yield
 
 
-def _check(heap: Heap, slot: int, row: tuple[int, ...], uid: int, lvc: int) -> None:
+def _check_written_bytes(heap: Heap, slot: int, row: tuple[int, ...], uid: int, lvc: int) -> None:
     """Checks that the bytes in `slot` are those that the record wrote."""
     if not heap.flag_of[slot] & VERIFIED:
         heap.verify(slot)
     page, offset, length, after_crc = row[0], row[4], row[5], row[8]
     start = (slot - page) * heap.page_size + offset
-    found = crc32(heap.view[start : start + length])
-    if found != after_crc:
+    actual_crc = crc32(heap.view[start : start + length])
+    if actual_crc != after_crc:
         heap.check(slot)  # a page with a digest is rotten, and can be repaired
-        raise wrong_bytes(offset, length, uid, lvc, found, after_crc)
+        raise checksum_error(offset, length, uid, lvc, actual_crc, after_crc)
 
 
 def _restore_range(
-    table: Table, leaf: Leaf, row: tuple[int, ...], raw: memoryview, image_at: int, uid: int, lvc: int
+    table: Table, leaf: Leaf, row: tuple[int, ...], raw: memoryview, image_offset: int, uid: int, lvc: int
 ) -> None:
-    """Restores the before-image at `image_at`, and zeros beyond the old size."""
+    """Restores the before-image at `image_offset` in `raw`, and zeroes the part of the range beyond the old size."""
     page, offset, length, nbytes = row[0], row[4], row[5], row[6]
     heap, index = table.heap, row[0] & 255
     slot = leaf.slot_of[index]
     if heap.ref_of[slot] != 1 or heap.flag_of[slot] != VERIFIED:
         slot = table.writable(leaf, index)
-    _check(heap, slot, row, uid, lvc)
+    _check_written_bytes(heap, slot, row, uid, lvc)
     start = (slot - page) * heap.page_size + offset
     view = heap.view
-    view[start : start + nbytes] = raw[image_at : image_at + nbytes]
+    view[start : start + nbytes] = raw[image_offset : image_offset + nbytes]
     if nbytes < length:
         view[start + nbytes : start + length] = bytes(length - nbytes)
 
 
-def wrong_bytes(offset: int, length: int, uid: int, lvc: int, found: int, expected: int) -> LocalCorruption:
-    """Makes the error for bytes in memory that differ from what the log wrote."""
+def checksum_error(offset: int, length: int, uid: int, lvc: int, actual_crc: int, expected_crc: int) -> LocalCorruption:
+    """Returns the error for bytes in memory that differ from what the log wrote."""
     return LocalCorruption(
         f"bytes [{offset}, {offset + length}) of space uid {uid} are not what LVC {lvc} wrote: "
-        f"crc {found:08x}, expected {expected:08x}"
+        f"crc {actual_crc:08x}, expected {expected_crc:08x}"
     )
 
 
@@ -357,62 +365,62 @@ def wrong_bytes(offset: int, length: int, uid: int, lvc: int, found: int, expect
 # Makes an earlier version of the page from this node's snapshots and before-images. The result may be wrong: the peer
 # compares it with the digest that it knows.
 
-RECORDS_A_SLICE: Final = 64
+RECORDS_PER_SLICE: Final = 64
 
 
 def page_at_version(registry: Registry, uid: int, page: int, version: int) -> Iterator[bytes | None]:
-    """Yields possible contents of the page, the most likely first, and None between slices. Thread that applies.
+    """Yields candidates for the content of a page, the most likely first, and None where other work may run.
 
-    The space may change between two slices; what was undone so far stays valid. The record of a new size has the page
-    from before it was cut, with the same version: such a guess may be wrong.
+    Must run on the apply thread. The space may change during a yield, which does not invalidate the work so far. A
+    candidate can be wrong, because the record of a truncation retains the untruncated page under the same version.
     """
     space = registry.by_uid.get(uid)
     if space is None:
         return
-    snapshots = [snapshot.leaves for snapshot in space.snapshots.values()]
-    for leaves in (space.table.leaves, *snapshots, *space.window.retained.values()):
-        known, found = _lookup(space.heap, leaves, page)
-        if known == version and page >> 8 in leaves:
-            yield bytes(found)
+    snapshot_leaves = [snapshot.leaves for snapshot in space.snapshots.values()]
+    for leaves in (space.table.leaves, *snapshot_leaves, *space.window.retained.values()):
+        page_version, content = _read_page(space.heap, leaves, page)
+        if page_version == version and page >> 8 in leaves:
+            yield bytes(content)
     if page >> 8 in space.table.leaves:
-        yield from _undo(registry, space, page, version)
+        yield from _undo_page(registry, space, page, version)
 
 
-def _lookup(heap: Heap, leaves: Leaves, page: int) -> tuple[int, bytearray]:
+def _read_page(heap: Heap, leaves: Leaves, page: int) -> tuple[int, bytearray]:
     """Returns the page's version and bytes."""
     leaf = leaves.get(page >> 8)
     slot = leaf.slot_of[page & 255] if leaf is not None else 0
-    at = slot * heap.page_size
-    found = bytearray(heap.view[at : at + heap.page_size] if slot else heap.zeros)
-    return leaf.version_of[page & 255] if leaf is not None else 0, found
+    start = slot * heap.page_size
+    content = bytearray(heap.view[start : start + heap.page_size] if slot else heap.zeros)
+    return leaf.version_of[page & 255] if leaf is not None else 0, content
 
 
-def _undo(registry: Registry, space: SpaceState, page: int, version: int) -> Iterator[bytes | None]:
-    """Undoes the window record by record, but only the ranges within that page.
+def _undo_page(registry: Registry, space: SpaceState, page: int, version: int) -> Iterator[bytes | None]:
+    """Applies undo records to a copy of one page until it has the requested version.
 
-    Unlike the code above, it neither proves each byte nor takes slots for all pages of a record.
+    Unlike `undo_record`, this neither verifies checksums nor allocates slots.
     """
-    size = space.page_size
-    base = page * size
-    now, found = _lookup(space.heap, space.table.leaves, page)
+    page_size = space.page_size
+    page_start = page * page_size
+    page_version, content = _read_page(space.heap, space.table.leaves, page)
     lvc = space.lvc
-    while now != version:
+    while page_version != version:
         window = registry.book.windows.get(space.uid)
         if registry.by_uid.get(space.uid) is not space or window is None or lvc < max(window.first_lvc, version):
             return
         record = registry.book.read(window, lvc)
-        retained = space.window.retained.get(lvc)
-        if retained is not None and (record.head.kind == ROLLBACK or page >> 8 in retained):
-            now, found = _lookup(space.heap, retained, page)
+        retained_leaves = space.window.retained.get(lvc)
+        if retained_leaves is not None and (record.head.kind == ROLLBACK or page >> 8 in retained_leaves):
+            page_version, content = _read_page(space.heap, retained_leaves, page)
         for image in reversed(record.ranges):
-            low, high = max(image.offset, base), min(image.offset + image.length, base + size)
-            if low < high:
-                before = image.before[low - image.offset : high - image.offset]
-                found[low - base : high - base] = bytes(before).ljust(high - low, b"\0")
+            start, stop = max(image.offset, page_start), min(image.offset + image.length, page_start + page_size)
+            if start < stop:
+                before = image.before[start - image.offset : stop - image.offset]
+                content[start - page_start : stop - page_start] = bytes(before).ljust(stop - start, b"\0")
         for number, older, _, present in record.pages:
             if number == page:
-                now, found = older, found if present else bytearray(size)
+                page_version, content = older, content if present else bytearray(page_size)
         lvc -= 1
-        if lvc % RECORDS_A_SLICE == 0:
+        if lvc % RECORDS_PER_SLICE == 0:
             yield None
-    yield bytes(found)
+    yield bytes(content)

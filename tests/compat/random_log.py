@@ -14,7 +14,7 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import encode_replacements
 from lastgood_server.node.log.levels import LEVEL, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.rollback.many_spaces import plan_of, restores_namesakes
+from lastgood_server.node.rollback.many_spaces import plan_rollback, restores_namesakes
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode
@@ -158,7 +158,7 @@ class RandomLog:
         """Leaves out what a leader would not put into one entry, or would refuse."""
         for one in batch:
             if isinstance(one, ops.RollbackSpacesOp) and one.then is not None and self.registry.level < 4:
-                (plan,) = filter(None, plan_of(self.registry, one))
+                (plan,) = filter(None, plan_rollback(self.registry, one))
                 return [ops.Tick() if restores_namesakes(self.registry, plan) else one]
         return batch
 

@@ -15,7 +15,7 @@ def last(slices):
 
 @pytest.mark.parametrize("objects_max", [0, 100])
 def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "A_SLICE", 2)
+    monkeypatch.setattr(reads, "SPACES_PER_SLICE", 2)
     rig = Rig()
     rig.machine.registry.spaces.objects_max = objects_max
     for name in ("room-a", "room-b", "room-c", "room-d", "hall", ".arriving"):
@@ -37,7 +37,7 @@ def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_numbers_in_names_sort_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "A_SLICE", 2)
+    monkeypatch.setattr(reads, "SPACES_PER_SLICE", 2)
     rig = Rig()
     wanted = ["room", "room-2", "room-2-9", "room-2-10", "room-003", "room-10", "room-a", "room-a1", "room-a10", "shop"]
     for name in sorted(wanted):

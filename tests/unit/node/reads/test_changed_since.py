@@ -29,7 +29,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, SpacesRolledBack
 from lastgood_server.node.reads import changed_since as sinces
-from lastgood_server.node.reads.long_reads import at_once
+from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.rollback.count import changes_since
 from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot
@@ -75,10 +75,10 @@ class World:
     ) -> SpacesRolledBack | Refusal:
         """As the leader does it; what it was is taken from `was`."""
         rig, machine = self.rig, self.rig.machine
-        counter = at_once(machine.of_rollbacks.counter_slices(at_ms))
+        counter = run_to_completion(machine.of_rollbacks.counter_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = at_once(machine.of_rollbacks.since_slices(prefix, at_ms, counter, snapshot_index))
+        since = run_to_completion(machine.of_rollbacks.since_slices(prefix, at_ms, counter, snapshot_index))
         if isinstance(since, Refusal):
             return since
         take, small, packed = machine.registry.bulk.at(snapshot_index), [], []
@@ -215,7 +215,7 @@ def test_each_space_is_looked_at_by_itself() -> None:
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = at_once(rig.machine.of_rollbacks.since_slices("a", at_ms, counter, snapshot_index))
+    found = run_to_completion(rig.machine.of_rollbacks.since_slices("a", at_ms, counter, snapshot_index))
     *pieces, told = rig.machine.of_rollbacks.past_states_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
     assert {(one.base, one.lvc, one.size) for one in told.recalled} == {(1, 0, 0)} and told.looked_at == len(names)
@@ -245,7 +245,7 @@ def test_what_can_not_go_back_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "no space then" in world.turn("a", early_ms, was, lambda: None).detail
     assert "no space then" in world.turn("c", at_ms, was, lambda: None).detail
     with monkeypatch.context() as patch:
-        patch.setattr(sinces, "RECALLED_MAX", 1)
+        patch.setattr(sinces, "CHANGED_SPACES_MAX", 1)
         assert world.turn("a", at_ms, was, lambda: None).code == "too_large"
     update = rig.one(OpenUpdateOp("v2", 1_000_000, ["a2"]))
     assert world.turn("a", at_ms, was, lambda: None).code == "update_in_progress"
@@ -263,9 +263,9 @@ def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pyte
     rig.now_ms += 5_000
     rig.apply(*(Tx(name, [(0, memoryview(b"bad!"))]) for name in names))
     rig.one(RollbackSpacesOp("@x", "a"))
-    monkeypatch.setattr(sinces, "RECALLED_MAX", len(names))
+    monkeypatch.setattr(sinces, "CHANGED_SPACES_MAX", len(names))
     assert rig.machine.registry.bulk.pending
-    found = at_once(rig.machine.of_rollbacks.since_slices("a", at_ms, rig.machine.registry.counter, 0))
+    found = run_to_completion(rig.machine.of_rollbacks.since_slices("a", at_ms, rig.machine.registry.counter, 0))
     assert sorted(found.changed) == sorted(names)
 
 

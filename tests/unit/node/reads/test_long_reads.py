@@ -318,7 +318,9 @@ def purge(rig: Rig) -> None:
         pytest.param(lambda machine, _: machine.of_versions.version_slices("a"), id="versions"),
         pytest.param(lambda machine, _: machine.of_versions.past_slices("a", 2), id="old state"),
         pytest.param(lambda machine, ms: machine.of_versions.lvc_at_slices("a", ms, "n1"), id="version at a time"),
-        pytest.param(lambda machine, ms: changed_since.since(machine.registry, "", ms, 99, 0, True), id="changes"),
+        pytest.param(
+            lambda machine, ms: changed_since.find_changed_since(machine.registry, "", ms, 99, 0, True), id="changes"
+        ),
         pytest.param(lambda machine, _: machine.of_rollbacks.dry_run_slices(RollbackOp("a", to_lvc=2)), id="dry run"),
     ],
 )
@@ -340,7 +342,7 @@ def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkey
     def comparable(answer):
         if isinstance(answer, PinnedVersion):
             return answer.read(0, answer.size)
-        return answer.changed if isinstance(answer, changed_since.Since) else answer
+        return answer.changed if isinstance(answer, changed_since.ChangedSpaces) else answer
 
     answer, pauses = drive(*started())
     expected = comparable(answer)

@@ -19,7 +19,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.at_time import Unwritten, lvc_at
-from lastgood_server.node.reads.long_reads import at_once
+from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.state.registry import FRESH_MS
 from lastgood_server.node.undo import window
 from tests.tiers import slow_after
@@ -144,8 +144,10 @@ def crowd_out(rig: Rig) -> None:
 
 def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
     machine = rig.machine
-    since = at_once(
-        machine.of_rollbacks.since_slices("room-", at_ms, at_once(machine.of_rollbacks.counter_slices(at_ms)), 0)
+    since = run_to_completion(
+        machine.of_rollbacks.since_slices(
+            "room-", at_ms, run_to_completion(machine.of_rollbacks.counter_slices(at_ms)), 0
+        )
     )
     return sorted(since.changed), [name for name, _, _ in since.unsure]
 
@@ -166,8 +168,8 @@ def test_spaces_without_records_know_whether_they_have_changed(packed):
     crowd_out(rig)
     while packed and len(rig.machine.registry.spaces.objects) > 1:
         rig.machine.registry.spaces.pack_oldest()
-    assert at_once(lvc_at(rig.machine.registry, "room-quiet", at_ms)) == 1
-    assert isinstance(at_once(lvc_at(rig.machine.registry, "room-bad", at_ms)), Unwritten)
+    assert run_to_completion(lvc_at(rig.machine.registry, "room-quiet", at_ms)) == 1
+    assert isinstance(run_to_completion(lvc_at(rig.machine.registry, "room-bad", at_ms)), Unwritten)
     assert found_since(rig, at_ms) == (["room-bad", "room-bad-deleted (deleted)"], [])
 
 
@@ -183,7 +185,7 @@ def test_the_version_before_the_oldest_record_counts_only_from_its_own_time_on(p
     if packed:
         registry.spaces.pack_oldest()
         assert not registry.spaces.objects
-    found = [at_once(lvc_at(registry, "room", at_ms)) for at_ms in times]
+    found = [run_to_completion(lvc_at(registry, "room", at_ms)) for at_ms in times]
     assert found == [Unwritten(1, 2), 2, 3]
 
 
@@ -194,13 +196,13 @@ def test_a_change_below_the_level_is_known_to_be_older_than_the_level():
     before_ms = rig.now_ms + WALL_MS
     crowd_out(rig)
     registry = rig.machine.registry
-    assert at_once(lvc_at(registry, "room-old", rig.now_ms + WALL_MS)) == 1, "nothing has happened since"
+    assert run_to_completion(lvc_at(registry, "room-old", rig.now_ms + WALL_MS)) == 1, "nothing has happened since"
     rig.now_ms += 5_000
     rig.one(RaiseLevel(THIS))
     after_ms = rig.now_ms + WALL_MS
     rig.now_ms += 5_000
     rig.one(Tick())
-    assert isinstance(at_once(lvc_at(registry, "room-old", before_ms)), Unwritten)
+    assert isinstance(run_to_completion(lvc_at(registry, "room-old", before_ms)), Unwritten)
     assert found_since(rig, before_ms) == ([], ["room-old"])
-    assert at_once(lvc_at(registry, "room-old", after_ms)) == 1
+    assert run_to_completion(lvc_at(registry, "room-old", after_ms)) == 1
     assert found_since(rig, after_ms) == ([], [])
