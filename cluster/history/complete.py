@@ -25,17 +25,14 @@ from lastgood_server.node.undo.record import MEDIUM_BYTES
 
 
 class Missing(NamedTuple):
-    """Changes after `low`, up to `high`, that no reachable member has. `is_final`: no other member has them either.
-    `is_beginning`: in addition there is nothing older, so the history of the space simply begins at `high`.
-    `has_expired`: it begins there because of the retention limits, not because of a loss. `cause`: why a
-    reachable member could not supply it."""
+    """The changes after `low`, up to `high`, that no reachable member has."""
 
     low: int
     high: int
-    is_final: bool
-    is_beginning: bool
-    has_expired: bool
-    cause: str = ""
+    is_final: bool  # no unreachable member has them either
+    is_beginning: bool  # in addition, nothing older exists, so the history of the space begins at `high`
+    has_expired: bool  # it begins there because of the retention limits, not because of a loss
+    cause: str = ""  # why a reachable member could not supply them
 
     @property
     def reason(self) -> str:
@@ -62,7 +59,7 @@ def is_single(step: Back) -> bool:
 
 
 def _intersect_holes(holes: Iterable[tuple[int, int]], others: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    overlaps = ((max(low, other[0]), min(high, other[1])) for low, high in holes for other in others)
+    overlaps = ((max(low, other_low), min(high, other_high)) for low, high in holes for other_low, other_high in others)
     return [(low, high) for low, high in overlaps if low < high and not is_same_state(low, high)]
 
 
@@ -78,7 +75,9 @@ class History:
     """
 
     def __init__(self, archivist: Archivist | None, machine: StateMachine, peers: PeerHistory) -> None:
-        self._archivist, self._machine, self._peers = archivist, machine, peers
+        self._archivist = archivist
+        self._machine = machine
+        self._peers = peers
 
     async def own_coverage(self, uid: int, low: int, high: int) -> Coverage:
         """Returns the parts of a range that are in neither the undo log nor the archive of this node."""
@@ -109,23 +108,30 @@ class History:
         has_archive = self._archivist is not None and self._archivist.is_enabled
         failed_peers = set() if is_local else self._peers.failed_since(began_s)
         if (failed_peers or is_local) and copy_age_s <= self._peers.now() - began_s:
-            holes, is_final = [(low, high)], False
+            # This node may have lacked any part of the range when the reader looked for it.
+            holes = [(low, high)]
+            is_final = False
+
         peer_expects_more = False
-        for peer in () if is_local else self._peers.members:
-            if holes and (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                common_holes = _intersect_holes(holes, other.holes)
-                has_copied = other.copy_age_s <= self._peers.now() - began_s
-                if failed_peers and (peer in failed_peers or has_copied) and common_holes != holes:
+        peers = [] if is_local else self._peers.members
+        for peer in peers:
+            if holes and (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
+                common_holes = _intersect_holes(holes, coverage.holes)
+                has_copied = coverage.copy_age_s <= self._peers.now() - began_s
+                reader_may_have_missed_it = failed_peers and (peer in failed_peers or has_copied)
+                if reader_may_have_missed_it and common_holes != holes:
                     is_final = False
                     continue
-                holes, oldest_lvc = common_holes, min(oldest_lvc, other.oldest_lvc)
-                peer_expects_more |= not other.is_final
+                holes = common_holes
+                oldest_lvc = min(oldest_lvc, coverage.oldest_lvc)
+                peer_expects_more |= not coverage.is_final
         if peer_expects_more and not has_archive and self._peers.failed_since(began_s):
-            is_final = False  # without an archive, only the others know
+            is_final = False  # a node without an archive relies on the others to know whether a gap can be filled
         if not holes:
             return None
-        is_beginning = is_final and holes[0][1] <= oldest_lvc
-        return Missing(*holes[0], is_final, is_beginning, is_beginning and not is_lost)
+        hole_low, hole_high = holes[0]
+        is_beginning = is_final and hole_high <= oldest_lvc
+        return Missing(hole_low, hole_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
 
     async def require(
         self, pinned: PinnedVersion, low: int, high: int, began_s: float, *, is_local: bool = False
@@ -142,15 +148,23 @@ class History:
             if all(step.author for step in steps):
                 return steps
         holes = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
-        return [step for step in steps if not holes or step.lvc >= holes[0][1]]
+        if not holes:
+            return list(steps)
+        _, newest_hole_high = holes[0]
+        return [step for step in steps if step.lvc >= newest_hole_high]
 
     async def finest_steps(self, pinned: PinnedVersion, steps: list[Back], steps_max: int) -> list[Back]:
         """Returns another member's steps if they are finer than this node's own `steps`."""
         for peer in self._peers.members:
             if not pinned.lvc or (steps and is_single(steps[0])):
                 break
-            # Each node samples other versions of a large state, so only single changes are an improvement there.
-            above_lvc = -1 if not steps else steps[0].lvc if pinned.size <= MEDIUM_BYTES else pinned.lvc - 2
+            if not steps:
+                above_lvc = -1  # any step is an improvement
+            elif pinned.size <= MEDIUM_BYTES:
+                above_lvc = steps[0].lvc
+            else:
+                # Each node samples different versions of a large state, so only a single change is an improvement.
+                above_lvc = pinned.lvc - 2
             steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above_lvc, steps_max)) or steps
         return steps
 
@@ -164,19 +178,19 @@ class History:
         if _count_attributed(authors) == high - low or not self._peers.members:
             return authors
         boundaries = {lvc for hole in (await self.own_coverage(uid, low, high)).holes for lvc in hole}
-        for peer in self._peers.members if boundaries else ():  # each may have other parts of this node's holes
-            if (other := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                boundaries.update(*other.holes)
+        # Each member may have different parts of this node's holes. The range is therefore split at the boundaries
+        # of all holes, and each piece is taken from the member that knows the most about it.
+        if boundaries:
+            for peer in self._peers.members:
+                if (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
+                    boundaries.update(*coverage.holes)
         authors = {}
         for start, stop in pairwise(sorted({low, high, *boundaries})):
             best_authors = await self.own_authors(uid, start, stop)
             for peer in self._peers.members:
                 if _count_attributed(best_authors) < stop - start:
-                    best_authors = max(
-                        best_authors,
-                        await self._peers.query(peer, GetAuthors(uid, start, stop)) or {},
-                        key=_count_attributed,
-                    )
+                    peer_authors = await self._peers.query(peer, GetAuthors(uid, start, stop)) or {}
+                    best_authors = max(best_authors, peer_authors, key=_count_attributed)
             add_authors(authors, best_authors.items())
         return authors
 
@@ -185,10 +199,12 @@ class History:
         rows: list[VersionRow] = []
         while remaining_lvcs := lvcs[len(rows) :]:
             batch = [] if self._archivist is None else await self._archivist.versions(uid, remaining_lvcs)
-            for peer in () if is_local else self._peers.members:
-                batch = batch or await self._peers.query(
-                    peer, GetVersions(uid, remaining_lvcs.start, remaining_lvcs.stop, remaining_lvcs.step)
-                )
+            peers = [] if is_local else self._peers.members
+            for peer in peers:
+                if batch:
+                    break
+                query = GetVersions(uid, remaining_lvcs.start, remaining_lvcs.stop, remaining_lvcs.step)
+                batch = await self._peers.query(peer, query)
             if not batch:
                 break
             rows += batch

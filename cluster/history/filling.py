@@ -39,15 +39,8 @@ from lastgood_server.wal.checks import FailStop
 log = get_log("cluster.history")
 
 POLL_INTERVAL_S: Final = 0.25
-RETRY_DELAYS_S: Final = (
-    0.25,
-    0.5,
-    1.0,
-    2.0,
-    5.0,
-    15.0,
-)  # after each further sweep that has left gaps, unless a link changes
-GRACE_SWEEPS: Final = 2  # a member may lag for a moment, so only a further fruitless sweep is reported as waiting
+RETRY_DELAYS_S: Final = (0.25, 0.5, 1.0, 2.0, 5.0, 15.0)  # indexed by the number of sweeps without progress
+GRACE_SWEEPS: Final = 2  # sweeps without progress that are tolerated, because a member may lag briefly
 
 
 class Filler:
@@ -67,13 +60,18 @@ class Filler:
         replica: Replica,
         wall_ms: Callable[[], int],
     ) -> None:
-        self._archivist, self._bucket, self._machine, self._peers = archivist, bucket, machine, peers
-        self._is_caught_up, self._replica, self._wall_ms = is_caught_up, replica, wall_ms
-        self._conditions: object = None  # of the last sweep
-        self._required_index = 0  # applied when these were first seen
-        self._sweeps_without_progress = 0  # sweeps that have left gaps since anything was stored
+        self._archivist = archivist
+        self._bucket = bucket
+        self._machine = machine
+        self._peers = peers
+        self._is_caught_up = is_caught_up
+        self._replica = replica
+        self._wall_ms = wall_ms
+        self._conditions: object = None  # the archive, gaps and members as `tick` last saw them
+        self._required_index = 0  # the applied index when those conditions were first seen
+        self._sweeps_without_progress = 0
         self._waiting_for: list[str] = []
-        self._due_s = 0.0
+        self._due_s = 0.0  # earliest start of the next sweep
         self._sweep: Sweep | None = None
         self._partial_states: dict[int, StateRef] = {}
 
@@ -85,7 +83,8 @@ class Filler:
         archivist = self._archivist
         if archivist is None or not archivist.is_enabled:
             return HistoryStatus("disabled")
-        runs, error = archivist.archive.changes.opened, archivist.error
+        runs = archivist.archive.changes.opened
+        error = archivist.error
         summary = Summary() if runs is None else runs.gaps.summary
         knows_gaps = self._is_current and archivist.recorder.knows_gaps and runs is not None and runs.gaps.is_complete
         if error:
@@ -115,7 +114,8 @@ class Filler:
                 raise
             except Exception as error:  # no error of the archive may stop the node
                 log.error("history.failed", error=error)
-                self._sweeps_without_progress, self._due_s = GRACE_SWEEPS + 1, self._replica.now() + RETRY_DELAYS_S[-1]
+                self._sweeps_without_progress = GRACE_SWEEPS + 1
+                self._due_s = self._replica.now() + RETRY_DELAYS_S[-1]
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def tick(self) -> None:
@@ -126,17 +126,20 @@ class Filler:
         if archivist.error or not self._is_current:
             return
         conditions = runs, runs.gaps.additions, self._replica.linked, sorted(self._peers.members)
-        if conditions_changed := conditions != self._conditions:
-            self._conditions, self._required_index, self._sweeps_without_progress, self._due_s = (
-                conditions,
-                self._machine.applied_index,
-                0,
-                0,
-            )
-        # Lost ranges are tried once more whenever a member connects: an operator may have put an archive back.
-        kinds = [Kind.CHANGES] + [Kind.LOST] * (conditions_changed and runs.gaps.summary.lost > 0)
-        if self._replica.now() < self._due_s or not (runs.gaps.summary.open or Kind.LOST in kinds):
+        conditions_changed = conditions != self._conditions
+        if conditions_changed:
+            self._conditions = conditions
+            self._required_index = self._machine.applied_index
+            self._sweeps_without_progress = 0
+            self._due_s = 0
+        kinds = [Kind.CHANGES]
+        if conditions_changed and runs.gaps.summary.lost > 0:
+            # Lost ranges are retried whenever a member connects, because an operator may have restored an archive.
+            kinds.append(Kind.LOST)
+        has_work = runs.gaps.summary.open or Kind.LOST in kinds
+        if self._replica.now() < self._due_s or not has_work:
             return
+
         waits_for_detail = self._sweeps_without_progress < GRACE_SWEEPS
         sweep = Sweep(
             archivist,
@@ -155,10 +158,12 @@ class Filler:
                 await sample_sweep.run()
         finally:
             self._sweep = None
+
         await sweep.with_runs(lambda runs: runs.gaps.sum_up())
-        self._sweeps_without_progress = (
-            0 if sweep.has_stored or sample_sweep.waits_for_sampler else self._sweeps_without_progress + 1
-        )
+        if sweep.has_stored or sample_sweep.waits_for_sampler:
+            self._sweeps_without_progress = 0
+        else:
+            self._sweeps_without_progress += 1
         self._waiting_for = sorted(sweep.waiting_for)
         self._due_s = self._replica.now() + RETRY_DELAYS_S[min(self._sweeps_without_progress, len(RETRY_DELAYS_S) - 1)]
         if not runs.gaps.summary.open:

@@ -123,7 +123,12 @@ class GetPages(_Query):
 
 
 Query: TypeAlias = GetCoverage | GetAuthors | GetVersions | GetSteps | GetRuns | GetSamples | GetSample | GetPages
-COPY_QUERIES: Final = (GetRuns, GetSamples, GetSample, GetPages)
+COPY_QUERIES: Final = (
+    GetRuns,
+    GetSamples,
+    GetSample,
+    GetPages,
+)  # the queries that fill gaps, as opposed to serving reads
 
 
 class ReadHistory(Request, kw_only=True):

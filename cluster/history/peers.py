@@ -25,11 +25,11 @@ from lastgood_server.cluster.history import messages
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.reads.pinned import PinnedVersion
 
-HISTORY_TIMEOUT_S: Final = 120.0  # for a member that is heard: it may have to rebuild a large state
-LIVENESS_CHECK_S: Final = 1.0  # how often a request checks that its member is still heard
-PIECE_BYTES: Final = 1 << 20
-SIZE_MAX: Final = 64 << 20  # largest state that is copied
-COPY_SLOTS: Final = 1 << 16  # beyond this number, spaces share the time of their last copy
+HISTORY_TIMEOUT_S: Final = 120.0  # generous, because a live member may have to rebuild a large state
+LIVENESS_CHECK_S: Final = 1.0  # interval at which a waiting request checks that Raft still hears from the member
+PIECE_BYTES: Final = 1 << 20  # bytes of a state that are fetched per request
+SIZE_MAX: Final = 64 << 20  # size of the largest state that is fetched
+COPY_SLOTS: Final = 1 << 16  # limits the table of copy times; further spaces share its entries
 
 
 class TooLargeToCopy(ProblemError):
@@ -40,7 +40,8 @@ class TooLargeToCopy(ProblemError):
 
     def __init__(self, refusal: Answer, reason: str) -> None:
         super().__init__("outside_window", reason)
-        self.answer, self.reason = refusal, reason
+        self.answer = refusal
+        self.reason = reason
 
 
 class Forwarder(Protocol):
@@ -58,10 +59,11 @@ class PeerHistory:
     """
 
     def __init__(self, replica: Replica, make_forwarder: Callable[[], Forwarder]) -> None:
-        self._replica, self._make_forwarder = replica, make_forwarder
+        self._replica = replica
+        self._make_forwarder = make_forwarder
         self._forwarders: dict[str, Forwarder] = {}
         self._silent_peers: set[str] = set()  # members that fell silent during a request
-        self.copied_bytes = 0  # received for the copy of history
+        self.copied_bytes = 0  # bytes received to fill gaps
         self.now = replica.now
         self._started_s = self.now()
         self._last_failure_s: dict[str, float] = {}  # by member
@@ -117,7 +119,8 @@ class PeerHistory:
         `refusal` is this node's own response for that moment. Only members that have applied `index` are used. If none
         has the state or it is too large, raises a ProblemError that names the nearest moments on any member.
         """
-        refusals, too_large_reason = [refusal], ""
+        refusals = [refusal]
+        too_large_reason = ""
         for peer in self._replica.peers():
             if not await self._has_applied(peer.id, index):
                 self._note_failure(peer.id)
@@ -190,26 +193,34 @@ class PeerHistory:
         return view is not None and int(view["applied_index"]) >= index
 
     async def _fetch_state(
-        self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion
+        self, peer: str, space: str, at: str, version: Mapping[str, Any], live: PinnedVersion
     ) -> OlderState | None:
-        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it, or
-        the name leads to another space there."""
-        when = f"lvc:{then['lvc']}" if live.space == space else when  # only the time leads to a deleted space
-        size, pages = live.heap.page_size, dict[int, bytes]()
-        for start in range(0, max(then["size"], live.size), PIECE_BYTES):
-            wanted = max(0, min(PIECE_BYTES, then["size"] - start))
+        """Downloads the `version` that a member has reported for the moment `at`.
+
+        Returns None if a request fails, the member has dropped the version, or the name denotes another space there.
+        """
+        lvc = version["lvc"]
+        size = version["size"]
+        if live.space == space:  # otherwise the space is deleted, and can be addressed only by time
+            at = f"lvc:{lvc}"
+        page_size = live.heap.page_size
+        compared_bytes = max(size, live.size)
+        differing_pages: dict[int, bytes] = {}
+        for start in range(0, compared_bytes, PIECE_BYTES):
+            length = max(0, min(PIECE_BYTES, size - start))
             piece = b""
-            if wanted:
-                args = requests.GetData(space=space, offset=start, length=wanted, at=when, consistency="stale")
-                found = await self._request_body(peer, "getData", args)
-                if found is None or (found["uid"], found["lvc"], len(found["data"])) != (live.uid, then["lvc"], wanted):
+            if length:
+                args = requests.GetData(space=space, offset=start, length=length, at=at, consistency="stale")
+                body = await self._request_body(peer, "getData", args)
+                if body is None or (body["uid"], body["lvc"], len(body["data"])) != (live.uid, lvc, length):
                     return None
-                piece = found["data"]
-            for at in range(0, min(PIECE_BYTES, max(then["size"], live.size) - start), size):
-                page = piece[at : at + size].ljust(size, b"\0")
-                if page != live.pages([((start + at) // size, 1)]):
-                    pages[(start + at) // size] = page
-        return OlderState(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
+                piece = body["data"]
+            for offset in range(0, min(PIECE_BYTES, compared_bytes - start), page_size):
+                page = (start + offset) // page_size
+                content = piece[offset : offset + page_size].ljust(page_size, b"\0")
+                if content != live.pages([(page, 1)]):
+                    differing_pages[page] = content
+        return OlderState(live.as_base(space), lvc, version["epoch"], size, differing_pages)
 
     async def _request_body(self, peer: str, op: str, args: requests.Request) -> Any:
         """Returns the body of a successful response, or None. Any error except `outside_window` counts as a failure."""
@@ -230,7 +241,7 @@ class PeerHistory:
         while not response.done():
             await asyncio.wait([response], timeout=LIVENESS_CHECK_S)
             failed_checks = 0 if self._replica.hears(peer) else failed_checks + 1
-            if failed_checks > 1:  # this answers all its requests, and the next one dials again
+            if failed_checks > 1:  # closing fails all requests to the member, and the next request reconnects
                 self._silent_peers.add(peer)
                 await forwarder.close()
         return response.result()

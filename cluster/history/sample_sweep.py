@@ -26,20 +26,17 @@ from lastgood_server.node.archive.sampling import Samples
 from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
 from lastgood_server.node.pages.digest import LEAF_PAGES, page_digest
 
-GAP_TOLERANCE_MS: Final = (
-    MINUTE_MS  # a member whose next sample is so much older than its level explains has a gap there
-)
+GAP_TOLERANCE_MS: Final = MINUTE_MS  # a distance between samples may exceed their tier's interval by this much
 
 T = TypeVar("T")
 
 
 class GapOffers(NamedTuple):
-    """The responses for one gap. `has_complete_source`: a member without a gap there has responded. `is_conclusive`: that is
-    so, or all members have responded."""
+    """What the other members offer for one gap."""
 
     by_member: dict[str, Offer]
-    has_complete_source: bool
-    is_conclusive: bool
+    has_complete_source: bool  # a member that has no gap in this range has responded
+    is_conclusive: bool  # there is a complete source, or all members have responded
 
 
 def _leaves_gap(offer: Offer, hole: Gap) -> bool:
@@ -47,9 +44,12 @@ def _leaves_gap(offer: Offer, hole: Gap) -> bool:
     return hole.until_ms - offer.place.until_ms > SPANS_MS[offer.level] + GAP_TOLERANCE_MS
 
 
-def _rank_offer(hole: Gap, offered: tuple[str, Offer]) -> tuple[int, ...]:
-    offer = offered[1]
-    return (0, offer.place.lvc) if _leaves_gap(offer, hole) else (1, -offer.level, offer.has_rows)
+def _rank_offer(hole: Gap, member_offer: tuple[str, Offer]) -> tuple[int, ...]:
+    """Ranks offers without a gap highest, preferring a finer tier and then ready deltas. Others rank by version."""
+    _, offer = member_offer
+    if _leaves_gap(offer, hole):
+        return 0, offer.place.lvc
+    return 1, -offer.level, offer.has_rows
 
 
 def _digests(state: StateRef, pages: range) -> list[bytes]:
@@ -63,25 +63,26 @@ class SampleSweep:
     """
 
     def __init__(self, sweep: Sweep, partial_states: dict[int, StateRef]) -> None:
-        self._sweep, self._archivist, self._partial_states = sweep, sweep.archivist, partial_states
+        self._sweep = sweep
+        self._archivist = sweep.archivist
+        self._partial_states = partial_states
         self.waits_for_sampler = False
 
     async def run(self) -> None:
         async for gaps in self._sweep.gap_batches(Kind.SAMPLES):
             settled_gaps = []
-            inclusive = [gap._replace(high=gap.high + 1) for gap in gaps]  # the transferred state is not sampled here
-            for gap, offers in zip(gaps, await self._collect_offers(inclusive), strict=True):
+            # Include version `high`, because this node did not sample the state that a snapshot transfer installed.
+            inclusive_gaps = [gap._replace(high=gap.high + 1) for gap in gaps]
+            for gap, offers in zip(gaps, await self._collect_offers(inclusive_gaps), strict=True):
                 if offers.by_member:
-                    settled_gaps += [gap] if await self._fill_gap(gap) else []
+                    if await self._fill_gap(gap):
+                        settled_gaps.append(gap)
                 elif offers.is_conclusive:
                     settled_gaps.append(gap)
-                    hole = (
-                        None
-                        if offers.has_complete_source
-                        else await self._with_samples(gap, partial(sample_copy.hole_in, gap=gap))
-                    )
-                    if hole is not None:
-                        await self._close_hole(gap, is_filled=False)
+                    if not offers.has_complete_source:
+                        hole = await self._with_samples(gap, partial(sample_copy.hole_in, gap=gap))
+                        if hole is not None:
+                            await self._close_hole(gap, is_filled=False)
             self._sweep.raise_if_interrupted()
             await self._sweep.with_runs(partial(_remove_gaps, gaps=settled_gaps))
 
@@ -101,22 +102,28 @@ class SampleSweep:
         return await self._sweep.request(peer, query)
 
     async def _collect_offers(self, gaps: list[Gap]) -> list[GapOffers]:
-        members, offers = self._sweep.members, []
+        members = self._sweep.members
         responses = {
             peer: rows for peer in members if (rows := await self._request_samples(peer, gaps, with_rows=False))
         }
-        for number in range(len(gaps)):
-            by_member = {peer: rows[number][0] for peer, rows in responses.items() if rows[number][0] is not None}
-            has_complete_source = any(rows[number][1] for rows in responses.values())
-            offers.append(
-                GapOffers(by_member, has_complete_source, has_complete_source or len(responses) == len(members))
-            )
+        offers = []
+        for position in range(len(gaps)):
+            by_member = {}
+            has_complete_source = False
+            for peer, rows in responses.items():
+                offer, is_complete = rows[position]
+                if offer is not None:
+                    by_member[peer] = offer
+                has_complete_source |= is_complete
+            is_conclusive = has_complete_source or len(responses) == len(members)
+            offers.append(GapOffers(by_member, has_complete_source, is_conclusive))
         return offers
 
     async def _fill_gap(self, gap: Gap) -> bool:
         """Fetches the samples that the members have for a gap. Returns whether the gap can be removed from the list."""
         newest = await self._with_samples(gap, lambda samples: samples.newest(gap.uid))
         if newest is None or newest.lvc < gap.high:
+            # Filling works backwards, so it needs a local sample at or after the end of the gap.
             self._archivist.sampler.request(gap.uid)
             self.waits_for_sampler = True
             return False
@@ -150,9 +157,11 @@ class SampleSweep:
         """
         is_bridged = await self._with_samples(hole, partial(sample_copy.is_bridged, hole=hole))
         if offer.has_rows and not is_bridged:
-            ((sent, _),) = await self._request_samples(peer, [hole], with_rows=True) or [(None, False)]
-            if sent is not None and sent.rows:
-                return await self._store(hole, partial(sample_copy.add_rows, hole=hole, offer=sent))
+            response = await self._request_samples(peer, [hole], with_rows=True)
+            if response:
+                ((full_offer, _),) = response
+                if full_offer is not None and full_offer.rows:
+                    return await self._store(hole, partial(sample_copy.add_rows, hole=hole, offer=full_offer))
             self._sweep.mark_failed(peer)
             return True
         if (newer_state := await self._archivist.state_of(hole.uid, hole.high)) is None:
@@ -171,7 +180,9 @@ class SampleSweep:
 
         Returns None if the member fails. Raises Rejected if the checksum is wrong.
         """
-        uid, lvc, thread = newer_state.uid, offer.place.lvc, self._archivist.thread
+        uid = newer_state.uid
+        lvc = offer.place.lvc
+        thread = self._archivist.thread
         if (facts := await self._sweep.request(peer, messages.GetSample(uid, lvc))) is None:
             return None
         state = self._partial_states.get(uid, newer_state)

@@ -41,7 +41,8 @@ def _make_offers(
     def has_no_gap(runs: Runs, gap: Gap) -> bool:
         return runs.gaps.is_complete and not runs.gaps.overlap(Kind.SAMPLES, gap)
 
-    failures_before, offers = archive.failures, list[tuple[Offer | None, bool]]()
+    failures_before = archive.failures
+    offers: list[tuple[Offer | None, bool]] = []
     for gap in query.gaps:
         make_offer = partial(sample_copy.offer_for, gap=gap, since_ms=query.since_ms, with_rows=query.with_rows)
         is_complete = knows_gaps and archive.changes.do(partial(has_no_gap, gap=gap), False)
@@ -69,8 +70,11 @@ class HistoryServer:
         metrics: Metrics,
         replica: Replica,
     ) -> None:
-        self._reads, self._archivist, self._machine = reads, archivist, machine
-        self._metrics, self._replica = metrics, replica
+        self._reads = reads
+        self._archivist = archivist
+        self._machine = machine
+        self._metrics = metrics
+        self._replica = replica
 
     async def read_history(self, args: messages.ReadHistory, reply: Reply) -> None:
         if self._archivist is not None:
@@ -97,13 +101,14 @@ class HistoryServer:
             case messages.GetSteps():
                 return await self._read_steps(query)
             case messages.GetRuns():
-                return (run_copy.Parcel([], []), True) if archivist is None else await self._read_runs(archivist, query)
+                if archivist is None:
+                    return run_copy.Parcel([], []), True  # without an archive, the empty response is final
+                return await self._read_runs(archivist, query)
             case messages.GetSamples():
-                return (
-                    [(None, False)] * len(query.gaps)
-                    if archivist is None
-                    else await self._offer_samples(archivist, query)
-                )
+                if archivist is None:
+                    return [(None, False)] * len(query.gaps)
+                return await self._offer_samples(archivist, query)
+        # The remaining queries are `GetSample` and `GetPages`.
         if archivist is None or (state := await archivist.state_of(query.uid, query.lvc)) is None:
             return None
         return await archivist.thread.do(partial(_read_sample, state, query))
@@ -111,15 +116,21 @@ class HistoryServer:
     def _has_applied_version(self, uid: int, lvc: int) -> bool:
         """Returns whether this node has applied version `lvc`. It may lag behind the requesting member."""
         key = self._machine.of_versions.key_of(uid)
-        present = None if key is None else self._machine.of_versions.present(key)
-        return present is not None and present[2] >= lvc
+        version = None if key is None else self._machine.of_versions.present(key)
+        if version is None:
+            return False
+        _, _, current_lvc = version
+        return current_lvc >= lvc
 
     async def _read_steps(self, query: messages.GetSteps) -> list[Back] | None:
         if (key := self._machine.of_versions.key_of(query.uid)) is None:
             return None
         pinned = await self._reads.pin_own(key, query.lvc)
-        first = await self._reads.own_steps(pinned, 1) if pinned.uid == query.uid else []
-        return await self._reads.own_steps(pinned, query.steps_max) if first and first[0].lvc > query.above else []
+        if pinned.uid != query.uid:
+            return []
+        first_steps = await self._reads.own_steps(pinned, 1)
+        is_finer = first_steps and first_steps[0].lvc > query.above
+        return await self._reads.own_steps(pinned, query.steps_max) if is_finer else []
 
     async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
         has_applied = self._machine.applied_index >= query.index

@@ -35,7 +35,7 @@ from lastgood_server.node.log.results import (
     UpdatePartRecord,
 )
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.reads.queries import DeletedRecord, Glance
+from lastgood_server.node.reads.space_lists import DeletedRecord, Glance
 from lastgood_server.node.reads.versions import VersionReader
 
 Made = TypeVar("Made", bound=msgspec.Struct)

@@ -34,7 +34,7 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import U32, Heap, HeapSet
 from lastgood_server.node.pages.slot_verification import sound
-from lastgood_server.node.rollback.undo_records import page_at_version
+from lastgood_server.node.rollback.page_versions import page_at_version
 from lastgood_server.wal.checks import Corrupt, invariant
 
 # ------------------------------------------------------------------

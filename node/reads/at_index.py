@@ -25,7 +25,8 @@ def pin_at_index(
     Yields None where other work may run, and finally a list that has None for each space that is not found at that
     entry.
     """
-    states, batch_bytes = list[AtIndex | None](), 0
+    states: list[AtIndex | None] = []
+    batch_bytes = 0
     for uid in uids:
         if isinstance(source, str):
             state = _pin_from_snapshot(registry, uid, index, source)
@@ -44,20 +45,24 @@ def _pin_from_snapshot(registry: Registry, uid: int, index: int, label: str) -> 
     if (stored_space := registry.by_uid.get(uid)) is None:
         return None
     space = resolved(registry, stored_space)
-    for one in space.snapshots.values():
-        if ((facts := one.facts).label, facts.index) == (label, index):
-            return _with_metadata(
-                space, PinnedVersion(space.name, uid, facts.size, facts.lvc, facts.epoch, one, space.heap, one.leaves)
+    for snapshot in space.snapshots.values():
+        facts = snapshot.facts
+        if facts.label == label and facts.index == index:
+            pinned = PinnedVersion(
+                space.name, uid, facts.size, facts.lvc, facts.epoch, snapshot, space.heap, snapshot.leaves
             )
+            return _with_metadata(space, pinned)
     return None
 
 
 def _pin_from_undo_log(registry: Registry, uid: int, index: int, at_ms: int) -> Generator[None, None, AtIndex | None]:
     """Reconstructs the state after the entry. A space that has not changed since then stays packed."""
-    space, log_time = registry.look_up(uid), registry.clock.after(index, at_ms)
+    space = registry.look_up(uid)
+    log_time = registry.clock.after(index, at_ms)
     if space is None or not existed_at(space, log_time):
         return None
-    key, lvc = Deleted(space.name, uid), next(lvc_at_log_time(registry, space, log_time))  # an index needs no search
+    key = Deleted(space.name, uid)  # identifies the space by uid, whether or not it is deleted
+    lvc = next(lvc_at_log_time(registry, space, log_time))  # an exact index needs no search, so the result comes first
     if not isinstance(lvc, int):
         return _with_metadata(space, None)
     yield from finished(registry, key)

@@ -18,7 +18,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
 from lastgood_server.node.writes.keys import ROUTES
 
-DUE_SOON_MS: Final = 10_000  # an update may expire before an entry that is submitted so long before its deadline
+DUE_SOON_MS: Final = 10_000  # an update that is due within this time may expire before a new entry is applied
 # These succeed however full the table is, so they are only counted.
 NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
 
@@ -27,10 +27,10 @@ def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, in_
     """Describes the request if apply may fail on it after `in_flight` more bulk operations, or returns None."""
     if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, NEVER_FAIL):
         return None
-    bulk, open_updates = registry.bulk, registry.updates.open
-    rows_for_expiry = sum(
-        len(bulk.of_update(one.id)) for one in open_updates.values() if one.due_ms <= now_ms + DUE_SOON_MS
-    )
+    bulk = registry.bulk
+    open_updates = registry.updates.open
+    expiring_updates = (update for update in open_updates.values() if update.due_ms <= now_ms + DUE_SOON_MS)
+    rows_for_expiry = sum(len(bulk.of_update(update.id)) for update in expiring_updates)
     needed_rows = places_of(registry, operation) + in_flight + rows_for_expiry
     if needed_rows > bulk.room(open_updates):
         return "keeping more open updates, pinned snapshots and rolled-back prefixes"
@@ -63,7 +63,7 @@ def places_of(registry: Registry, operation: ops.LogOperation) -> int:
             return 4
         case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
             return len(registry.bulk.of_update(operation.update))
-        case ops.RollbackSpacesOp():  # for each target the way back, its end, and the target itself; then a fence
+        case ops.RollbackSpacesOp():  # each target, its undo snapshot and its `BulkEnd`, plus one fence
             return 3 * max(1, len(_target_snapshots(registry, operation))) + 1
         case ops.ReplaceSpacesOp():
             return 2

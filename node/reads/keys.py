@@ -57,8 +57,9 @@ class KeyReader(Reader):
         """
         for update in self.registry.updates.open.values():
             if isinstance(update.keys, KeptKeys) and update.holder is not UNSET:
-                kept = update.keys.prefix
-                if kept.startswith(ROUTES) and (kept.startswith(prefix) or prefix.startswith(kept)):
+                release_prefix = update.keys.prefix
+                overlaps = release_prefix.startswith(prefix) or prefix.startswith(release_prefix)
+                if release_prefix.startswith(ROUTES) and overlaps:
                     return update
         return None
 
@@ -72,4 +73,6 @@ class KeyReader(Reader):
 
     def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
         """Finds the rows that changed keys had at `index`. With `undo`, finds those that change `index` replaced."""
-        return (before_change if undo else past)(self.registry, prefix, index)
+        if undo:
+            return before_change(self.registry, prefix, index)
+        return past(self.registry, prefix, index)

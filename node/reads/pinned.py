@@ -30,7 +30,7 @@ from lastgood_server.node.state.space import SnapshotState
 from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import invariant
 
-STATE_BYTES_MAX: Final = 256 << 10
+STATE_BYTES_MAX: Final = 256 << 10  # up to this size, a backup treats a state as small
 DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/format.md, "digest rows")
 invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIGEST_ROW.size)
 
@@ -136,7 +136,8 @@ def glance(registry: Registry, name: str) -> PinnedVersion | Refusal:
 
     The space is not unpacked, and the next write usually does not have to copy its pages.
     """
-    uid, bulk = registry.spaces.uids.get(name, 0), registry.bulk
+    uid = registry.spaces.uids.get(name, 0)
+    bulk = registry.bulk
     if (stored_state := registry.spaces.present(uid)) is not None:
         facts, heap, leaves = stored_state
         if facts.seen == bulk.seq and uid not in bulk.replacements:
@@ -176,12 +177,11 @@ class SmallSpace(Struct, gc=False):
 
 
 class AtIndex(NamedTuple):
-    """`pinned`: None if the state is no longer kept. `epoch`: of the space now, None if that is deleted. `holders`: of
-    all its snapshots."""
+    """The state of a space after a log entry, with the metadata that a backup needs."""
 
-    pinned: PinnedVersion | None
-    epoch: int | None
-    holders: list[str]
+    pinned: PinnedVersion | None  # None if the state is no longer retained
+    epoch: int | None  # the current epoch, or None if the space has been deleted
+    holders: list[str]  # the holders of pins on any snapshot of the space
 
     @property
     def small(self) -> PinnedVersion | None:

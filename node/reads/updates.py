@@ -17,7 +17,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.writes.catalogue import in_progress, unknown_space
 
-RECENT_CHANGES_MAX: Final = 8  # among which a former owner's write is looked for
+RECENT_CHANGES_MAX: Final = 8  # changes that are searched for the last write of a former owner
 
 
 class UpdateReader(Reader):
@@ -70,7 +70,8 @@ class UpdateReader(Reader):
 
     def parts(self, update_id: int, *, start: int = 0, limit: int = 100) -> list[UpdatePartRecord] | Refusal:
         """Lists the spaces of an update, each with the snapshot that the update took of it."""
-        update, registry = self.registry.updates.find(update_id), self.registry
+        registry = self.registry
+        update = registry.updates.find(update_id)
         if update is None:
             return unknown_update(update_id, None)
         if update.spaces is UNSET:
@@ -80,9 +81,11 @@ class UpdateReader(Reader):
         parts = []
         for uid in islice(uids, start, start + limit):
             space = registry.by_uid.get(uid)
-            for seq, snapshot in () if space is None else space.taken:
-                if space is not None and seq in bulk_seqs:
-                    parts.append(UpdatePartRecord(space.name, uid, snapshot))
+            if space is None:
+                continue
+            for seq, snapshot_id in space.taken:
+                if seq in bulk_seqs:
+                    parts.append(UpdatePartRecord(space.name, uid, snapshot_id))
         return parts
 
     def counted(self, update: UpdateInfo) -> UpdateInfo:
@@ -110,11 +113,14 @@ class UpdateReader(Reader):
         """
         registry = self.registry
         space = registry.by_name.get(name)
-        update = None if space is None else self.open.get(space.update) or registry.updates.covering(name)
-        if space is None or update is None or update.holder is UNSET or update.keys:
+        if space is None:
             return None
-        for take in map(registry.bulk.operations.__getitem__, registry.bulk.of_update(update.id)):
-            holder = registry.authors.get(take.by) if isinstance(take.by, int) else None
+        update = self.open.get(space.update) or registry.updates.covering(name)
+        if update is None or update.holder is UNSET or update.keys:
+            return None
+        for seq in registry.bulk.of_update(update.id):
+            author = registry.bulk.operations[seq].by
+            holder = registry.authors.get(author) if isinstance(author, int) else None
             writer = registry.authors.get(_last_writer(registry, space))
             if holder is not None and writer is not None and holder.program != writer.program:
                 return None
@@ -125,7 +131,10 @@ class UpdateReader(Reader):
     def uncovered_slices(self, uids: Iterable[int]) -> Iterator[Refusal | bool | None]:
         """Checks that no open update covers these spaces."""
         registry = self.registry
-        for uid in uids if self.open else ():
+        if not self.open:
+            yield True
+            return
+        for uid in uids:
             space = registry.by_uid.get(uid)
             if space is not None and (update_id := registry.update_over(space)):
                 yield in_progress(update_id, f"space {space.name!r}")

@@ -44,7 +44,7 @@ def find_outdated(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[
 def _is_at_version(registry: Registry, uid: int, lvc: int) -> bool:
     """Returns whether the space exists and is still at version `lvc`."""
     if registry.spaces.is_plainly_at(uid, lvc, registry.bulk.seq):
-        return True  # of ten thousand, nearly all
+        return True  # the fast path, which nearly all spaces take
     space = find_metadata(registry, uid, snapshots=False)
     return space is not None and space.gone is None and space.lvc == lvc
 
@@ -66,6 +66,7 @@ def replace_spaces(
     replacement_by_uid = {replacement.uid: replacement for replacement in [*staged_replacements, *request.spaces]}
     for uid in request.without:
         replacement_by_uid.pop(uid, None)
+
     undone_writes = 0
     for count, replacement in enumerate(replacement_by_uid.values(), 1):
         if not _is_at_version(registry, replacement.uid, replacement.base):
@@ -82,15 +83,21 @@ def replace_spaces(
     if not replacement_by_uid:
         yield Refusal("bad_request", "no space is named")
         return
+
     make_operation: Callable[..., BulkReplace] = BulkReplace
     if isinstance(request, ReplacePartsOp):
         make_operation = partial(BulkReplacePart, only=request.only or "", everywhere=request.everywhere)
-        for outcome in keys.run(request.steps, request.reason) if request.steps else ():
-            yield outcome if isinstance(outcome, Refusal) else None
-            if isinstance(outcome, Refusal):
-                return
+        if request.steps:
+            for key_outcome in keys.run(request.steps, request.reason):
+                if isinstance(key_outcome, Refusal):
+                    yield key_outcome
+                    return
+                yield None
+
+    # All checks have passed.
     registry.stages.drop(request.stage or "")
-    undo, uids = undo_label(catalogue, request.ident), tuple(sorted(replacement_by_uid))
+    undo = undo_label(catalogue, request.ident)
+    uids = tuple(sorted(replacement_by_uid))
     catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=undo, uids=uids)
     registry.counter += 1
     operation = make_operation(
@@ -101,11 +108,19 @@ def replace_spaces(
     while batch := list(islice(replacements, REPLACEMENTS_PER_SLICE)):
         registry.bulk.replace(operation, batch)
         yield None
+
     entry = catalogue.moment
     response = SpacesRolledBack(
-        index=entry.index, prefix=request.prefix, to=request.to, changed=len(replacement_by_uid), writes=undone_writes, made=0, restored=0,
-        undo=undo, epoch=operation.fence,
-    )  # fmt: skip
+        index=entry.index,
+        prefix=request.prefix,
+        to=request.to,
+        changed=len(replacement_by_uid),
+        writes=undone_writes,
+        made=0,
+        restored=0,
+        undo=undo,
+        epoch=operation.fence,
+    )
     event_body = {
         name: getattr(response, name) for name in ("prefix", "to", "changed", "writes", "made", "restored", "undo")
     }

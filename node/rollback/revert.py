@@ -44,7 +44,8 @@ from lastgood_server.node.writes.transact import check_pages, cut, touch_page
 
 def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
     """Returns a refusal if version `lvc` is outside the undo window of the space."""
-    oldest, newest = space.window.from_lvc, space.lvc
+    oldest = space.window.from_lvc
+    newest = space.lvc
     if oldest <= lvc <= newest:
         return None
     detail = f"LVC {lvc} is outside the undo window, which goes from {oldest} to {newest}"
@@ -52,12 +53,11 @@ def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
 
 
 class _ReplacedState(NamedTuple):
-    """The state that a rollback leaves: its snapshot, the dirtiness before that was taken, and how many of its changes
-    the target lacks."""
+    """The state that a rollback replaces."""
 
     snapshot: SnapshotState
-    context: Context
-    undone: int | UnsetType
+    context: Context  # dirty-page tracking before the snapshot was taken
+    undone: int | UnsetType  # number of its changes that the target lacks
 
 
 class Reverter:
@@ -90,7 +90,8 @@ class Reverter:
         facts = target.facts
         restored_state = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
         previous = self._preserve_current(space, facts.lvc, entry, target)
-        # A prepared state was made from a later one. A leaf that both share may have later versions: skip none.
+        # A prepared state was derived from a later one, so even shared leaves can contain later page versions.
+        # Comparing with an empty table ensures that no leaf is skipped.
         is_prepared = facts.reason == MOMENT and entry.level >= CACHE_INDEPENDENT_APPLY
         changed_pages = pages_since(previous.snapshot.leaves, {}, facts.lvc) if is_prepared else None
         return self._finish(
@@ -114,10 +115,15 @@ class Reverter:
         The page versions and dirty marks of the other space are meaningless here. Every page therefore gets a version
         of this space, and dirty-page tracking restarts without a baseline.
         """
-        leaves, size, pages, source_lvc, source_interval = dict[int, Leaf](), 0, 0, space.lvc, 0
+        leaves: dict[int, Leaf] = {}
+        size = pages = source_interval = 0
+        source_lvc = space.lvc
         if target is not None:
-            facts, source_interval = target.facts, target.after.interval
-            leaves, size, pages, source_lvc = target.leaves, facts.size, facts.pages, facts.lvc
+            leaves = target.leaves
+            size = target.facts.size
+            pages = target.facts.pages
+            source_lvc = target.facts.lvc
+            source_interval = target.after.interval
         previous = self._preserve_current(space, None if lvc == space.lvc else lvc, entry)
         interval = min(max(space.interval, source_interval) + 1, INTERVAL_MAX)
         restored_state = PastState(Table(space.heap, leaves), size, pages, Context(interval, interval))
@@ -155,11 +161,12 @@ class Reverter:
         """
         space.heap.ensure(len(replacement.pages) + 1)
         copy = space.with_content(space, space.epoch, space.table.freeze(), space.context())
-        copy.lvc, copy.transactions = lvc + 1, space.transactions + 1
+        copy.lvc = lvc + 1
+        copy.transactions = space.transactions + 1
         for offset, block in writes_of(replacement, space.page_size):
             page = offset // space.page_size
             leaf = copy.table.own(page >> 8)
-            if old_slot := leaf.slot_of[page & 255]:  # its bytes are not needed, and may have rotted
+            if old_slot := leaf.slot_of[page & 255]:  # not copied: its bytes are not needed and may be corrupt
                 leaf.slot_of[page & 255] = space.heap.alloc()
                 space.heap.drop(old_slot)
             start = touch_page(copy, leaf, page, copy.lvc, []) * space.page_size
@@ -189,7 +196,7 @@ class Reverter:
             for _ in undo_to_version(restored_state, self.book, space, lvc):
                 yield None
         except Repairable:
-            space.state = "active"  # nothing was changed: it is tried again when the bytes are right
+            space.state = "active"  # the rollback is retried after the repair
             raise
         previous = self._preserve_current(space, lvc, entry)
         space.state = "active"
@@ -244,21 +251,25 @@ class Reverter:
         `target_id` is the ID of the restored snapshot, or 0. `changed_pages` contains the leaf numbers and the mask of
         the pages that get the new version. By default, these are the pages that changed after `to_lvc`.
         """
-        old_leaves, from_lvc = previous.snapshot.leaves, space.lvc
-        size_before, pages_before = space.size, space.pages
-        leaf_numbers, page_mask = (
-            pages_since(old_leaves, restored_state.table.leaves, to_lvc) if changed_pages is None else changed_pages
-        )
+        old_leaves = previous.snapshot.leaves
+        from_lvc = space.lvc
+        size_before = space.size
+        pages_before = space.pages
+        if changed_pages is None:
+            changed_pages = pages_since(old_leaves, restored_state.table.leaves, to_lvc)
+        leaf_numbers, page_mask = changed_pages
         pages_reverted = stamp_versions(restored_state.table, leaf_numbers, page_mask, from_lvc + 1)
-        if len(old_leaves) == 1 and leaf_numbers:  # in a large space it would not pay
+        if len(old_leaves) == 1 and leaf_numbers:  # shrinking is not worth its cost in a large space
             shrink(*old_leaves.values())
         space.table = restored_state.table
         space.size = restored_state.size
         space.pages = restored_state.pages
         space.set_context(restored_state.context)
-        space.lvc, space.changed = from_lvc + 1, entry.stamp
+        space.lvc = from_lvc + 1
+        space.changed = entry.stamp
         space.epoch = epoch or space.epoch + 1
         space.log_seq += 1
+
         author = AUTHOR.pack(self.book.author) if self.book.author else b""
         head = HEAD.pack(
             ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
@@ -276,6 +287,7 @@ class Reverter:
             pages=0,
             bytes_max=space.policy.undo_bytes,
         )
+
         response = RollbackDone(
             lvc=space.lvc,
             epoch=space.epoch,

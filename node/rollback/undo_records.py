@@ -6,21 +6,25 @@ this code, and a failed check leaves the live state unchanged. Generators yield 
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 from isal.isal_zlib import crc32
 
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import LEAF_PAGES
-from lastgood_server.node.pages.heap import VERIFIED, Heap, RottenSlot
-from lastgood_server.node.pages.page_table import Leaf, Leaves, Table
-from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.pages.page_table import Leaves, Table
+from lastgood_server.node.rollback.small_records import (
+    HEAD_COLUMNS,
+    Rows,
+    SnapshotPages,
+    checksum_error,
+    rows_at,
+    undo_small_records,
+)
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
     HEAD,
@@ -29,7 +33,6 @@ from lastgood_server.node.undo.record import (
     RECORD_VERSION,
     ROLLBACK,
     SETS_SIZE,
-    SMALL,
     TX,
     Context,
     UndoHead,
@@ -39,10 +42,9 @@ from lastgood_server.node.undo.record import (
     seqs_of,
 )
 from lastgood_server.node.undo.window import UndoBook, UndoWindow
-from lastgood_server.wal.checks import invariant
 
-SLICE_BYTES = 64 << 10  # of records undone between two looks at the clock
-FEW_RECORDS: Final = 3  # up to so many are faster without NumPy
+SLICE_BYTES = 64 << 10  # bytes that are undone between two yields
+FEW_RECORDS: Final = 3  # up to this number of records, undoing is faster without NumPy
 
 
 def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
@@ -52,9 +54,8 @@ def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
     identical pages share a slot after a snapshot transfer.
     """
     window = space.window
-    retaining_lvcs = [
-        lvc for lvc in window.retained if lvc > to_lvc
-    ]  # there may have been more pages than there are now
+    # Rollbacks and truncations retain the leaves that they replaced, which can contain pages that are absent now.
+    retaining_lvcs = [lvc for lvc in window.retained if lvc > to_lvc]
     present_pages_max = space.pages + sum(map(window.retained_by, retaining_lvcs)) // space.page_size
     copied_pages_max = min(window.pages_since(to_lvc), space.max_pages, present_pages_max)
     leaf_numbers = set(space.table.leaves)
@@ -71,8 +72,8 @@ class PastState:
 
     table: Table
     size: int
-    pages: int  # present ones
-    context: Context  # how dirty the space was
+    pages: int  # number of present pages
+    context: Context  # dirty-page tracking
 
     @classmethod
     def of(cls, space: SpaceState, leaves: Leaves) -> PastState:
@@ -86,20 +87,27 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
     Verifies that `log_seq` descends without a gap, and that each range contains what its transaction wrote. Raises
     LocalCorruption, RottenSlot or HeapFull.
     """
-    window, from_lvc, snapshot_pages = space.window, space.lvc, SnapshotPages(space)
-    seq_stop: int | None = None
-    lvc, raw, oldest_record_start = from_lvc, memoryview(b""), 0
+    window = space.window
+    from_lvc = space.lvc
+    snapshot_pages = SnapshotPages(space)
+    seq_stop: int | None = None  # the `log_seq` at which the next older record must end
+    lvc = from_lvc
+    raw = memoryview(b"")
+    oldest_record_start = 0  # offset in `raw`
     while lvc > to_lvc:
         if lvc != from_lvc:
             yield
         yield from book.read_ahead(window, lvc)
         if lvc - to_lvc <= FEW_RECORDS:
-            raw, oldest_record_start = book.raw(window, lvc), 0
+            raw = book.raw(window, lvc)
+            oldest_record_start = 0
             record = decode_record(raw)
             seq_stop = _check_link(record.head, window.uid, lvc, seq_stop)
             yield from undo_record(state.table, record, window)
             lvc -= 1
             continue
+
+        # Read a batch of records, and undo each sequence of small records in one step.
         raw, starts = book.joined(window, lvc, to_lvc)
         heads = rows_at(raw, starts, HEAD_COLUMNS)
         seq_stop = _check_chain(heads, window.uid, lvc, seq_stop)
@@ -191,7 +199,9 @@ def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: Undo
     `page_of` must return a writable page.
     """
     offset, length, before, _, after_crc = image
-    stop, position, crc = offset + length, offset, 0
+    stop = offset + length
+    position = offset
+    crc = 0
     parts = []
     while position < stop:
         page_offset = position % page_size
@@ -208,219 +218,3 @@ def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: Undo
         if len(old_bytes) < len(part):
             part[len(old_bytes) :] = bytes(len(part) - len(old_bytes))
         position += len(part)
-
-
-# ------------------------------------------------------------ many small records at once
-# Records with one range within one page, as most transactions make.
-#
-# Of all records of a page, the oldest one has the version that the page gets. If the page was absent then, or a
-# snapshot still has that version, the other records are not needed. Otherwise all before-images are restored, newest
-# first.
-
-
-Rows = npt.NDArray[Any]
-
-PAGES_PER_SLICE: Final = 8  # undone between two looks at the clock
-# The layouts HEAD (as far as the chain is checked by it) and SMALL as columns.
-HEAD_COLUMNS: Final = np.dtype({
-    "names": ["kind", "flags", "id_bytes", "ranges", "version", "pages", "uid", "lvc", "seq"],
-    "formats": ["u1", "u1", ">u2", ">u2", ">u2", ">u4", ">u8", ">u8", ">u8"],
-    "offsets": [0, 1, 2, 4, 6, 8, 12, 20, 52],
-    "itemsize": 60,
-})  # fmt: skip
-SMALL_COLUMNS: Final = np.dtype([
-    ("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1"),
-    ("offset", ">u8"), ("length", ">u4"), ("nbytes", ">u4"), ("before_crc", ">u4"), ("after_crc", ">u4"),
-])  # fmt: skip
-invariant(SMALL_COLUMNS.itemsize == SMALL.size, "docs/format.md, undo record", size=SMALL_COLUMNS.itemsize)
-
-
-def rows_at(raw: memoryview, starts: npt.NDArray[np.int64], layout: np.dtype[Any]) -> Rows:
-    """Reads one row with the given layout at each of the offsets `starts` in `raw`."""
-    byte_offsets = starts[:, None] + np.arange(layout.itemsize)
-    rows: Rows = np.frombuffer(raw, np.uint8)[byte_offsets].view(layout).ravel()
-    return rows
-
-
-class SnapshotPages:
-    """Finds pages of earlier versions in a space's snapshots, so that undoing need not copy them.
-
-    Equal versions of a page in one space have equal bytes. The choice of slot is local to the node, and changes no
-    replicated state.
-    """
-
-    def __init__(self, space: SpaceState) -> None:
-        lvcs_and_ids = sorted((snapshot.facts.lvc, snapshot_id) for snapshot_id, snapshot in space.snapshots.items())
-        self._lvcs = [lvc for lvc, _ in lvcs_and_ids]
-        self._leaves = [space.snapshots[snapshot_id].leaves for _, snapshot_id in lvcs_and_ids]
-
-    def find(
-        self, heap: Heap, page: int, version: int, before_lvc: int, offset: int, nbytes: int, before_crc: int
-    ) -> int:
-        """Returns a slot that holds this version of the page, from a snapshot older than `before_lvc`, or 0.
-
-        The slot is verified, and its bytes at [offset, offset + nbytes) match the before-image.
-        """
-        position = bisect_left(self._lvcs, before_lvc) - 1
-        while position >= 0 and self._lvcs[position] >= version:
-            leaf = self._leaves[position].get(page >> 8)
-            if leaf is not None and leaf.version_of[page & 255] == version:
-                slot = leaf.slot_of[page & 255]
-                start = offset - page * heap.page_size
-                return slot if slot and _is_intact(heap, slot, start, nbytes, before_crc) else 0
-            position -= 1
-        return 0
-
-
-def _is_intact(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
-    try:
-        return crc32(heap.page(slot)[start : start + nbytes]) == crc
-    except RottenSlot:
-        return False
-
-
-def undo_small_records(
-    table: Table, raw: memoryview, starts: npt.NDArray[np.int64], heads: Rows, snapshot_pages: SnapshotPages
-) -> Iterator[None]:
-    """Undoes the small records at the offsets `starts` in `raw`, which are ordered newest first.
-
-    Raises RottenSlot, or LocalCorruption if a page does not contain what its newest record wrote.
-    """
-    range_offsets = starts + HEAD.size + heads["id_bytes"]
-    rows = rows_at(raw, range_offsets, SMALL_COLUMNS)
-    image_offsets = (range_offsets + SMALL.size).tolist()
-    order = np.argsort(rows["page"], kind="stable")
-    pages = rows["page"][order]
-    group_ends = np.flatnonzero(np.append(pages[1:] != pages[:-1], True)).tolist()
-    records_by_page: list[int] = order.tolist()
-    row_of: list[tuple[int, ...]] = rows.tolist()
-    lvc_of: list[int] = heads["lvc"].tolist()
-    uid = int(heads["uid"][0])
-    first = 0
-    for page_count, last in enumerate(group_ends, 1):
-        oldest = records_by_page[last]
-        page, version, mark, was_present, offset, _, nbytes, before_crc, _ = row_of[oldest]
-        leaf = table.own(page >> 8)
-        index = page & 255
-        heap = table.heap
-        slot = leaf.slot_of[index]
-        newest = records_by_page[first]
-        _check_written_bytes(heap, slot, row_of[newest], uid, lvc_of[newest])
-        if not was_present:
-            table.clear(leaf, index)
-        elif heap.ref_of[slot] != 1 and (
-            snapshot_slot := snapshot_pages.find(heap, page, version, lvc_of[oldest], offset, nbytes, before_crc)
-        ):
-            heap.ref_of[snapshot_slot] += 1
-            heap.drop(slot)
-            leaf.slot_of[index] = snapshot_slot
-        else:
-            for record in records_by_page[first : last + 1]:
-                _restore_range(table, leaf, row_of[record], raw, image_offsets[record], uid, lvc_of[record])
-        leaf.version_of[index] = version
-        leaf.mark_of[index] = mark
-        first = last + 1
-        if page_count % PAGES_PER_SLICE == 0:
-            yield
-
-
-def _check_written_bytes(heap: Heap, slot: int, row: tuple[int, ...], uid: int, lvc: int) -> None:
-    """Checks that the bytes in `slot` are those that the record wrote."""
-    if not heap.flag_of[slot] & VERIFIED:
-        heap.verify(slot)
-    page, offset, length, after_crc = row[0], row[4], row[5], row[8]
-    start = (slot - page) * heap.page_size + offset
-    actual_crc = crc32(heap.view[start : start + length])
-    if actual_crc != after_crc:
-        heap.check(slot)  # a page with a digest is rotten, and can be repaired
-        raise checksum_error(offset, length, uid, lvc, actual_crc, after_crc)
-
-
-def _restore_range(
-    table: Table, leaf: Leaf, row: tuple[int, ...], raw: memoryview, image_offset: int, uid: int, lvc: int
-) -> None:
-    """Restores the before-image at `image_offset` in `raw`, and zeroes the part of the range beyond the old size."""
-    page, offset, length, nbytes = row[0], row[4], row[5], row[6]
-    heap, index = table.heap, row[0] & 255
-    slot = leaf.slot_of[index]
-    if heap.ref_of[slot] != 1 or heap.flag_of[slot] != VERIFIED:
-        slot = table.writable(leaf, index)
-    _check_written_bytes(heap, slot, row, uid, lvc)
-    start = (slot - page) * heap.page_size + offset
-    view = heap.view
-    view[start : start + nbytes] = raw[image_offset : image_offset + nbytes]
-    if nbytes < length:
-        view[start + nbytes : start + length] = bytes(length - nbytes)
-
-
-def checksum_error(offset: int, length: int, uid: int, lvc: int, actual_crc: int, expected_crc: int) -> LocalCorruption:
-    """Returns the error for bytes in memory that differ from what the log wrote."""
-    return LocalCorruption(
-        f"bytes [{offset}, {offset + length}) of space uid {uid} are not what LVC {lvc} wrote: "
-        f"crc {actual_crc:08x}, expected {expected_crc:08x}"
-    )
-
-
-# ------------------------------------------------------------ one page for a peer that lost it
-# Makes an earlier version of the page from this node's snapshots and before-images. The result may be wrong: the peer
-# compares it with the digest that it knows.
-
-RECORDS_PER_SLICE: Final = 64
-
-
-def page_at_version(registry: Registry, uid: int, page: int, version: int) -> Iterator[bytes | None]:
-    """Yields candidates for the content of a page, the most likely first, and None where other work may run.
-
-    Must run on the apply thread. The space may change during a yield, which does not invalidate the work so far. A
-    candidate can be wrong, because the record of a truncation retains the untruncated page under the same version.
-    """
-    space = registry.by_uid.get(uid)
-    if space is None:
-        return
-    snapshot_leaves = [snapshot.leaves for snapshot in space.snapshots.values()]
-    for leaves in (space.table.leaves, *snapshot_leaves, *space.window.retained.values()):
-        page_version, content = _read_page(space.heap, leaves, page)
-        if page_version == version and page >> 8 in leaves:
-            yield bytes(content)
-    if page >> 8 in space.table.leaves:
-        yield from _undo_page(registry, space, page, version)
-
-
-def _read_page(heap: Heap, leaves: Leaves, page: int) -> tuple[int, bytearray]:
-    """Returns the page's version and bytes."""
-    leaf = leaves.get(page >> 8)
-    slot = leaf.slot_of[page & 255] if leaf is not None else 0
-    start = slot * heap.page_size
-    content = bytearray(heap.view[start : start + heap.page_size] if slot else heap.zeros)
-    return leaf.version_of[page & 255] if leaf is not None else 0, content
-
-
-def _undo_page(registry: Registry, space: SpaceState, page: int, version: int) -> Iterator[bytes | None]:
-    """Applies undo records to a copy of one page until it has the requested version.
-
-    Unlike `undo_record`, this neither verifies checksums nor allocates slots.
-    """
-    page_size = space.page_size
-    page_start = page * page_size
-    page_version, content = _read_page(space.heap, space.table.leaves, page)
-    lvc = space.lvc
-    while page_version != version:
-        window = registry.book.windows.get(space.uid)
-        if registry.by_uid.get(space.uid) is not space or window is None or lvc < max(window.first_lvc, version):
-            return
-        record = registry.book.read(window, lvc)
-        retained_leaves = space.window.retained.get(lvc)
-        if retained_leaves is not None and (record.head.kind == ROLLBACK or page >> 8 in retained_leaves):
-            page_version, content = _read_page(space.heap, retained_leaves, page)
-        for image in reversed(record.ranges):
-            start, stop = max(image.offset, page_start), min(image.offset + image.length, page_start + page_size)
-            if start < stop:
-                before = image.before[start - image.offset : stop - image.offset]
-                content[start - page_start : stop - page_start] = bytes(before).ljust(stop - start, b"\0")
-        for number, older, _, present in record.pages:
-            if number == page:
-                page_version, content = older, content if present else bytearray(page_size)
-        lvc -= 1
-        if lvc % RECORDS_PER_SLICE == 0:
-            yield None
-    yield bytes(content)

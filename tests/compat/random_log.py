@@ -14,7 +14,7 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import encode_replacements
 from lastgood_server.node.log.levels import LEVEL, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.rollback.many_spaces import plan_rollback, restores_namesakes
+from lastgood_server.node.rollback.planning import plan_rollback, restores_namesakes
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode

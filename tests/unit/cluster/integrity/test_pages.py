@@ -13,7 +13,7 @@ from lastgood_server.cluster.transfer.frames import WANT, Damaged
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.rollback.undo_records import page_at_version
+from lastgood_server.node.rollback.page_versions import page_at_version
 from tests.unit.cluster.integrity.bench import PAGE, Bench, finder, rotten, story
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig

@@ -1,4 +1,4 @@
-"""Many spaces go back to a time: whatever happened since, also while that was prepared, and the way back from it."""
+"""A rollback of many spaces to a time restores their states despite concurrent changes, and can be undone."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from lastgood_server.node.reads import changed_since as sinces
 from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.rollback.count import changes_since
-from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot
+from lastgood_server.node.rollback.many_spaces import at_bulk_snapshot
+from lastgood_server.node.rollback.planning import TOO_LATE
 from lastgood_server.node.snapshots.take import PREPARING_MS
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
@@ -111,7 +112,7 @@ class World:
 
 @pytest.mark.parametrize("many", [1, 1_024])
 @pytest.mark.parametrize("seed", slow_after(4, range(12)))
-def test_all_are_what_they_were(seed: int, many: int) -> None:
+def test_rollback_to_time_restores_all_spaces_after_random_changes(seed: int, many: int) -> None:
     world = World(seed, many)
     rig, rng = world.rig, world.rng
     turned, world.packs = 0, seed % 3 / 2
@@ -145,7 +146,7 @@ def test_all_are_what_they_were(seed: int, many: int) -> None:
     assert turned > 1
 
 
-def test_the_way_back_and_new_ones_that_stay() -> None:
+def test_rollback_to_time_can_be_undone_and_can_keep_new_spaces() -> None:
     world = World()
     rig = world.rig
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2", "a3", "b1")))
@@ -168,7 +169,7 @@ def test_the_way_back_and_new_ones_that_stay() -> None:
     assert world.all() == was | {"a4": b"newer"}
 
 
-def test_each_space_goes_back_once_also_if_it_changed_while_that_was_prepared() -> None:
+def test_space_changed_during_preparation_is_rolled_back_once() -> None:
     world = World()
     rig = world.rig
     rig.apply(CreateSpaceOp("a1"), Tx("a1", [(0, memoryview(b"good"))]))
@@ -185,7 +186,7 @@ def test_each_space_goes_back_once_also_if_it_changed_while_that_was_prepared() 
     assert rig.bytes_of("a1", snapshot=str(told["left_snapshot"])) == b"bad!"
 
 
-def test_what_was_changed_and_then_deleted_comes_back_as_it_was() -> None:
+def test_changed_and_deleted_space_is_restored_with_its_old_content() -> None:
     """Also where another one has its name since, as when a service makes what it misses."""
     world = World()
     rig = world.rig
@@ -206,7 +207,7 @@ def test_what_was_changed_and_then_deleted_comes_back_as_it_was() -> None:
     check_references(rig.heaps)
 
 
-def test_each_space_is_looked_at_by_itself() -> None:
+def test_scan_yields_for_each_space_that_it_may_unpack() -> None:
     """Thousands of them may have to be unpacked, and the leader must be heard meanwhile."""
     rig = Rig()
     names = [f"a{number}" for number in range(300)]
@@ -221,7 +222,7 @@ def test_each_space_is_looked_at_by_itself() -> None:
     assert {(one.base, one.lvc, one.size) for one in told.recalled} == {(1, 0, 0)} and told.looked_at == len(names)
 
 
-def test_others_come_between() -> None:
+def test_rollback_of_many_spaces_yields_to_other_work() -> None:
     world = World()
     rig, names = world.rig, [f"a{number}" for number in range(100)]
     rig.apply(*map(CreateSpaceOp, names))
@@ -233,7 +234,7 @@ def test_others_come_between() -> None:
     assert len(world.steps) > 50 and world.all() == was
 
 
-def test_what_can_not_go_back_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_impossible_rollback_is_refused_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     rig = world.rig
     early_ms = rig.now_ms + WALL_MS - 1
@@ -254,7 +255,7 @@ def test_what_can_not_go_back_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     rig.one(Tick())
 
 
-def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_space_with_pending_rollback_counts_once_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     world, names = World(many=1), [f"a{number}" for number in range(40)]
     rig = world.rig
     rig.apply(*map(CreateSpaceOp, names))
@@ -270,7 +271,7 @@ def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_restarted_node_knows_what_the_log_has_told(tmp_path, waits: bool) -> None:
+def test_prepared_states_survive_a_restart(tmp_path, waits: bool) -> None:
     node = DurableNode(str(tmp_path), [], limits=StateLimits(update_spaces_max=1))
     node.apply(CreateSpaceOp("a1"), CreateSpaceOp("a2"), now_ms=1_000)
     for text in (b"good", b"bad!"):
@@ -295,7 +296,7 @@ def test_a_restarted_node_knows_what_the_log_has_told(tmp_path, waits: bool) -> 
     assert everything(node) == everything(twin)
 
 
-def test_what_waits_in_vain_is_forgotten(tmp_path) -> None:
+def test_unused_prepared_states_expire(tmp_path) -> None:
     node = DurableNode(str(tmp_path), [])
     node.apply(CreateSpaceOp("a1"), Tx("a1", [(0, memoryview(b"bad!"))]), now_ms=1_000)
     (taken,) = node.apply(BulkSnapshotOp("a", 9), now_ms=3_000)
@@ -313,7 +314,7 @@ def test_what_waits_in_vain_is_forgotten(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("entries", [0, 2, 9])
-def test_the_undo_of_a_second_rollback_includes_spaces_that_had_not_followed_the_first(entries: int) -> None:
+def test_undo_of_second_rollback_includes_spaces_with_the_first_still_pending(entries: int) -> None:
     world, names = World(many=1), [f"a{number}" for number in range(60)]
     rig = world.rig
     rig.apply(*map(CreateSpaceOp, names))

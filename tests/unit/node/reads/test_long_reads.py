@@ -1,4 +1,4 @@
-"""Long reads in slices: what comes between them changes nothing in what they answer, or ends them by name."""
+"""Long reads yield to other work. Concurrent changes leave their results intact or cause a specific refusal."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def drive(rig: Rig, slices, between=None):
     raise AssertionError("no answer")
 
 
-def test_a_past_state_is_the_same_whatever_comes_between(rig: Rig) -> None:
+def test_older_state_is_unaffected_by_concurrent_changes(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - 200, random.Random(8)
     expected = rig.bytes_of("a", at_lvc=lvc)
     pinned, count = drive(rig, rig.machine.of_versions.past_slices("a", lvc), lambda: write(rig, chance))
@@ -74,7 +74,7 @@ def test_a_past_state_is_the_same_whatever_comes_between(rig: Rig) -> None:
     assert rig.bytes_of("a", at_lvc=lvc) == expected
 
 
-def test_a_record_that_drops_out_before_it_was_reached_ends_it_by_name(rig: Rig) -> None:
+def test_read_is_refused_if_a_needed_record_is_dropped(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - WRITES + 20, random.Random(9)
     slices = rig.machine.of_versions.past_slices("a", lvc)
     found, _ = drive(rig, slices, lambda: [write(rig, chance) for _ in range(20)])
@@ -89,14 +89,14 @@ def test_read_of_a_restorable_space_completes_after_its_deletion(rig: Rig) -> No
     assert version.read(0, version.size) == expected
 
 
-def test_a_space_that_is_deleted_permanently_meanwhile_is_not_found(rig: Rig) -> None:
+def test_space_purged_during_a_read_is_not_found(rig: Rig) -> None:
     slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
     found, _ = drive(rig, slices, lambda: rig.one(DeleteCopyOp("a")))
     assert isinstance(found, Refusal)
     assert found.code == "not_found"
 
 
-def test_dry_runs_and_differences_are_of_the_moment_they_began(rig: Rig) -> None:
+def test_dry_run_and_diff_use_the_state_at_their_start(rig: Rig) -> None:
     chance = random.Random(10)
     to_lvc = RollbackOp("a", to_lvc=rig.machine.space("a").lvc - 100)
     expected = rig.machine.dry_run(to_lvc), rig.machine.diff("a", "1", "live")
@@ -107,7 +107,7 @@ def test_dry_runs_and_differences_are_of_the_moment_they_began(rig: Rig) -> None
     assert second == rig2
 
 
-def test_versions_are_listed_from_the_newest_down() -> None:
+def test_versions_are_listed_newest_first() -> None:
     rig = Rig(limits=StateLimits(undo_records_max=6))
     rig.one(CreateSpaceOp("a"))
     for _ in range(6):
@@ -127,7 +127,7 @@ def test_versions_are_listed_from_the_newest_down() -> None:
     assert listed(before=2) == []
 
 
-def test_a_list_of_versions_ends_where_records_drop_out_meanwhile(rig: Rig) -> None:
+def test_version_list_ends_at_concurrently_dropped_records(rig: Rig) -> None:
     newest, chance = rig.machine.space("a").lvc, random.Random(11)
     found, _ = drive(rig, rig.machine.of_versions.version_slices("a", limit=1000), lambda: write(rig, chance))
     assert [row.lvc for row in found] == list(range(newest, newest - len(found), -1))
@@ -139,7 +139,7 @@ def test_a_list_of_versions_ends_where_records_drop_out_meanwhile(rig: Rig) -> N
     assert drive(rig, rig.machine.of_versions.version_slices("a"))[0].code == "not_found"
 
 
-def test_a_reader_that_goes_away_gives_its_slots_back(rig: Rig) -> None:
+def test_abandoned_read_releases_its_slots(rig: Rig) -> None:
     heap = rig.machine.registry.by_name["a"].heap
     heap.collect()
     before = heap.free_slots
@@ -159,7 +159,7 @@ def scattered() -> Rig:
     return made
 
 
-def test_a_lower_size_of_a_space_of_many_leaves_takes_slices() -> None:
+def test_truncation_of_many_leaves_runs_in_slices() -> None:
     """20,000 pages far apart kept the loop for half a second. The state is the same either way."""
     lower = encode_command([Tx("a", [(5, memoryview(b"y"))], size=(7 << 20) + 1)], stamp_ms=1000, wall_ms=0)
     rig, other = scattered(), scattered()
@@ -185,7 +185,7 @@ def test_a_lower_size_of_a_space_of_many_leaves_takes_slices() -> None:
     [TakeSnapshotsOp(["a"]), RollbackOp("a", snapshot="1"), OpenUpdateOp("v2", 1000, ["a"]), AdoptOp("a", "b", "1")],
     ids=["snapshot", "rollback", "update", "adopt"],
 )
-def test_what_freezes_right_after_a_rollback_takes_slices(then) -> None:
+def test_freezing_a_table_after_a_rollback_runs_in_slices(then) -> None:
     """The rollback leaves the making of its leaves to whoever looks: 0.4 s in one step for 20,000 of them."""
     rig = scattered()
     rig.one(TakeSnapshotsOp(["a"]))
@@ -208,7 +208,7 @@ def test_what_freezes_right_after_a_rollback_takes_slices(then) -> None:
     ],
     ids=["past", "difference", "dry run"],
 )
-def test_reads_right_after_a_rollback_take_slices_too(begin) -> None:
+def test_reads_after_a_rollback_run_in_slices(begin) -> None:
     """As do snapshots that are due by themselves: half a second in one step for 20,000 leaves."""
     rig = scattered()
     rig.one(TakeSnapshotsOp(["a"]))
@@ -226,7 +226,7 @@ def test_reads_right_after_a_rollback_take_slices_too(begin) -> None:
     assert len(steps) > 3 and space.snapshot_lvc == space.lvc
 
 
-def test_a_difference_of_many_leaves_takes_slices() -> None:
+def test_diff_of_many_leaves_runs_in_slices() -> None:
     """Their blocks were copied in one step: 0.2 s for 10,000 leaves."""
     rig = scattered()
     rig.one(TakeSnapshotsOp(["a"]))
@@ -245,7 +245,7 @@ def staged(rig: Rig, block: bytes) -> None:
         rig.one(StagePart("s", part, [(at, memoryview(block)[at : at + CHUNK_BYTES])]))
 
 
-def test_going_back_over_one_large_transaction_takes_slices() -> None:
+def test_undoing_a_large_transaction_runs_in_slices() -> None:
     """It was read and undone in one step: 64 MiB kept the loop, and its heartbeats, for 0.3 to 0.4 s."""
     made = Rig(limits=StateLimits(undo_bytes_total=1 << 30))
     made.one(CreateSpaceOp("a"))
@@ -262,7 +262,7 @@ def test_going_back_over_one_large_transaction_takes_slices() -> None:
     assert len(steps) > 3
 
 
-def test_a_long_staged_commit_hands_its_record_over_in_pieces() -> None:
+def test_large_staged_commit_appends_its_undo_record_in_pieces() -> None:
     made = Rig(limits=StateLimits(undo_bytes_total=1 << 30))
     made.one(CreateSpaceOp("a"))
     size = LARGE
@@ -286,7 +286,7 @@ def test_a_long_staged_commit_hands_its_record_over_in_pieces() -> None:
     assert made.bytes_of("a") == bytes(size)
 
 
-def test_a_read_of_the_past_leaves_the_disk_to_writes(rig: Rig) -> None:
+def test_history_read_does_not_use_disk_space_reserved_for_writes(rig: Rig) -> None:
     """It took all that was left, for good, and every write after it was refused."""
     heap, lvc = rig.machine.registry.by_name["a"].heap, rig.machine.space("a").lvc - 200
     heap.collect()
@@ -324,7 +324,7 @@ def purge(rig: Rig) -> None:
         pytest.param(lambda machine, _: machine.of_rollbacks.dry_run_slices(RollbackOp("a", to_lvc=2)), id="dry run"),
     ],
 )
-def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_tolerates_loss_of_undo_records_at_any_yield(begin, interruption, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window, "BLOB_BYTES", 100)
     monkeypatch.setattr(window, "CHUNK_BYTES", 30_000)
 
@@ -359,7 +359,7 @@ def test_undo_records_may_disappear_during_any_pause(begin, interruption, monkey
             assert answer == (expected[: len(answer)] if isinstance(answer, list) else expected)
 
 
-def test_a_space_may_be_purged_while_the_time_of_its_last_change_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_time_is_unknown_if_the_space_is_purged_during_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window, "CHUNK_BYTES", 30)  # so that the read pauses within the head of the record
     monkeypatch.setattr(window, "BLOB_BYTES", 10)
     rig = Rig()

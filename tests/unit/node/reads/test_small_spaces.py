@@ -1,4 +1,4 @@
-"""A small space is read as a pinned one would be, whether it is packed or has bulk operations to follow."""
+"""A direct read of a small space matches a pinned read, even if it is packed or has pending bulk operations."""
 
 import pytest
 
@@ -11,7 +11,7 @@ NAMES = [f"room-{number}" for number in range(1_100)]  # so many that operations
 
 
 @pytest.mark.parametrize("packed", [False, True])
-def test_it_has_what_a_pinned_version_has(packed):
+def test_small_read_matches_the_pinned_version(packed):
     rig = Rig()
     rig.apply(*map(CreateSpaceOp, NAMES))
     registry, names = rig.machine.registry, NAMES[-5:]
@@ -55,7 +55,7 @@ def test_it_has_what_a_pinned_version_has(packed):
     assert read_small(registry, kept).epoch > registry.spaces.uids[changed]
 
 
-def test_a_write_after_a_glance_copies_no_page():
+def test_write_after_an_immediate_read_copies_no_page():
     rig = Rig()
     rig.apply(CreateSpaceOp("large"), Tx("large", [(0, b"x" * 9_000)]))
     registry = rig.machine.registry

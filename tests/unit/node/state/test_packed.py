@@ -22,8 +22,8 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import PACKED_SPACES, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.reads.long_reads import few_back
 from lastgood_server.node.reads.pinned import pin_live
+from lastgood_server.node.reads.undo_steps import few_back
 from lastgood_server.node.state.audit import Auditor
 from lastgood_server.node.state.packed import small_digest
 from lastgood_server.node.state.space_cache import UNPACKED_MAX

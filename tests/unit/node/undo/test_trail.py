@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads import long_reads as slices
+from lastgood_server.node.reads import undo_steps
 from lastgood_server.node.reads.long_reads import run_to_completion
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
@@ -44,7 +44,7 @@ def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatc
         assert [back.newer_lvc for back in backs] == list(range(lvc, lvc - len(backs), -1))
         found |= followed(expected[lvc], backs)
         lvc = backs[-1].lvc
-        monkeypatch.setattr(slices.read_steps_back, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
+        monkeypatch.setattr(undo_steps.read_steps_back, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
     assert found == expected
     assert run_to_completion(rig.machine.of_versions.back_slices("a", uid, 0)) == []
     assert isinstance(run_to_completion(rig.machine.of_versions.back_slices("b", uid, 1)), Refusal)

@@ -1,11 +1,11 @@
-"""Lists of spaces in an order of one's choice: the same whether a space is an object or packed."""
+"""Sorted lists of spaces are the same whether or not the spaces are packed."""
 
 from __future__ import annotations
 
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
-from lastgood_server.node.reads import queries as reads
+from lastgood_server.node.reads import space_lists
 from tests.unit.node.rig import Rig
 
 
@@ -14,8 +14,8 @@ def last(slices):
 
 
 @pytest.mark.parametrize("objects_max", [0, 100])
-def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "SPACES_PER_SLICE", 2)
+def test_spaces_sort_by_name_size_and_last_change(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space_lists, "SPACES_PER_SLICE", 2)
     rig = Rig()
     rig.machine.registry.spaces.objects_max = objects_max
     for name in ("room-a", "room-b", "room-c", "room-d", "hall", ".arriving"):
@@ -28,7 +28,7 @@ def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert last(machine.ordered_slices("", "name")).names == ["hall", "room-a", "room-b", "room-c", "room-d"]
     assert last(machine.ordered_slices("", "changed")).names == ["room-a", "hall", "room-c", "room-d", "room-b"]
     assert last(machine.ordered_slices("room", "size")).names == ["room-c", "room-a", "room-d", "room-b"]
-    monkeypatch.setattr(reads, "RANKED_MAX", 2)
+    monkeypatch.setattr(space_lists, "RANKED_MAX", 2)
     assert last(machine.ordered_slices("", "size")) == (["room-c", "hall"], 5)
     rig.one(DeleteSpaceOp("room-c"))
     found = last(machine.glance_slices(["room-a", "room-b", "room-c", "hall"]))
@@ -37,7 +37,7 @@ def test_orders(objects_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_numbers_in_names_sort_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "SPACES_PER_SLICE", 2)
+    monkeypatch.setattr(space_lists, "SPACES_PER_SLICE", 2)
     rig = Rig()
     wanted = ["room", "room-2", "room-2-9", "room-2-10", "room-003", "room-10", "room-a", "room-a1", "room-a10", "shop"]
     for name in sorted(wanted):

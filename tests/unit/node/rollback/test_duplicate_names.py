@@ -1,5 +1,4 @@
-"""Below level DELETION_HISTORY, a rollback to a time could restore two spaces of one name. Raising the level leaves
-one."""
+"""Raising the feature level resolves duplicate names, which rollbacks could create below DELETION_HISTORY."""
 
 from __future__ import annotations
 
