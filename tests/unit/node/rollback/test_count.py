@@ -1,4 +1,4 @@
-"""The changes that a rollback takes back, as a person counts them: rollbacks are none, and a way forward has none."""
+"""A rollback reports the number of writes that it undoes. Earlier rollbacks and restored writes do not count."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.node.rig import Rig
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_changes_are_counted_as_a_person_does(seed: int) -> None:
+def test_undone_count_is_the_number_of_writes_that_the_target_lacks(seed: int) -> None:
     rig, rng = Rig(), random.Random(seed)
     rig.one(CreateSpaceOp("a", policy={"ring": 64}))
     made: dict[int, frozenset[int]] = {0: frozenset()}  # LVC -> the changes that it has

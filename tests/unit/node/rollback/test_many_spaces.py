@@ -1,7 +1,7 @@
-"""Snapshots, updates and rollbacks of any number of spaces, against a model that copies everything each time.
+"""Bulk snapshots, updates and rollbacks match a model that copies every space each time.
 
-`update_spaces_max` decides from how many spaces on they follow bulk operations in their turn: with 0 all do, with 1,024
-none.
+`update_spaces_max` is the number of spaces above which bulk operations are applied lazily. In these tests, 0 makes all
+of them lazy, and 1,024 none.
 """
 
 from __future__ import annotations
@@ -322,7 +322,7 @@ class Life:
 
 @pytest.mark.parametrize("many", slow_after(1, [2, 0, 1_024]))
 @pytest.mark.parametrize("seed", slow_after(1, range(2)))
-def test_all_that_is_decided_at_once_is_what_a_copy_says(seed, many, tmp_path):
+def test_random_bulk_operations_match_the_model(seed, many, tmp_path):
     life = Life(seed, many, tmp_path)
     for _ in range(250):
         life.step()
@@ -360,7 +360,7 @@ def epochs(rig: Rig) -> list[int]:
     return [rig.machine.space(name).epoch for name in NAMES]
 
 
-def test_what_was_deleted_during_an_update_comes_back_with_it(rig: Rig) -> None:
+def test_abort_restores_spaces_deleted_during_the_update(rig: Rig) -> None:
     """Services close rooms while a version is on trial, and open others under the same names."""
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     write(rig, b"bad")
@@ -379,7 +379,7 @@ def test_what_was_deleted_during_an_update_comes_back_with_it(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("many", [0, 1_024])
-def test_who_makes_a_space_again_takes_nothing_from_the_one_of_before(many, tmp_path) -> None:
+def test_abort_restores_policy_and_snapshots_of_a_recreated_space(many, tmp_path) -> None:
     """The version on trial has a policy of its own and takes snapshots. The old one opens its spaces as ever."""
     kept, other = {"labelled": 3, "interval_s": 60}, {"labelled": 1, "ring": 1, "interval_s": 0}
     log: list[bytes] = []
@@ -404,7 +404,7 @@ def test_who_makes_a_space_again_takes_nothing_from_the_one_of_before(many, tmp_
     node.close()
 
 
-def test_what_was_deleted_during_an_update_stays_so_when_it_is_confirmed(rig: Rig) -> None:
+def test_space_deleted_during_a_confirmed_update_stays_deleted(rig: Rig) -> None:
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     write(rig, b"new")
     rig.one(DeleteSpaceOp("a1"))
@@ -420,7 +420,7 @@ def test_what_was_deleted_during_an_update_stays_so_when_it_is_confirmed(rig: Ri
     assert not any(one.covered for one in rig.machine.registry.by_name["a1"].snapshots.values())
 
 
-def test_no_other_space_takes_a_name_that_an_update_may_need(rig: Rig) -> None:
+def test_restore_is_refused_if_an_open_update_needs_the_name(rig: Rig) -> None:
     rig.apply(DeleteSpaceOp("a1"), CreateSpaceOp("a1"))
     first = rig.machine.registry.gone[0][1]
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
@@ -430,7 +430,7 @@ def test_no_other_space_takes_a_name_that_an_update_may_need(rig: Rig) -> None:
     assert contents(rig) == [b"", b"old", b"old"]
 
 
-def test_a_space_is_not_deleted_where_an_update_could_not_bring_it_back(rig: Rig) -> None:
+def test_delete_is_refused_if_the_update_could_not_restore_the_space(rig: Rig) -> None:
     rig.machine.registry.gone_max = 1
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     rig.one(DeleteSpaceOp("a1"))
@@ -440,7 +440,7 @@ def test_a_space_is_not_deleted_where_an_update_could_not_bring_it_back(rig: Rig
     assert contents(rig) == [b"old"] * 3
 
 
-def test_the_way_back_does_not_push_out_where_a_rollback_goes(rig: Rig) -> None:
+def test_undo_snapshot_does_not_evict_the_rollback_target(rig: Rig) -> None:
     """Both are labelled, and these spaces keep one of them."""
     rig.one(TakeSnapshotsOp(prefix="", label="good"))
     write(rig, b"new")
@@ -448,7 +448,7 @@ def test_the_way_back_does_not_push_out_where_a_rollback_goes(rig: Rig) -> None:
     assert contents(rig) == [b"old"] * 3
 
 
-def test_who_comes_too_late_for_an_update_is_told_its_time(rig: Rig) -> None:
+def test_refusal_for_an_evicted_update_snapshot_suggests_its_time(rig: Rig) -> None:
     """These spaces keep one labelled snapshot, and the archive keeps times for longer."""
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix=""))
     write(rig, b"new")
@@ -458,7 +458,7 @@ def test_who_comes_too_late_for_an_update_is_told_its_time(rig: Rig) -> None:
     assert f"name its time: {opened}." in rig.one(RollbackSpacesOp("update:v2", "")).detail
 
 
-def test_a_rollback_to_before_an_update_is_about_its_spaces_only(rig: Rig) -> None:
+def test_rollback_of_an_update_affects_only_its_spaces(rig: Rig) -> None:
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix="a")).id
     write(rig, b"new")
     rig.one(ConfirmUpdateOp(update))
@@ -469,7 +469,7 @@ def test_a_rollback_to_before_an_update_is_about_its_spaces_only(rig: Rig) -> No
     assert epochs(rig)[2] == before[2]
 
 
-def test_each_space_of_a_small_share_gets_a_new_epoch() -> None:
+def test_small_release_step_gives_its_spaces_a_new_epoch() -> None:
     rig = Rig(limits=limits(0))
     rig.apply(CreateSpaceOp("aa4"), OpenHeldUpdateOp("v2", 60_000, keys="route/a/"))
     before = rig.machine.space("aa4").epoch
@@ -477,7 +477,7 @@ def test_each_space_of_a_small_share_gets_a_new_epoch() -> None:
     assert rig.one(Tx("aa4", [(0, memoryview(b"late"))], epoch=before)).code == "stale_epoch"
 
 
-def test_some_spaces_of_a_release_go_back_to_before_it(rig: Rig) -> None:
+def test_release_can_be_rolled_back_for_a_narrower_prefix(rig: Rig) -> None:
     rig.one(OpenHeldUpdateOp("v2", 60_000, keys="route/a/"))
     for parts in (3_000, 10_000):
         rig.one(GrowUpdateOp(1, 60_000, "a", parts))
@@ -489,7 +489,7 @@ def test_some_spaces_of_a_release_go_back_to_before_it(rig: Rig) -> None:
     assert contents(rig) == [b"old", b"new", b"new"]
 
 
-def test_a_rollback_to_before_a_share_leaves_the_others_alone(rig: Rig) -> None:
+def test_rollback_of_a_partial_release_skips_uncovered_spaces(rig: Rig) -> None:
     update = rig.one(OpenUpdateOp("v2", 60_000, spaces=["b1"])).id
     rig.one(GrowUpdateOp(update, 60_000, "", 1))  # a share with no space in it
     write(rig, b"new")
@@ -503,7 +503,7 @@ def test_a_rollback_to_before_a_share_leaves_the_others_alone(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("end", [AbortUpdateOp, ConfirmUpdateOp])
-def test_a_space_that_is_taken_into_an_update_twice_goes_back_to_before_the_first_time(rig: Rig, end: type) -> None:
+def test_space_added_to_an_update_twice_keeps_its_first_snapshot(rig: Rig, end: type) -> None:
     update = rig.one(OpenUpdateOp("v2", 60_000, spaces=["a1"])).id
     write(rig, b"new", ("a1",))
     rig.one(GrowUpdateOp(update, 60_000, "a", 10_000))
@@ -518,7 +518,7 @@ def test_a_space_that_is_taken_into_an_update_twice_goes_back_to_before_the_firs
         assert not any(snapshot.covered for snapshot in space.snapshots.values())
 
 
-def test_nothing_happens_where_all_spaces_of_a_moment_were_deleted(rig: Rig) -> None:
+def test_rollback_is_refused_if_all_spaces_of_the_moment_were_deleted(rig: Rig) -> None:
     update = rig.one(OpenUpdateOp("v2", 60_000, spaces=["b1"])).id
     rig.apply(ConfirmUpdateOp(update), DeleteSpaceOp("b1"), CreateSpaceOp("b1"))
     before = [rig.machine.space(name).epoch for name in ("a1", "a2")]
@@ -526,7 +526,7 @@ def test_nothing_happens_where_all_spaces_of_a_moment_were_deleted(rig: Rig) -> 
     assert [rig.machine.space(name).epoch for name in ("a1", "a2")] == before
 
 
-def test_a_space_that_was_made_anew_does_not_keep_the_others_of_its_update(rig: Rig) -> None:
+def test_recreated_space_does_not_block_the_rollback_of_its_update(rig: Rig) -> None:
     rig.machine.registry.set_limits(limits(2))
     update = rig.one(OpenUpdateOp("v2", 60_000, spaces=["a1", "b1"])).id
     write(rig, b"new")
@@ -536,7 +536,7 @@ def test_a_space_that_was_made_anew_does_not_keep_the_others_of_its_update(rig: 
     assert contents(rig) == [b"old", b"new", b"anew"]
 
 
-def test_a_restarted_node_follows_marks_when_the_others_do(tmp_path) -> None:
+def test_restarted_node_applies_bulk_operations_at_the_same_entry(tmp_path) -> None:
     """It has no timers of snapshots that went before their time."""
     node = DurableNode(str(tmp_path), [], limits=limits(1))
     node.apply(CreateSpaceOp("a", policy={"ring": 1}), CreateSpaceOp("b"), now_ms=1_000)
@@ -551,7 +551,7 @@ def test_a_restarted_node_follows_marks_when_the_others_do(tmp_path) -> None:
     assert everything(node) == everything(twin)
 
 
-def test_a_name_that_is_used_again_has_one_space_after_a_rollback(tmp_path):
+def test_reused_name_has_one_space_after_a_rollback(tmp_path):
     """Two living spaces of one name would stop every node at its next deletion."""
     for keep_new, many, named in [(True, 0, None), (True, 1_024, None), (False, 0, ["a1", "a2"]), (False, 0, None)]:
         life = Life(0, many, tmp_path / f"{keep_new}{many}{named}")
@@ -572,7 +572,7 @@ def test_a_name_that_is_used_again_has_one_space_after_a_rollback(tmp_path):
 @pytest.mark.parametrize("prefix", ["a", None])
 @pytest.mark.parametrize("many", [0, 1_024])
 @pytest.mark.parametrize("together", [True, False])
-def test_to_undo_a_rollback_changes_only_what_that_changed(together: bool, many: int, prefix: str | None) -> None:
+def test_undo_changes_only_the_spaces_that_the_rollback_changed(together: bool, many: int, prefix: str | None) -> None:
     """Whatever people have done since in other spaces stays, however often it goes to and fro."""
     rig = Rig(limits=limits(many))
 
@@ -598,7 +598,7 @@ def test_to_undo_a_rollback_changes_only_what_that_changed(together: bool, many:
         assert rig.machine.space("a-played").epoch == known, "its players go on"
 
 
-def test_an_undo_reaches_spaces_that_have_not_followed_the_rollback_yet(tmp_path):
+def test_undo_includes_spaces_whose_rollback_is_pending(tmp_path):
     life, names = Life(0, 0, tmp_path), [f"a{number}" for number in range(40)]
     for name in names:
         life.do(CreateSpaceOp(name))
@@ -611,7 +611,7 @@ def test_an_undo_reaches_spaces_that_have_not_followed_the_rollback_yet(tmp_path
     assert {bytes(life.node.machine.read(name, 0, None).data) for name in names} == {b"new"}
 
 
-def test_a_rollback_brings_back_what_it_needs_before_the_oldest_go(tmp_path):
+def test_rollback_restores_spaces_before_purging_the_oldest_deleted_ones(tmp_path):
     life = Life(0, 0, tmp_path)
     life.node.machine.registry.gone_max = 2
     for name in ("a1", "a2"):
@@ -624,7 +624,7 @@ def test_a_rollback_brings_back_what_it_needs_before_the_oldest_go(tmp_path):
     assert [info.name for info in life.node.machine.list_spaces()] == ["a1", "a2"]
 
 
-def test_a_rollback_of_a_prefix_leaves_what_else_its_update_was_over(tmp_path):
+def test_rollback_of_a_prefix_skips_other_spaces_of_the_update(tmp_path):
     life = Life(0, 0, tmp_path)
     for name in ("a1", "b1"):
         life.do(CreateSpaceOp(name))
@@ -641,7 +641,7 @@ def test_a_rollback_of_a_prefix_leaves_what_else_its_update_was_over(tmp_path):
 
 
 @pytest.mark.parametrize("newer", [{"prefix": "b"}, {"spaces": ["b1"]}])
-def test_a_prefix_goes_back_to_its_own_update_of_a_label(newer: dict[str, Any]) -> None:
+def test_update_label_is_resolved_within_the_prefix(newer: dict[str, Any]) -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("b1"))
     for name, over in (("a1", {"prefix": "a"}), ("b1", newer)):
@@ -658,7 +658,7 @@ def guarded(rig: Rig, name: str, label: str) -> None:
     rig.apply(Tx(name, [(0, memoryview(label.encode()))]), ConfirmUpdateOp(number))
 
 
-def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
+def test_update_label_is_resolved_for_each_space() -> None:
     rig, names = Rig(), ["a1", "a2", "a3", "b"]
     rig.apply(*map(CreateSpaceOp, names))
     for name, label in [("a1", "v8"), ("a1", "v9"), ("a2", "v9"), ("a3", "v7"), ("b", "v9")]:
@@ -672,7 +672,7 @@ def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
 
 
 @pytest.mark.parametrize("prefix", [None, "a"])
-def test_named_spaces_that_were_deleted_come_back_with_their_update(prefix: str | None) -> None:
+def test_rollback_of_an_update_restores_its_deleted_named_spaces(prefix: str | None) -> None:
     rig, names = Rig(), ["a1", "a2", "b"]
     rig.apply(*map(CreateSpaceOp, names))
     rig.apply(*(Tx(name, [(0, memoryview(b"good"))]) for name in names))
@@ -690,14 +690,14 @@ def test_named_spaces_that_were_deleted_come_back_with_their_update(prefix: str 
         assert (done.changed, states()) == (1, then)
 
 
-def test_the_refusal_of_too_wide_a_prefix_names_that_of_the_update() -> None:
+def test_refusal_of_a_wider_prefix_reports_the_prefix_of_the_update() -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("ab1"))
     rig.one(ConfirmUpdateOp(rig.one(OpenUpdateOp("v9", 60_000, prefix="ab")).id))
     assert "over the prefix 'ab'" in rig.one(RollbackSpacesOp("update:v9", "a")).detail
 
 
-def test_a_space_whose_update_is_forgotten_is_not_passed_over() -> None:
+def test_rollback_is_refused_if_the_update_of_one_space_is_forgotten() -> None:
     rig = Rig(limits=StateLimits(updates_kept_max=1))
     for name in ("a1", "a2"):
         rig.one(CreateSpaceOp(name))
@@ -705,7 +705,7 @@ def test_a_space_whose_update_is_forgotten_is_not_passed_over() -> None:
     assert "'a1', or it ended long ago" in rig.one(RollbackSpacesOp("update:v9", "a")).detail
 
 
-def test_a_route_goes_back_with_its_spaces_or_nothing_does(rig: Rig) -> None:
+def test_route_and_spaces_are_rolled_back_atomically(rig: Rig) -> None:
     """One entry: whoever serves these spaces next finds them as they were, and whoever served them is refused."""
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix="a")).id
     write(rig, b"new")
@@ -728,7 +728,7 @@ def test_a_route_goes_back_with_its_spaces_or_nothing_does(rig: Rig) -> None:
     assert (contents(rig), epochs(rig)) == ([b"old", b"old", b"new"], [done.epoch] * 3)
 
 
-def test_a_namesake_does_not_hide_what_was_deleted_before_it() -> None:
+def test_deleted_space_is_restorable_by_uid_after_its_name_was_reused() -> None:
     """A service makes the space that it misses, and whoever deletes that one has deleted it last."""
     rig = Rig()
     old = rig.one(CreateSpaceOp("a")).info.uid
@@ -741,7 +741,7 @@ def test_a_namesake_does_not_hide_what_was_deleted_before_it() -> None:
     assert rig.bytes_of("a") == b"good"
 
 
-def test_a_label_of_before_an_upgrade_is_of_use_after_it() -> None:
+def test_label_from_before_an_upgrade_remains_usable() -> None:
     """Level 2 took snapshots of many spaces one by one, more of them than one update may have."""
     rig = Rig(limits=limits(3), level=2)
     for number in range(6):
@@ -778,7 +778,7 @@ def counts(done) -> tuple[int, int]:
 @pytest.mark.parametrize("many", [1, 1_024])
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("full", [True, False])
-def test_a_rollback_counts_only_changes_that_somebody_made(many: int, together: bool, full: bool) -> None:
+def test_rollback_counts_writes_but_not_earlier_rollbacks(many: int, together: bool, full: bool) -> None:
     rig = Rig(limits=limits(many))
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")))
     rig.apply(put("a1"), put("a2"))

@@ -1,4 +1,4 @@
-"""One entry gives many spaces new content, each its own: all or none, whoever looks when."""
+"""One log entry replaces the content of many spaces atomically."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def room(spaces: list[Replacement]) -> dict[int, int]:
 
 
 @pytest.mark.parametrize("seed", slow_after(4, range(16)))
-def test_as_a_dict_would_do_it(seed: int) -> None:
+def test_random_replacements_and_undos_match_the_model(seed: int) -> None:
     """Random writes, replacements and ways back; each space follows at some time, and nobody can tell when."""
     rig, rng = Rig(), random.Random(seed)
     truth = {f"a{number}": b"" for number in range(30)}
@@ -101,7 +101,7 @@ def test_as_a_dict_would_do_it(seed: int) -> None:
     check_references(rig.heaps)
 
 
-def test_what_is_refused_changes_nothing() -> None:
+def test_refused_replacement_changes_nothing() -> None:
     rig = Rig()
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"bad!"))]))
     spaces = [made(rig.machine, name, b"good") for name in ("a1", "a2")]
@@ -116,7 +116,7 @@ def test_what_is_refused_changes_nothing() -> None:
     assert rig.bytes_of("a1") == b"bad!"
 
 
-def test_a_restarted_node_goes_on_where_it_was(tmp_path) -> None:
+def test_pending_replacements_survive_a_restart(tmp_path) -> None:
     """Some spaces have followed then, and some not."""
     names, limits = [f"a{number}" for number in range(40)], StateLimits()
     node = DurableNode(str(tmp_path), [], limits=limits)
@@ -138,7 +138,7 @@ def test_a_restarted_node_goes_on_where_it_was(tmp_path) -> None:
     assert everything(node) == everything(twin)
 
 
-def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
+def test_space_already_restored_to_a_label_is_not_counted_again() -> None:
     rig = Rig()
     rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"good"))]))
     rig.one(TakeSnapshotsOp(prefix="a", label="evening"))
@@ -151,7 +151,7 @@ def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
 
 @pytest.mark.parametrize("unread", [True, False])
 @pytest.mark.parametrize("is_replaced", [True, False])
-def test_a_rotten_page_is_neither_copied_nor_ends_the_node(unread: bool, is_replaced: bool) -> None:
+def test_corrupt_page_is_not_copied_and_does_not_stop_the_node(unread: bool, is_replaced: bool) -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"good\0\0"))]), TakeSnapshotsOp(["a"]))
     whole = made(rig.machine, "a", b"best")

@@ -1,4 +1,4 @@
-"""A packed room takes the snapshots of bulk operations in its row: the result is that of unpacking it."""
+"""Applying a bulk snapshot to a packed space has the same result as unpacking the space first."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def used_slots(node: DurableNode) -> int:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(5)))
-def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
+def test_packed_and_unpacked_paths_produce_the_same_state(tmp_path, monkeypatch, seed):
     rng, followed, follow_packed = Random(seed), list[bool](), CatchUp.follow_packed
     short, long = (DurableNode(str(tmp_path / one), [], limits=StateLimits(update_spaces_max=0)) for one in "sl")
 

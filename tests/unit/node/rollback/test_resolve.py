@@ -39,7 +39,7 @@ def forget_bulk(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("pinned_before", [False, True])
-def test_a_label_means_the_same_when_its_bulk_snapshot_is_gone(monkeypatch, pinned_before: bool) -> None:
+def test_label_keeps_its_meaning_after_its_bulk_snapshot_is_dropped(monkeypatch, pinned_before: bool) -> None:
     rig = rooms()
     if pinned_before:
         rig.one(TakeSnapshotsOp(prefix="a", label="good", pin="default"))
@@ -53,7 +53,7 @@ def test_a_label_means_the_same_when_its_bulk_snapshot_is_gone(monkeypatch, pinn
     assert (done.restored, rig.bytes_of("a1"), rig.bytes_of("a2")) == (not pinned_before, b"good", b"")
 
 
-def test_the_savepoints_of_one_service_do_not_push_out_the_label_of_another(monkeypatch) -> None:
+def test_snapshots_of_one_service_do_not_evict_the_label_of_another(monkeypatch) -> None:
     monkeypatch.setattr(bulk, "OPERATIONS_MAX", 8)
     rig = rooms(update_spaces_max=1)
     rig.one(TakeSnapshotsOp(prefix="a", label="good"))
@@ -63,7 +63,7 @@ def test_the_savepoints_of_one_service_do_not_push_out_the_label_of_another(monk
     assert rig.one(RollbackSpacesOp("@good", "a")).changed == 1
 
 
-def test_an_undo_that_is_forgotten_is_refused(monkeypatch) -> None:
+def test_expired_undo_is_refused(monkeypatch) -> None:
     rig = rooms()
     rig.one(TakeSnapshotsOp(prefix="a", label="good"))
     write(rig, "a1", b"bad")
@@ -73,7 +73,7 @@ def test_an_undo_that_is_forgotten_is_refused(monkeypatch) -> None:
     assert rig.one(RollbackSpacesOp(f"@{undo}", "a")).extra == {"known": False}
 
 
-def test_a_refusal_tells_whether_there_was_none_or_it_is_forgotten() -> None:
+def test_refusal_distinguishes_nonexistent_from_expired_moments() -> None:
     rig = rooms(updates_kept_max=1)
 
     def known(to: str, prefix: str | None) -> bool:
@@ -86,7 +86,7 @@ def test_a_refusal_tells_whether_there_was_none_or_it_is_forgotten() -> None:
     assert known("update:v2", "a2") and known("update:v2", "b"), "these never had an update that is forgotten"
 
 
-def test_a_space_remembers_more_rollbacks_than_snapshots_and_says_where_that_ends() -> None:
+def test_rollback_history_outlasts_snapshots_and_marks_its_truncation() -> None:
     rig = rooms()
     for _ in range(count.ROLLBACKS_MAX + 1):
         write(rig, "a1", b"bad")
