@@ -1,4 +1,4 @@
-"""Chooses the space whose undo records are dropped when all spaces together reach a bound."""
+"""Chooses the space whose undo records are evicted when all spaces together reach a limit."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ import numpy.typing as npt
 
 GROUPS: Final = 4_096
 NEIGHBOURS: Final = 32  # consecutive uids that share a group
-FEW: Final = 64  # outdated places that the heap keeps, besides as many as there are current ones
+STALE_KEYS_SLACK: Final = 64  # the heap is rebuilt when its stale keys outnumber the current ones by more than this
 UID_BITS: Final = 64
 _UID_MASK: Final = (1 << UID_BITS) - 1
 
-Rank = Callable[[int], int | None]  # uid -> rank; None if the space has no records to evict
+RankLookup = Callable[[int], int | None]  # uid -> rank; None if the space has no records to evict
 
 
 class EvictionQueue:
-    """Uids by rank, lowest rank first, then lowest uid. The order depends only on the ranks, so a node that has just
-    restored its state evicts the same as all others.
+    """A priority queue of uids, ordered by ascending rank and then by uid.
 
-    A rank may rise at any time. If it may have fallen, or the uid is new, the caller adds the uid to `outdated`, which
-    is cheap. `first` looks these ranks up, or `update` earlier. No call takes long, even with a million uids.
+    The order depends only on the ranks, so a node that has just restored its state evicts the same records as the other
+    nodes.
 
-    A place is a rank and a uid as one number. Only the lowest place of each group is in the heap, so most writes don't
-    touch that.
+    A rank may increase at any time without notice. If it may have decreased, or if the uid is new, the caller must add
+    the uid to `outdated`, which is cheap. `first` looks up the outdated ranks, unless `update` has already done so.
+    This keeps each call short even with a million uids.
+
+    A sort key combines a rank and a uid in one integer. The uids are divided into groups, and only the lowest key of
+    each group is in the heap, so most writes do not modify the heap.
     """
 
     def __init__(self) -> None:
@@ -36,9 +39,9 @@ class EvictionQueue:
         self.restart(())
 
     def restart(self, uids: Iterable[int]) -> None:
-        """Begins again, because all ranks have changed. `uids`: those that may have records."""
-        self._groups = defaultdict[int, dict[int, int]](dict)  # group -> uid -> place
-        self._lowest_of: dict[int, int] = {}  # group -> place
+        """Discards all ranks, because their definition has changed. `uids` are the spaces that may have records."""
+        self._groups = defaultdict[int, dict[int, int]](dict)  # group -> uid -> sort key
+        self._lowest_key_by_group: dict[int, int] = {}
         self._heap: list[int] = []
         self._drop_restored()
         self.outdated.update(uids)
@@ -49,71 +52,75 @@ class EvictionQueue:
         self._restored_uids = array("Q", uids[order].tobytes())
         self._restored_ranks = array("q", ranks[order].tobytes())
 
-    def update(self, rank: Rank, many: int) -> None:
-        """Looks up the ranks of up to `many` outdated uids."""
-        for _ in range(min(many, len(self.outdated))):
+    def update(self, rank_of: RankLookup, uids_max: int) -> None:
+        """Looks up the ranks of up to `uids_max` outdated uids."""
+        for _ in range(min(uids_max, len(self.outdated))):
             uid = self.outdated.pop()
-            self._enqueue(uid, rank(uid))
+            self._enqueue(uid, rank_of(uid))
         if not self.outdated:
-            self.outdated.clear()  # shrinks it: `pop` searches all the room that a set has ever had
+            self.outdated.clear()  # This shrinks the hash table, which `pop` would otherwise scan at its peak size.
 
-    def first(self, rank: Rank) -> int | None:
+    def first(self, rank_of: RankLookup) -> int | None:
         """Returns the uid whose records are evicted next, None if there are no records."""
         if self.outdated:
-            self.update(rank, len(self.outdated))
-        while (place := self._lowest()) is not None:
-            uid = place & _UID_MASK
-            if (now := rank(uid)) == place >> UID_BITS:
+            self.update(rank_of, len(self.outdated))
+        while (sort_key := self._lowest_key()) is not None:
+            uid = sort_key & _UID_MASK
+            if (current_rank := rank_of(uid)) == sort_key >> UID_BITS:
                 return uid
-            self._enqueue(uid, now)
+            self._enqueue(uid, current_rank)
         return None
 
     def skip_first(self) -> int:
-        """Removes and returns the first uid, because its records can't be evicted now. The caller adds it to `outdated`
-        later."""
-        uid = (self._lowest() or 0) & _UID_MASK
+        """Removes and returns the first uid, whose records cannot be evicted yet.
+
+        The caller must add it to `outdated` later.
+        """
+        uid = (self._lowest_key() or 0) & _UID_MASK
         self._enqueue(uid, None)
         return uid
 
     def _drop_restored(self) -> None:
         """Forgets the ranks of a restored state."""
-        # Uids of a restored state, in order. Filing a million of them would take longer than the rest of a start.
+        # Restored ranks stay in sorted arrays, because enqueuing a million of them would dominate the startup time.
         self._restored_uids, self._restored_ranks = array("Q"), array("q")
-        self._restored_at = 0  # places before this one are done
-        self._refiled: set[int] = set()  # uids whose place among the restored ones is outdated
+        self._restored_cursor = 0  # the array elements before this index are obsolete
+        self._reranked_uids: set[int] = set()  # uids whose restored rank is obsolete
 
-    def _lowest(self) -> int | None:
-        heap, at, uids = self._heap, self._restored_at, self._restored_uids
-        while heap and self._lowest_of.get((heap[0] & _UID_MASK) // NEIGHBOURS % GROUPS) != heap[0]:
+    def _lowest_key(self) -> int | None:
+        """Returns the lowest sort key in the heap or among the restored ranks, and discards stale keys before it."""
+        heap, cursor, uids = self._heap, self._restored_cursor, self._restored_uids
+        while heap and self._lowest_key_by_group.get((heap[0] & _UID_MASK) // NEIGHBOURS % GROUPS) != heap[0]:
             heapq.heappop(heap)
-        while at < len(uids) and uids[at] in self._refiled:
-            at += 1
-        self._restored_at = at
-        if at < len(uids):
-            return min([self._restored_ranks[at] << UID_BITS | uids[at], *heap[:1]])
-        if at:
+        while cursor < len(uids) and uids[cursor] in self._reranked_uids:
+            cursor += 1
+        self._restored_cursor = cursor
+        if cursor < len(uids):
+            return min([self._restored_ranks[cursor] << UID_BITS | uids[cursor], *heap[:1]])
+        if cursor:
             self._drop_restored()
         return heap[0] if heap else None
 
     def _enqueue(self, uid: int, rank: int | None) -> None:
+        """Sets the rank of a uid, or removes the uid if `rank` is None."""
         if self._restored_uids:
-            self._refiled.add(uid)
+            self._reranked_uids.add(uid)
         group = uid // NEIGHBOURS % GROUPS
-        places, lowest = self._groups[group], self._lowest_of.get(group)
+        group_keys, lowest_key = self._groups[group], self._lowest_key_by_group.get(group)
         if rank is None:
-            places.pop(uid, None)
+            group_keys.pop(uid, None)
         else:
-            place = places[uid] = rank << UID_BITS | uid
-            if lowest is None or place < lowest:
-                self._set_lowest(group, place)
+            sort_key = group_keys[uid] = rank << UID_BITS | uid
+            if lowest_key is None or sort_key < lowest_key:
+                self._set_lowest(group, sort_key)
                 return
-        if not places:
-            self._lowest_of.pop(group, None)
-        elif lowest is not None and lowest & _UID_MASK == uid:
-            self._set_lowest(group, min(places.values()))
+        if not group_keys:
+            self._lowest_key_by_group.pop(group, None)
+        elif lowest_key is not None and lowest_key & _UID_MASK == uid:
+            self._set_lowest(group, min(group_keys.values()))
 
-    def _set_lowest(self, group: int, place: int) -> None:
-        self._lowest_of[group] = place
-        heapq.heappush(self._heap, place)
-        if len(self._heap) > 2 * len(self._lowest_of) + FEW:
-            self._heap = sorted(self._lowest_of.values())
+    def _set_lowest(self, group: int, sort_key: int) -> None:
+        self._lowest_key_by_group[group] = sort_key
+        heapq.heappush(self._heap, sort_key)
+        if len(self._heap) > 2 * len(self._lowest_key_by_group) + STALE_KEYS_SLACK:
+            self._heap = sorted(self._lowest_key_by_group.values())

@@ -1,7 +1,8 @@
-"""Undo records: the bytes of one transaction's before-images, or of one rollback (docs/format.md, "undo record").
+"""Defines the format of undo records (see "undo record" in docs/format.md).
 
-A record restores the page table exactly: bytes, presence, versions and marks of the touched pages, size, and dirtiness
-counters. There is one record for each LVC.
+There is one record for each logical version (LVC) of a space. It describes either a transaction, with its
+before-images, or a rollback. Undoing it restores the page table exactly: the content, presence, version and mark of
+each affected page, the size of the space, and the dirty page counters.
 """
 
 from __future__ import annotations
@@ -15,26 +16,28 @@ from lastgood_server.node.log.levels import MEDIUM_STATE_RUNS
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import invariant
 
-Pieces = tuple[tuple[int, int], ...]  # (position in the undo log, bytes)
+Pieces = tuple[tuple[int, int], ...]  # the position in the undo log and the length of each piece of a blob
 HOLE: Final = 0  # position of a piece that is not stored, because all its records were evicted
 
 RECORD_VERSION: Final = 1
+# Kinds of records.
 TX: Final = 1
 ROLLBACK: Final = 2
-SETS_SIZE: Final = 1  # flag of a TX record: after its ranges it set the size, which took one log_seq more
-KEEPS_TAIL: Final = 2  # flag: its last range is what that size cut off, which took no log_seq of its own
-AUTHORED: Final = 4  # flag of any record: behind the id stands the number of its author (node/tables/authors.py)
+# Flags of records.
+SETS_SIZE: Final = 1  # the transaction set the size after writing its ranges, which used an additional log_seq
+KEEPS_TAIL: Final = 2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
+AUTHORED: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
-# kind flags tx_id_bytes ranges version pages | uid lvc epoch index at seq size_before size_after pages_before |
-# interval baseline_interval last_snapshot baseline dirty baseline_dirty transactions chain
+# `UndoHead` names the fields of HEAD.
 HEAD: Final = Layout(">BBHHHIQQQQQQQQQIIQQQQQI")
 PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present before
-RANGE: Final = Layout(">QIIII")  # offset, length, bytes of before-image, crc of it, crc of what was written
-SMALL: Final = Layout(">QQIBQIIII")  # one PAGE and one RANGE, as most records have them
-ROLLED_BACK: Final = Layout(">QQQQQ")  # from_lvc, to_lvc, target snapshot (0 = none), left snapshot, pages_reverted
-RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, bytes of the image that follows, whether these are all
-SMALL_BYTES: Final = 4096  # a state of at most one of the smallest pages is small
+RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, its CRC, CRC of the written bytes
+SMALL: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
+# from_lvc, to_lvc, target snapshot (0 = none), snapshot of the state before the rollback, pages_reverted
+ROLLED_BACK: Final = Layout(">QQQQQ")
+RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
+SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the minimum size
 MEDIUM_BYTES: Final = 384 << 10  # holds a saved state of 256 KiB in cells; a larger space is sampled by the archive
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
@@ -48,10 +51,13 @@ INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and an overflow would
 
 
 class Context(NamedTuple):
-    """Dirtiness of one state. Snapshots are ids, 0 = none. `transactions` and `chain` count since the baseline.
+    """The counters that track how much a space has changed since its last snapshot and since its baseline.
 
-    A page is dirty since the last snapshot if mark == interval, since the baseline if mark >= baseline_interval. After
-    so many snapshots that the interval can't rise any more, fewer pages count as dirty than are.
+    `last_snapshot` and `baseline` are snapshot IDs, or 0. `transactions` and `chain` count since the baseline.
+
+    Snapshots divide the history of a space into numbered intervals, and the mark of a page is the interval of its last
+    write. A page is dirty since the last snapshot if mark == interval, and since the baseline if mark >=
+    baseline_interval. Once the interval has reached INTERVAL_MAX, dirty pages are undercounted.
     """
 
     interval: int = 1
@@ -65,7 +71,7 @@ class Context(NamedTuple):
 
 
 class UndoHead(NamedTuple):
-    """The fields of HEAD. Those of the dirtiness before begin at `HEAD_CONTEXT`."""
+    """The header of a record. The fields from index `HEAD_CONTEXT` on are the `Context` before the change."""
 
     kind: int
     flags: int
@@ -102,7 +108,7 @@ invariant(UndoHead._fields[HEAD_CONTEXT:] == Context._fields, "the head ends wit
 
 
 def seqs_of(ranges: Any, flags: Any) -> Any:
-    """Returns how many log_seqs a transaction took. Also for many at once, with their fields as columns."""
+    """Returns how many log_seqs a transaction used. The arguments may be integers or NumPy columns."""
     return ranges + (flags & SETS_SIZE) - (flags & KEEPS_TAIL) // KEEPS_TAIL
 
 
@@ -131,12 +137,15 @@ class UndoRecord(NamedTuple):
 
     @property
     def pages(self) -> Iterator[tuple[int, int, int, int]]:
-        """Page, version, mark and presence of each page before. Decoded one by one, because there may be thousands."""
+        """The number of each page, with its previous version, mark and presence.
+
+        They are decoded lazily, because there may be thousands.
+        """
         return PAGE.iter_unpack(self.page_rows)
 
     @property
     def written(self) -> list[UndoRange]:
-        """The ranges as the transaction gave them."""
+        """The ranges that the transaction wrote, without the tail that it truncated."""
         return self.ranges[:-1] if self.head.flags & KEEPS_TAIL else self.ranges
 
 
@@ -145,26 +154,32 @@ def without_holes(pieces: Pieces) -> Pieces:
     return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE)
 
 
-_EXTENT: Final = Layout(">BxHH2xIQQ")  # of HEAD: kind, tx_id_bytes, ranges, pages, uid, lvc
-_IMAGE_BYTES: Final = Layout(">12xI8x")  # of RANGE
+_EXTENT: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from HEAD
+_IMAGE_BYTES: Final = Layout(">12xI8x")  # selects the length of the before-image from RANGE
 
 
 def extent_of(raw: memoryview, start: int) -> tuple[int, int, int]:
     """Returns uid, LVC and end of the record that begins at `start`. Raises LocalCorruption."""
     try:
-        kind, id_bytes, ranges, pages, uid, lvc = _EXTENT.unpack_from(raw, start)
-        stop = start + HEAD.size + id_bytes + pages * PAGE.size + (ROLLED_BACK.size if kind == ROLLBACK else 0)
-        rows = raw[stop : stop + ranges * RANGE.size]
-        return uid, lvc, stop + len(rows) + sum(nbytes for (nbytes,) in _IMAGE_BYTES.iter_unpack(rows))
+        kind, id_bytes, range_count, page_count, uid, lvc = _EXTENT.unpack_from(raw, start)
+        ranges_start = (
+            start + HEAD.size + id_bytes + page_count * PAGE.size + (ROLLED_BACK.size if kind == ROLLBACK else 0)
+        )
+        range_rows = raw[ranges_start : ranges_start + range_count * RANGE.size]
+        return (
+            uid,
+            lvc,
+            ranges_start + len(range_rows) + sum(nbytes for (nbytes,) in _IMAGE_BYTES.iter_unpack(range_rows)),
+        )
     except layout_error as error:
         raise LocalCorruption(f"not an undo record of version {RECORD_VERSION}: {error}") from error
 
 
 def decode_record(raw: memoryview) -> UndoRecord:
-    """Decodes the records that node/writes/transact.py and node/rollback/revert.py make. The `before`s are views into
-    `raw`.
+    """Decodes a record that node/writes/transact.py or node/rollback/revert.py has encoded.
 
-    Raises LocalCorruption: the checksum was right, so another version wrote the record.
+    The before-images are views into `raw`. Raises LocalCorruption if the format is invalid. Since the checksum has
+    already been verified, this means that another version wrote the record.
     """
     try:
         return _decode_record(raw)
@@ -176,23 +191,23 @@ def _decode_record(raw: memoryview) -> UndoRecord:
     head = UndoHead._make(HEAD.unpack_from(raw))
     if head.version != RECORD_VERSION:
         raise LocalCorruption(f"undo record version {head.version}, known is {RECORD_VERSION}")
-    at = HEAD.size + head.id_bytes
-    authored = head.flags & AUTHORED
-    author: int = AUTHOR.unpack_from(raw, at - AUTHOR.size)[0] if authored else 0
-    tx_id = str(raw[HEAD.size : at - AUTHOR.size if authored else at], "utf-8")
+    body_start = HEAD.size + head.id_bytes
+    has_author = head.flags & AUTHORED
+    author: int = AUTHOR.unpack_from(raw, body_start - AUTHOR.size)[0] if has_author else 0
+    tx_id = str(raw[HEAD.size : body_start - AUTHOR.size if has_author else body_start], "utf-8")
     rollback = None
     if head.kind == ROLLBACK:
-        rollback = ROLLED_BACK.unpack_from(raw, at)
-    page_stop = at + head.pages * PAGE.size
+        rollback = ROLLED_BACK.unpack_from(raw, body_start)
+    page_stop = body_start + head.pages * PAGE.size
     if page_stop > len(raw):
         raise ValueError(f"it ends within its {head.pages} pages")
     range_stop = page_stop + head.ranges * RANGE.size
-    rows = []
-    image = range_stop
+    ranges = []
+    image_start = range_stop
     for offset, length, nbytes, before_crc, after_crc in RANGE.iter_unpack(raw[page_stop:range_stop]):
-        rows.append(UndoRange(offset, length, raw[image : image + nbytes], before_crc, after_crc))
-        image += nbytes
-    return UndoRecord(head, tx_id, raw[at:page_stop], rows, rollback, author)
+        ranges.append(UndoRange(offset, length, raw[image_start : image_start + nbytes], before_crc, after_crc))
+        image_start += nbytes
+    return UndoRecord(head, tx_id, raw[body_start:page_stop], ranges, rollback, author)
 
 
 def exact_bytes_max(level: int) -> int:

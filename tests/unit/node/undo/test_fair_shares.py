@@ -57,7 +57,7 @@ def test_what_rollbacks_hold_is_shared_in_the_same_way():
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(eviction, "FEW", 2)
+    monkeypatch.setattr(eviction, "STALE_KEYS_SLACK", 2)
     rng = random.Random(seed)
     log: list[bytes] = []
     lasting = DurableNode(str(tmp_path / "lasting"), log)

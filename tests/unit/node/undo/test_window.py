@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
-from lastgood_server.node.undo.eviction import FEW, GROUPS, NEIGHBOURS, EvictionQueue
+from lastgood_server.node.undo.eviction import GROUPS, NEIGHBOURS, STALE_KEYS_SLACK, EvictionQueue
 from lastgood_server.node.undo.record import HEAD
 from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, UndoWindow
 
@@ -30,7 +30,7 @@ def test_excess_agrees_with_dropping_one_by_one(counted, dead, bytes_max, record
     while len(left) > 1 and (sum(left) > bytes_max or len(left) > records_max):
         left.pop(0)
         expected += 1
-    assert window.excess(bytes_max, records_max) == expected
+    assert window.excess_records(bytes_max, records_max) == expected
 
 
 class NoLog:
@@ -86,7 +86,7 @@ def test_ranks_of_before_do_not_pile_up():
     for turn in range(1_000):
         queue.outdated.add(turn % 3)
         queue.first(lambda uid, turn=turn: -turn)
-        assert len(queue._heap) <= FEW + 7
+        assert len(queue._heap) <= STALE_KEYS_SLACK + 7
 
 
 def test_a_full_undo_log_keeps_no_room_for_all_spaces_that_each_write_would_search():
