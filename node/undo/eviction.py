@@ -83,13 +83,16 @@ class EvictionQueue:
     def _drop_restored(self) -> None:
         """Forgets the ranks of a restored state."""
         # Restored ranks stay in sorted arrays, because enqueuing a million of them would dominate the startup time.
-        self._restored_uids, self._restored_ranks = array("Q"), array("q")
+        self._restored_uids = array("Q")
+        self._restored_ranks = array("q")
         self._restored_cursor = 0  # the array elements before this index are obsolete
         self._reranked_uids: set[int] = set()  # uids whose restored rank is obsolete
 
     def _lowest_key(self) -> int | None:
         """Returns the lowest sort key in the heap or among the restored ranks, and discards stale keys before it."""
-        heap, cursor, uids = self._heap, self._restored_cursor, self._restored_uids
+        heap = self._heap
+        cursor = self._restored_cursor
+        uids = self._restored_uids
         while heap and self._lowest_key_by_group.get((heap[0] & _UID_MASK) // NEIGHBOURS % GROUPS) != heap[0]:
             heapq.heappop(heap)
         while cursor < len(uids) and uids[cursor] in self._reranked_uids:
@@ -106,7 +109,8 @@ class EvictionQueue:
         if self._restored_uids:
             self._reranked_uids.add(uid)
         group = uid // NEIGHBOURS % GROUPS
-        group_keys, lowest_key = self._groups[group], self._lowest_key_by_group.get(group)
+        group_keys = self._groups[group]
+        lowest_key = self._lowest_key_by_group.get(group)
         if rank is None:
             group_keys.pop(uid, None)
         else:

@@ -194,7 +194,8 @@ def _decode_record(raw: memoryview) -> UndoRecord:
     body_start = HEAD.size + head.id_bytes
     has_author = head.flags & AUTHORED
     author: int = AUTHOR.unpack_from(raw, body_start - AUTHOR.size)[0] if has_author else 0
-    tx_id = str(raw[HEAD.size : body_start - AUTHOR.size if has_author else body_start], "utf-8")
+    tx_id_stop = body_start - AUTHOR.size if has_author else body_start
+    tx_id = str(raw[HEAD.size : tx_id_stop], "utf-8")
     rollback = None
     if head.kind == ROLLBACK:
         rollback = ROLLED_BACK.unpack_from(raw, body_start)
