@@ -1,7 +1,8 @@
-"""Authors of changes: the token, the program and the address that a change came with.
+"""Records the authors of changes: the token, the program and the address of each request.
 
-Each different author is a row of a replicated table. A change stores the row's number, which costs 4 bytes. Numbers
-only rise, and the oldest rows are dropped first. An author whose row was dropped gets a new one at the next change.
+Each distinct author is a row of a replicated table, and a change stores only the 4-byte number of that row. Numbers are
+never reused, and the oldest rows are evicted first. An author whose row was evicted gets a new number with its next
+change.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ AUTHORS_MAX: Final = 100_000
 
 
 class AuthorBook:
-    """Authors by number, from 1. Changed by apply only."""
+    """Maps authors to numbers, starting at 1, and back. Only apply modifies it."""
 
     def __init__(self) -> None:
         self.seq = 0  # the newest number
         self.table = Rows[int, Author](newest=lambda: self.seq)
         self.numbers: dict[Author, int] = {}
-        self.of_entry: list[int] = []  # author of each operation of the present entry; 0 or empty: none
+        self.of_entry: list[int] = []  # the author of each operation in the current log entry; 0 or empty if unknown
 
     def get(self, number: int) -> Author | None:
         """Returns the author with that number; None if the change had no author or its row has been dropped."""
         return self.table.rows.get(number)
 
     def facts(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
-        """Returns token, program and address, as answers show them. `by`: the token, if nothing else is known."""
+        """Returns the token, program and address for a response. `by` is the token to report for an unknown author."""
         author = self.get(number)
         return (by, None, None) if author is None else (author.token, author.program, author.address)
 
@@ -40,10 +41,10 @@ class AuthorBook:
             number = self.seq = self.seq + 1
             self.numbers[author] = number
             self.table.put(number, author)
-            oldest = number - AUTHORS_MAX
-            if oldest > 0:
-                del self.numbers[self.table.rows[oldest]]
-                self.table.drop(oldest)
+            evicted_number = number - AUTHORS_MAX
+            if evicted_number > 0:
+                del self.numbers[self.table.rows[evicted_number]]
+                self.table.drop(evicted_number)
         return number
 
     def restore(self, rows: dict[int, Author]) -> None:

@@ -1,8 +1,10 @@
-"""Converts a relative time such as "10m ago" to a wall time, although leaders have different clocks and operators set
-them.
+"""Converts a relative time such as "10m ago" to a wall time, allowing for jumps of the leader's clock.
 
-Replicated time passes evenly under any leader, so it shows how far the wall clock in the log has jumped. It stands
-still while no node runs. Only reads use this, and it knows nothing from before the node's start.
+The wall time in the log jumps when an operator sets the clock, or when a node with a different clock becomes the
+leader. Replicated time advances steadily under any leader, so a change in the offset between the two reveals a jump.
+However, replicated time stops while no node is running.
+
+Only reads use this information, and it is not preserved across restarts.
 """
 
 from __future__ import annotations
@@ -10,56 +12,62 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-JUMP_MS: Final = 1_000  # moments are meant to the second
-SET_MS: Final = 60_000  # a larger jump forward means that the machines were suspended
+JUMP_THRESHOLD_MS: Final = 1_000  # smaller jumps are ignored, because moments have a precision of one second
+CLOCK_CORRECTION_MS_MAX: Final = 60_000  # a larger forward jump means that the machines were suspended
 JUMPS_MAX: Final = 1_000
-EVER: Final = 1 << 62
+FAR_FUTURE_MS: Final = 1 << 62
 
 
-class Stretch(NamedTuple):
-    """Wall times between two jumps of the clock. `stood`: the time that the jump before it skipped has really passed,
-    while no node ran."""
+class ClockPeriod(NamedTuple):
+    """The range of wall times between two jumps of the clock.
+
+    `follows_downtime` means that the time skipped by the preceding jump really elapsed, while no node was running.
+    """
 
     from_ms: int = 0
-    until_ms: int = EVER
-    stood: bool = False
+    until_ms: int = FAR_FUTURE_MS
+    follows_downtime: bool = False
 
 
 class ClockJumps:
-    """Changed by apply only."""
+    """Tracks the jumps of the wall time in the log. Only apply modifies it."""
 
     def __init__(self) -> None:
-        self._stretches = deque([Stretch()], JUMPS_MAX)
-        self._ahead_ms: int | None = None  # of replicated time
-        self.live = False  # entries are applied as they are made, not from the journal
-        self._was_live = False  # when the newest entry was applied
+        self._periods = deque([ClockPeriod()], JUMPS_MAX)
+        self._wall_offset_ms: int | None = None  # wall time minus replicated time, at the newest entry
+        self.live = False  # whether entries are applied as they are committed, rather than replayed from the journal
+        self._was_live = False  # the value of `live` when the newest entry was applied
 
     def see(self, now_ms: int, wall_ms: int) -> None:
-        """Notes the times of a new entry of the log."""
-        if jumped := self._jumped(now_ms, wall_ms):
-            self._stretches.pop()
-            self._stretches.extend(jumped)
-        self._ahead_ms, self._was_live = wall_ms - now_ms, self.live
+        """Records the replicated time and the wall time of a new log entry."""
+        if periods := self._periods_around_jump(now_ms, wall_ms):
+            self._periods.pop()
+            self._periods.extend(periods)
+        self._wall_offset_ms, self._was_live = wall_ms - now_ms, self.live
 
-    def _jumped(self, now_ms: int, wall_ms: int) -> list[Stretch]:
-        """Returns the stretch that has ended and the new one if the clock has jumped since the newest entry; else an
-        empty list."""
-        jump_ms = 0 if self._ahead_ms is None else wall_ms - now_ms - self._ahead_ms
-        if -JUMP_MS <= jump_ms <= JUMP_MS:
+    def _periods_around_jump(self, now_ms: int, wall_ms: int) -> list[ClockPeriod]:
+        """Returns the periods before and after a jump since the newest entry, or an empty list if there was no jump."""
+        jump_ms = 0 if self._wall_offset_ms is None else wall_ms - now_ms - self._wall_offset_ms
+        if -JUMP_THRESHOLD_MS <= jump_ms <= JUMP_THRESHOLD_MS:
             return []
-        stood = jump_ms > (SET_MS if self._was_live else 0)
-        return [self._stretches[-1]._replace(until_ms=wall_ms - jump_ms), Stretch(wall_ms, stood=stood)]
+        follows_downtime = jump_ms > (CLOCK_CORRECTION_MS_MAX if self._was_live else 0)
+        return [
+            self._periods[-1]._replace(until_ms=wall_ms - jump_ms),
+            ClockPeriod(wall_ms, follows_downtime=follows_downtime),
+        ]
 
     def ago(self, ms: int, now_ms: int, wall_ms: int) -> int | None:
-        """Returns the wall time that the clock showed `ms` ago. `wall_ms` and `now_ms`: present wall time and
-        replicated time. None if the clock was set back since and has shown that time twice."""
-        known = [*self._stretches]
-        known[-1:] = self._jumped(now_ms, wall_ms) or known[-1:]
-        at_ms, later = wall_ms - ms, list[Stretch]()
-        while len(known) > 1 and at_ms < known[-1].from_ms:
-            later.append(known.pop())
-            if not later[-1].stood:
-                at_ms += known[-1].until_ms - later[-1].from_ms
-            elif at_ms > known[-1].until_ms:
+        """Returns the wall time that the clock showed `ms` ago, given the current replicated time and wall time.
+
+        Returns None if that time is ambiguous, because the clock has since been set back and has shown it again.
+        """
+        periods = [*self._periods]
+        periods[-1:] = self._periods_around_jump(now_ms, wall_ms) or periods[-1:]
+        at_ms, later_periods = wall_ms - ms, list[ClockPeriod]()
+        while len(periods) > 1 and at_ms < periods[-1].from_ms:
+            later_periods.append(periods.pop())
+            if not later_periods[-1].follows_downtime:
+                at_ms += periods[-1].until_ms - later_periods[-1].from_ms
+            elif at_ms > periods[-1].until_ms:
                 break
-        return None if any(one.from_ms <= at_ms <= one.until_ms for one in later) else at_ms
+        return None if any(period.from_ms <= at_ms <= period.until_ms for period in later_periods) else at_ms

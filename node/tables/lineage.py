@@ -1,7 +1,7 @@
-"""Tells which cluster a state belongs to. Names are not enough: many clusters are called `lastgood`.
+"""Identifies the cluster to which a state belongs. Its name is not enough, because many are called `lastgood`.
 
-`lastgood recover` makes another cluster from the same data. That cluster remembers its ancestor, so that clients switch
-to it and never back. Members that were thought lost learn of the recovery when they start again.
+`lastgood recover` creates a new cluster from the same data. The new cluster records its ancestor, so that clients
+switch to it and never switch back. Members that were presumed lost learn of the recovery when they restart.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ import msgspec
 from blake3 import blake3
 
 ANCESTORS_MAX: Final = 16
-# A recovered cluster adds this to each counter: a million numbers a second for twelve days. JSON's largest exact
-# integer, 2^53, allows 8,191 such jumps.
+# A recovery adds this to each counter, which skips as many values as a million per second would use in twelve days.
+# JSON's largest exact integer, 2^53, allows 8,191 such jumps.
 JUMP: Final = 1 << 40
 
 
-def recoveries(number: int) -> int:
-    """Returns how many recoveries the cluster had behind it when one of its counters had that value."""
-    return number // JUMP
+def recoveries(counter_value: int) -> int:
+    """Returns how many times the cluster had been recovered when one of its counters had this value."""
+    return counter_value // JUMP
 
 
 class Ancestor(NamedTuple):
-    """A cluster that was recovered as another one. `incarnations`: those of its members' data folders."""
+    """A cluster that a recovery has replaced. `incarnations` identifies the data directories of its members."""
 
     key: str
     name: str
@@ -32,26 +32,28 @@ class Ancestor(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """Identity and ancestors of a cluster. `key` tells it from every other one; empty before the first recovery: see
-    `key_of`."""
+    """The unique key and the ancestors of a cluster. Before the first recovery, `key` is empty and `key_of` applies."""
 
     key: str = ""
-    ancestors: tuple[Ancestor, ...] = ()  # oldest first, the newest ANCESTORS_MAX
+    ancestors: tuple[Ancestor, ...] = ()  # the last ANCESTORS_MAX ancestors, oldest first
 
-    def recovered(self, before: Ancestor, key: str) -> Lineage:
+    def recovered(self, predecessor: Ancestor, key: str) -> Lineage:
         """Returns the lineage of the successor, which has another key."""
-        return Lineage(key, (*self.ancestors, before)[-ANCESTORS_MAX:])
+        return Lineage(key, (*self.ancestors, predecessor)[-ANCESTORS_MAX:])
 
     def replaced(self, incarnation: str, members: Iterable[str]) -> Ancestor | None:
-        """Returns the newest ancestor to which this data folder belonged, unless it belongs to one of today's
-        `members`."""
+        """Returns the newest ancestor to which a data directory belonged, unless a current member has that
+        directory.
+        """
         if not incarnation or incarnation in members:
             return None
-        return next((one for one in reversed(self.ancestors) if incarnation in one.incarnations), None)
+        return next((ancestor for ancestor in reversed(self.ancestors) if incarnation in ancestor.incarnations), None)
 
 
 def key_of(name: str, incarnations: Mapping[str, str]) -> str:
-    """Returns the key of a cluster that was never recovered. Its first entry draws an incarnation for each member,
-    which makes it unique."""
-    facts = msgspec.msgpack.encode((name, sorted(incarnations.items())))
-    return blake3(facts, derive_key_context="lastgood 2026 cluster key v1").hexdigest(8)
+    """Returns the key of a cluster that has never been recovered.
+
+    It is unique because the cluster's first log entry records a random incarnation for each member.
+    """
+    encoded_identity = msgspec.msgpack.encode((name, sorted(incarnations.items())))
+    return blake3(encoded_identity, derive_key_context="lastgood 2026 cluster key v1").hexdigest(8)

@@ -1,11 +1,11 @@
-"""Maps wall times to places in the log: which entry was the newest when the leader's clock showed a given time.
+"""Maps a wall time to a position in the log: the newest entry at the moment when the leader's clock showed that time.
 
-It has a row for the first entry of each second, and one for each entry that raised the counter, such as every entry
-that creates, deletes or restores a space. So a search of the rows finds a time, and tells exactly which spaces existed
-then.
+There is a row for the first entry of each second, and one for each entry that raised the registry's counter, which
+includes every entry that creates, deletes or restores a space. A search of the rows therefore also determines exactly
+which spaces existed at that time.
 
-A leader's clock may jump: a machine that has just started may be an hour ahead until it has asked a time server. Then
-the same time occurs twice, and the last one counts.
+Rows are in log order, and their times ascend except where the clock was set back. For example, a machine that has just
+started may be an hour ahead until it reaches a time server. If a time occurs twice, the later occurrence is used.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from lastgood_server.node.tables.rows import Rows
 
 SECOND_MS: Final = 1_000
 ROWS_MAX: Final = 1 << 18  # three days with an entry in each second; 24 bytes each
-PIECE_ROWS: Final = 1_024  # the oldest rows are dropped a piece at a time
-EVER: Final = 1 << 62
+ROWS_PER_CHUNK: Final = 1_024  # rows are stored and evicted in chunks
+EVER: Final = 1 << 62  # greater than any real time, key or counter
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]]).decode
 
@@ -31,11 +31,11 @@ Stamp: TypeAlias = tuple[int, int]  # index and wall time of a log entry
 
 
 class LogTime(NamedTuple):
-    """A wall time `at_ms` as a place in the log.
+    """The position in the log that corresponds to the wall time `at_ms`, as lower and upper bounds.
 
-    Entries with keys below `first` had happened by then, entries from `stop` on had not. Events that raised the counter
-    to at most `low` had happened, events that raised it above `high` had not. In between, the event's own wall time
-    decides.
+    The key of an entry is its index << POSITION_BITS. Entries with a key below `first` had happened by that time, and
+    those from `stop` on had not. Events that raised the counter to at most `low` had happened, and those that raised it
+    above `high` had not. Between the bounds, the wall time of the entry or event decides.
     """
 
     at_ms: int
@@ -45,89 +45,104 @@ class LogTime(NamedTuple):
     high: int = EVER
 
     def has(self, counter: int, at_ms: int) -> bool:
-        """Tells whether the event that raised the counter to this value, at wall time `at_ms`, had happened."""
+        """Returns whether the event that raised the counter to this value, at wall time `at_ms`, had happened."""
         return counter <= self.low or (counter <= self.high and at_ms <= self.at_ms)
 
     def had(self, index: int, at_ms: int) -> bool:
-        """Tells whether the log entry `index`, written at wall time `at_ms`, had happened."""
+        """Returns whether the log entry `index`, written at wall time `at_ms`, had happened."""
         key = index << POSITION_BITS
         return key < self.first or (key < self.stop and at_ms <= self.at_ms)
 
 
 class LogClock:
-    """The time line. Changed only by apply."""
+    """An index of the log by wall time. Only apply modifies it."""
 
     def __init__(self) -> None:
-        # Wall time of an entry, its index, and the counter before it. The last row is the newest entry's.
-        self._columns = self._walls, self._indexes, self._counters = array("Q"), array("Q"), array("Q")
-        self._falls: list[int] = []  # rows at which the clock was set back
-        self._stored = False  # from level DELETION_HISTORY on; below, a node only has rows since its start
-        self._first = 0  # number of the first piece
-        self.table = Rows[int, msgspec.Raw](self._piece, self._pieces)
-        self.wall_ms = 0  # of the newest entry
+        # A row has the wall time of an entry, its index, and the counter before it. The last row is the newest entry.
+        self._wall_times = array("Q")
+        self._indexes = array("Q")
+        self._counters = array("Q")
+        self._columns = (self._wall_times, self._indexes, self._counters)
+        self._setback_rows: list[int] = []  # rows at which the clock was set back
+        self._is_persistent = False  # below level DELETION_HISTORY, a node has only the rows since it started
+        self._first_chunk = 0  # number of the oldest retained chunk
+        self.table = Rows[int, msgspec.Raw](self._encode_chunk, self._chunk_numbers)
+        self.wall_ms = 0  # wall time of the newest entry
 
     def see(self, index: int, wall_ms: int, counter: int) -> None:
-        """Notes the time of a new entry. `counter`: its value before the entry."""
-        walls, self.wall_ms = self._walls, wall_ms
-        if len(walls) > 1 and counter == self._counters[-1] and walls[-1] // SECOND_MS == walls[-2] // SECOND_MS:
+        """Records the time of a new entry. `counter` is the registry's counter before that entry."""
+        wall_times, self.wall_ms = self._wall_times, wall_ms
+        if (
+            len(wall_times) > 1
+            and counter == self._counters[-1]
+            and wall_times[-1] // SECOND_MS == wall_times[-2] // SECOND_MS
+        ):
+            # The previous entry neither began a second nor raised the counter, so its row is no longer needed.
             for column in self._columns:
                 column.pop()
-        if walls and wall_ms < walls[-1]:
-            if wall_ms // SECOND_MS == walls[-1] // SECOND_MS:
-                wall_ms = walls[-1]
+        if wall_times and wall_ms < wall_times[-1]:
+            if wall_ms // SECOND_MS == wall_times[-1] // SECOND_MS:
+                wall_ms = wall_times[-1]
             else:
-                self._falls.append(len(walls))
-        walls.append(wall_ms)
+                self._setback_rows.append(len(wall_times))
+        wall_times.append(wall_ms)
         self._indexes.append(index)
         self._counters.append(counter)
-        if self._stored:
-            self.table.changed.add(self._first + (len(walls) - 1) // PIECE_ROWS)
-        if len(walls) > ROWS_MAX:
+        if self._is_persistent:
+            self.table.changed.add(self._first_chunk + (len(wall_times) - 1) // ROWS_PER_CHUNK)
+        if len(wall_times) > ROWS_MAX:
             for column in self._columns:
-                del column[:PIECE_ROWS]
-            self._falls = [row - PIECE_ROWS for row in self._falls if row > PIECE_ROWS]
-            self.table.changed.add(self._first)
-            self._first += 1
+                del column[:ROWS_PER_CHUNK]
+            self._setback_rows = [row - ROWS_PER_CHUNK for row in self._setback_rows if row > ROWS_PER_CHUNK]
+            self.table.changed.add(self._first_chunk)
+            self._first_chunk += 1
 
     @property
     def since_ms(self) -> int:
         """The oldest time that is known."""
-        return self._walls[0] if self._walls else EVER
+        return self._wall_times[0] if self._wall_times else EVER
 
     @property
     def newest_ms(self) -> int:
         """The time of the newest entry, even if that was applied before the state was loaded; 0 if it is unknown."""
-        return self.wall_ms or (self._walls[-1] if self._walls else 0)
+        return self.wall_ms or (self._wall_times[-1] if self._wall_times else 0)
 
     def elapsed_ms(self, wall_ms: int) -> int:
-        """Returns how long after the newest entry that time is, or 0. The same on all nodes from level DELETION_HISTORY
-        on."""
-        return max(0, wall_ms - self._walls[-1]) if self._walls else 0
+        """Returns the time from the newest entry to `wall_ms`, but at least 0.
+
+        From level DELETION_HISTORY on, the result is the same on all nodes.
+        """
+        return max(0, wall_ms - self._wall_times[-1]) if self._wall_times else 0
 
     def when(self, at_ms: int) -> LogTime:
-        """Returns the last place in the log at which the clock had reached that time."""
-        walls, stop = self._walls, len(self._walls)
+        """Returns the position in the log at which the clock most recently reached `at_ms`."""
+        wall_times, stop = self._wall_times, len(self._wall_times)
         if not stop:
             return LogTime(at_ms, first=0, low=0)
-        for start in (*reversed(self._falls), 0):
-            if walls[start] <= at_ms:
+        # Find the newest run of ascending times that begins no later than `at_ms`.
+        for start in (*reversed(self._setback_rows), 0):
+            if wall_times[start] <= at_ms:
                 break
             stop = start
-        after = bisect_right(walls, at_ms, start, stop)
-        if after == len(walls):
+        next_row = bisect_right(wall_times, at_ms, start, stop)
+        if next_row == len(wall_times):
             return LogTime(at_ms)
-        key, counter = self._indexes[after] << POSITION_BITS, self._counters[after]
-        if not after:  # before all that is known
-            return LogTime(at_ms, 0, key, 0, counter)
-        is_over = (at_ms + 1) // SECOND_MS > walls[
-            after - 1
+        next_key, counter = self._indexes[next_row] << POSITION_BITS, self._counters[next_row]
+        if not next_row:  # before all that is known
+            return LogTime(at_ms, 0, next_key, 0, counter)
+        is_over = (at_ms + 1) // SECOND_MS > wall_times[
+            next_row - 1
         ] // SECOND_MS  # the second of that row, and all its entries
         return LogTime(
-            at_ms, key if is_over else (self._indexes[after - 1] + 1) << POSITION_BITS, key, counter, counter
+            at_ms,
+            next_key if is_over else (self._indexes[next_row - 1] + 1) << POSITION_BITS,
+            next_key,
+            counter,
+            counter,
         )
 
     def after(self, index: int, at_ms: int) -> LogTime:
-        """Returns the place right after a log entry, which has that time."""
+        """Returns the position immediately after the log entry `index`, whose wall time is `at_ms`."""
         row, key = bisect_right(self._indexes, index), (index + 1) << POSITION_BITS
         counter = self._counters[row] if row < len(self._counters) else EVER
         return LogTime(at_ms, key, key, counter if row else 0, counter)
@@ -135,33 +150,38 @@ class LogClock:
     # ------------------------------------------------------------ freezing and recovery
 
     def store(self) -> None:
-        """Begins to store the rows, first that of the present entry. From here on all nodes have the same ones."""
-        self._stored, self._falls = True, []
+        """Starts to include the rows in checkpoints.
+
+        Only the row of the current entry is kept, so that all nodes have the same rows from now on.
+        """
+        self._is_persistent, self._setback_rows = True, []
         for column in self._columns:
             del column[:-1]
-        self.table.changed.add(self._first)
+        self.table.changed.add(self._first_chunk)
 
-    def _pieces(self) -> range:
-        """Returns the numbers of all pieces."""
-        return range(self._first, self._first + self._stored * -(-len(self._walls) // PIECE_ROWS))
+    def _chunk_numbers(self) -> range:
+        """Returns the numbers of the chunks that a checkpoint stores."""
+        return range(
+            self._first_chunk, self._first_chunk + self._is_persistent * -(-len(self._wall_times) // ROWS_PER_CHUNK)
+        )
 
-    def _piece(self, number: int) -> msgspec.Raw | None:
-        if number not in self._pieces():
+    def _encode_chunk(self, number: int) -> msgspec.Raw | None:
+        if number not in self._chunk_numbers():
             return None
-        start = (number - self._first) * PIECE_ROWS
-        return msgspec.Raw(_encode([column[start : start + PIECE_ROWS].tolist() for column in self._columns]))
+        start = (number - self._first_chunk) * ROWS_PER_CHUNK
+        return msgspec.Raw(_encode([column[start : start + ROWS_PER_CHUNK].tolist() for column in self._columns]))
 
-    def restore(self, pieces: dict[int, msgspec.Raw]) -> None:
+    def restore(self, chunks: dict[int, msgspec.Raw]) -> None:
         """Loads the rows of a checkpoint. Raises msgspec.MsgspecError."""
-        for number, piece in sorted(pieces.items()):
-            self._first = self._first if self._stored else number
-            self._stored = True
-            for column, rows in zip(self._columns, _decode(piece), strict=True):
+        for number, chunk in sorted(chunks.items()):
+            self._first_chunk = self._first_chunk if self._is_persistent else number
+            self._is_persistent = True
+            for column, rows in zip(self._columns, _decode(chunk), strict=True):
                 column.extend(rows)
-        walls = self._walls
-        self._falls = [row for row in range(1, len(walls)) if walls[row] < walls[row - 1]]
+        wall_times = self._wall_times
+        self._setback_rows = [row for row in range(1, len(wall_times)) if wall_times[row] < wall_times[row - 1]]
 
 
 def shown(at_ms: int) -> str:
-    """Returns a time as the API writes it, to the second."""
+    """Formats a time as the API does, with a precision of one second."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"

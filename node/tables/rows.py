@@ -1,7 +1,7 @@
-"""Replicated tables: rows by name. A checkpoint writes only those that have changed since the previous one.
+"""Defines replicated tables, which map names to rows. A checkpoint writes only the rows that have changed.
 
-`REPLICATED` in node/state/image.py declares each table once. Checkpoints, recovery, copies to other nodes, `lastgood
-verify` and the scrub use that list. `Rows` is a table in memory, which apply changes.
+`REPLICATED` in node/state/image.py declares each table once. Checkpoints, recovery, snapshot transfers, the scrub and
+`lastgood verify` all use that list. `Rows` is the in-memory form of a table, which apply modifies.
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ BYTES: Final = Names(bytes, bytes)
 
 
 class Table(NamedTuple):
-    """Declaration of one table. Rows are stored as msgpack of the type `kind`. `level`: the feature level that
-    introduced it."""
+    """Declares a table whose rows are stored as msgpack of type `kind`. `level` is the feature level that added it."""
 
     name: str
     names: Names
@@ -39,16 +38,18 @@ class Table(NamedTuple):
 
 
 class RowsImage(NamedTuple):
-    """Rows of a table at one moment: all, or only those changed since the previous freeze, with the names of deleted
-    ones."""
+    """A frozen copy of either all rows of a table, or those that have changed since the previous freeze."""
 
     rows: dict[Any, Any]
-    gone: frozenset[Any] = frozenset()
+    gone: frozenset[Any] = frozenset()  # names of the deleted rows
 
 
 class Rows(Generic[Name, Row]):
-    """One table. A book with a form of its own gives `find`, which returns a row as it is stored, and `names`, which
-    lists all rows, and adds changed names to `changed`."""
+    """Holds one table in memory, and tracks which rows have changed.
+
+    An owner that keeps the data in its own structures passes `find`, which returns a row in its stored form, and
+    `names`, which lists all rows. It must then add the name of each modified row to `changed` itself.
+    """
 
     def __init__(
         self,
@@ -56,7 +57,7 @@ class Rows(Generic[Name, Row]):
         names: Callable[[], Iterable[Name]] | None = None,
         newest: Callable[[], int] | None = None,
     ) -> None:
-        """`newest`: returns the highest name so far, if names are numbers that only rise."""
+        """If the names are increasing numbers, `newest` returns the highest one so far."""
         self.rows: dict[Name, Row] = {}
         self.find = find or (lambda name: self.rows.get(name))
         self.names = names or (lambda: self.rows)
@@ -73,5 +74,5 @@ class Rows(Generic[Name, Row]):
 
     def take_changed(self) -> set[Name]:
         """Returns the names of rows added, changed or deleted since the last call."""
-        changed, self.changed = self.changed, set()
-        return changed
+        changed_names, self.changed = self.changed, set()
+        return changed_names
