@@ -43,7 +43,8 @@ class ClockJumps:
         if periods := self._periods_around_jump(now_ms, wall_ms):
             self._periods.pop()
             self._periods.extend(periods)
-        self._wall_offset_ms, self._was_live = wall_ms - now_ms, self.live
+        self._wall_offset_ms = wall_ms - now_ms
+        self._was_live = self.live
 
     def _periods_around_jump(self, now_ms: int, wall_ms: int) -> list[ClockPeriod]:
         """Returns the periods before and after a jump since the newest entry, or an empty list if there was no jump."""
@@ -63,11 +64,13 @@ class ClockJumps:
         """
         periods = [*self._periods]
         periods[-1:] = self._periods_around_jump(now_ms, wall_ms) or periods[-1:]
-        at_ms, later_periods = wall_ms - ms, list[ClockPeriod]()
+        at_ms = wall_ms - ms
+        later_periods = list[ClockPeriod]()
         while len(periods) > 1 and at_ms < periods[-1].from_ms:
             later_periods.append(periods.pop())
             if not later_periods[-1].follows_downtime:
                 at_ms += periods[-1].until_ms - later_periods[-1].from_ms
             elif at_ms > periods[-1].until_ms:
                 break
-        return None if any(period.from_ms <= at_ms <= period.until_ms for period in later_periods) else at_ms
+        is_ambiguous = any(period.from_ms <= at_ms <= period.until_ms for period in later_periods)
+        return None if is_ambiguous else at_ms

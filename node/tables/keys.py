@@ -96,7 +96,8 @@ class KvBook:
 
     def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
         """Yields the rows with a prefix in key order, beginning at `start` and including tombstones."""
-        rows, (first, end) = self.rows, self.span(prefix)
+        rows = self.rows
+        first, end = self.span(prefix)
         return ((key, rows[key]) for key in self._order[bisect_left(self._order, start, first, end) : end])
 
     def index_of(self, key: str) -> int:
@@ -167,7 +168,8 @@ class KvBook:
 
     def commit(self, index: int, at_ms: int) -> Iterator[None]:
         """Records the uncommitted changes under `index`, in slices, and notifies the listener."""
-        old_rows, self._uncommitted = self._uncommitted, {}
+        old_rows = self._uncommitted
+        self._uncommitted = {}
         if not old_rows:
             return
         hasher = _CHAIN.copy()
@@ -177,17 +179,15 @@ class KvBook:
             hasher.update(_encode((key, self.rows[key])))
             self.log.append(KvChange(index, at_ms, key, old_row))
             self.log_bytes += _change_bytes(key, old_row)
-            while len(self.log) > LOG_MAX or self.log_bytes > LOG_BYTES_MAX:
-                oldest = self.log.popleft()
-                self.log_bytes -= _change_bytes(oldest.key, oldest.before)
-                if oldest.index in self.authors.rows and (not self.log or self.log[0].index != oldest.index):
-                    self.authors.drop(oldest.index)
+            self._trim_log()
             if count % CHANGES_A_SLICE == 0:
                 yield
         if self.author:
             self.authors.put(index, self.author)
         seq = self.meta.log_seq + len(old_rows)
-        self.log_table.changed.update(range(self.meta.log_seq + 1, seq + 1), range(oldest_seq, seq - len(self.log) + 1))
+        added_seqs = range(self.meta.log_seq + 1, seq + 1)
+        evicted_seqs = range(oldest_seq, seq - len(self.log) + 1)
+        self.log_table.changed.update(added_seqs, evicted_seqs)
         self.meta = KvMeta(index, self.meta.forgotten, seq, hasher.digest(DIGEST_BYTES))
         self.table.changed.update(old_rows)
         if len(old_rows) > CHANGES_A_SLICE:
@@ -199,6 +199,15 @@ class KvBook:
             self._prune_tombstones()
         if self.listener is not None:
             self.listener(old_rows.keys())
+
+    def _trim_log(self) -> None:
+        """Evicts the oldest changes beyond the limits. The author of a commit is removed with its last change."""
+        while len(self.log) > LOG_MAX or self.log_bytes > LOG_BYTES_MAX:
+            change = self.log.popleft()
+            self.log_bytes -= _change_bytes(change.key, change.before)
+            was_last_of_commit = not self.log or self.log[0].index != change.index
+            if was_last_of_commit and change.index in self.authors.rows:
+                self.authors.drop(change.index)
 
     def _prune_tombstones(self) -> None:
         """Removes the tombstones that are older than the change log. Rollbacks may need the others."""
@@ -222,10 +231,12 @@ class KvBook:
     def restore(self, rows: dict[str, KvRow], log: dict[int, KvChange], authors: dict[int, int], meta: KvMeta) -> None:
         """Loads the rows of a checkpoint."""
         self.meta = meta
-        self.rows, self.authors.rows = dict(rows), dict(authors)
+        self.rows = dict(rows)
+        self.authors.rows = dict(authors)
         self._order = sorted(self.rows)
         row_sizes = [size_of(key, row) for key, row in self.rows.items() if row.value is not None]
-        self.living, self.bytes = len(row_sizes), sum(row_sizes)
+        self.living = len(row_sizes)
+        self.bytes = sum(row_sizes)
         self.log = deque(log[seq] for seq in sorted(log))
         self.log_bytes = sum(_change_bytes(change.key, change.before) for change in self.log)
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from datetime import UTC, datetime
+from math import ceil
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -71,7 +72,8 @@ class LogClock:
 
     def see(self, index: int, wall_ms: int, counter: int) -> None:
         """Records the time of a new entry. `counter` is the registry's counter before that entry."""
-        wall_times, self.wall_ms = self._wall_times, wall_ms
+        wall_times = self._wall_times
+        self.wall_ms = wall_ms
         if (
             len(wall_times) > 1
             and counter == self._counters[-1]
@@ -116,7 +118,8 @@ class LogClock:
 
     def when(self, at_ms: int) -> LogTime:
         """Returns the position in the log at which the clock most recently reached `at_ms`."""
-        wall_times, stop = self._wall_times, len(self._wall_times)
+        wall_times = self._wall_times
+        stop = len(self._wall_times)
         if not stop:
             return LogTime(at_ms, first=0, low=0)
         # Find the newest run of ascending times that begins no later than `at_ms`.
@@ -127,23 +130,19 @@ class LogClock:
         next_row = bisect_right(wall_times, at_ms, start, stop)
         if next_row == len(wall_times):
             return LogTime(at_ms)
-        next_key, counter = self._indexes[next_row] << POSITION_BITS, self._counters[next_row]
-        if not next_row:  # before all that is known
-            return LogTime(at_ms, 0, next_key, 0, counter)
-        is_over = (at_ms + 1) // SECOND_MS > wall_times[
-            next_row - 1
-        ] // SECOND_MS  # the second of that row, and all its entries
-        return LogTime(
-            at_ms,
-            next_key if is_over else (self._indexes[next_row - 1] + 1) << POSITION_BITS,
-            next_key,
-            counter,
-            counter,
-        )
+        next_key = self._indexes[next_row] << POSITION_BITS
+        counter = self._counters[next_row]
+        if not next_row:  # The time precedes all rows.
+            return LogTime(at_ms, first=0, stop=next_key, low=0, high=counter)
+        # Entries without a row are in the same second as the preceding row. If it has ended, they have all happened.
+        has_second_ended = (at_ms + 1) // SECOND_MS > wall_times[next_row - 1] // SECOND_MS
+        first_uncertain_key = next_key if has_second_ended else (self._indexes[next_row - 1] + 1) << POSITION_BITS
+        return LogTime(at_ms, first=first_uncertain_key, stop=next_key, low=counter, high=counter)
 
     def after(self, index: int, at_ms: int) -> LogTime:
         """Returns the position immediately after the log entry `index`, whose wall time is `at_ms`."""
-        row, key = bisect_right(self._indexes, index), (index + 1) << POSITION_BITS
+        row = bisect_right(self._indexes, index)
+        key = (index + 1) << POSITION_BITS
         counter = self._counters[row] if row < len(self._counters) else EVER
         return LogTime(at_ms, key, key, counter if row else 0, counter)
 
@@ -154,16 +153,16 @@ class LogClock:
 
         Only the row of the current entry is kept, so that all nodes have the same rows from now on.
         """
-        self._is_persistent, self._setback_rows = True, []
+        self._is_persistent = True
+        self._setback_rows = []
         for column in self._columns:
             del column[:-1]
         self.table.changed.add(self._first_chunk)
 
     def _chunk_numbers(self) -> range:
         """Returns the numbers of the chunks that a checkpoint stores."""
-        return range(
-            self._first_chunk, self._first_chunk + self._is_persistent * -(-len(self._wall_times) // ROWS_PER_CHUNK)
-        )
+        chunk_count = ceil(len(self._wall_times) / ROWS_PER_CHUNK) if self._is_persistent else 0
+        return range(self._first_chunk, self._first_chunk + chunk_count)
 
     def _encode_chunk(self, number: int) -> msgspec.Raw | None:
         if number not in self._chunk_numbers():
@@ -174,7 +173,8 @@ class LogClock:
     def restore(self, chunks: dict[int, msgspec.Raw]) -> None:
         """Loads the rows of a checkpoint. Raises msgspec.MsgspecError."""
         for number, chunk in sorted(chunks.items()):
-            self._first_chunk = self._first_chunk if self._is_persistent else number
+            if not self._is_persistent:
+                self._first_chunk = number
             self._is_persistent = True
             for column, rows in zip(self._columns, _decode(chunk), strict=True):
                 column.extend(rows)

@@ -74,5 +74,6 @@ class Rows(Generic[Name, Row]):
 
     def take_changed(self) -> set[Name]:
         """Returns the names of rows added, changed or deleted since the last call."""
-        changed_names, self.changed = self.changed, set()
+        changed_names = self.changed
+        self.changed = set()
         return changed_names
