@@ -1,9 +1,15 @@
-"""Audits: nodes compare digests of the whole replicated state at the place of an `Audit` operation in the log.
+"""Computes the digest of the replicated state that nodes compare at each `Audit` operation in the log.
 
-Equal states have equal digests, whatever node, process or checkpoint they come from. A digest covers all counters; of
-each space its facts, the bounds of its undo window, and the bytes, version and mark of every page, also of its
-snapshots; of sessions, keys and staged parts only how many there are. References to the state are taken in slices while
-the entry is applied. Threads hash it meanwhile, and only what has changed since the previous audit.
+Equal states have equal digests, regardless of the node, process or checkpoint from which they come. A digest covers:
+
+- all counters;
+- the metadata of each space, and the bounds of its undo window;
+- the content, version and mark of every page, including the pages of snapshots;
+- the number, but not the content, of sessions, idempotency keys and staged transactions.
+
+While the entry is applied, references to the state are collected into an `AuditView`. A worker thread then hashes the
+spaces that have changed since the previous audit. Views must therefore be processed one at a time, in order. After a
+read error, there are no digests until a view supplies `initial_digests` again.
 """
 
 from __future__ import annotations
@@ -31,122 +37,130 @@ _STATE: Final = blake3(derive_key_context="lastgood v1 audit")
 _SPACE: Final = blake3(derive_key_context="lastgood v1 audit space")
 _TABLE: Final = blake3(derive_key_context="lastgood v1 audit table")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
-SPACES_A_SLICE: Final = 64
-WAITING_MAX: Final = 2  # audits that are not hashed yet; further ones are left out on this node
+SPACES_PER_SLICE: Final = 64
+WAITING_MAX: Final = 2  # queued audits; this node skips any further ones
 
 
 @dataclass(frozen=True, slots=True)
 class AuditView:
-    """Input of one audit: the spaces that may have changed since the previous one. If `known` is given, the auditor
-    starts over from these digests, and the view also has the spaces that `known` lacks. `gone`: spaces that no longer
-    exist."""
+    """The input of one audit, which contains the spaces that may have changed since the previous audit.
+
+    If `initial_digests` is set, it replaces all digests that the auditor has cached, and `spaces` also includes every
+    space that it lacks.
+    """
 
     index: int
-    known: DigestTable | None
+    initial_digests: DigestTable | None
     meta: StateMeta
-    counts: tuple[int, int, int]
+    counts: tuple[int, int, int]  # idempotency keys, sessions and staged transactions
     spaces: dict[int, AnyImage]
-    gone: set[int]
+    removed_uids: set[int]
 
 
 class Auditor:
-    """Computes the digests of one machine's audits. `take` runs on the thread that applies.
+    """Computes the audit digests of one state machine in the background.
 
-    Calls `known(index, digest)` on that thread. The digest is None if this node's bytes can't be read.
+    `submit` runs a task on a worker thread, and `post` runs one on the apply thread. `on_digest(index, digest)` is
+    called on the apply thread. The digest is None if this node's data cannot be read.
     """
 
     def __init__(
         self,
         submit: Callable[[Task], object],
         post: Callable[[Task], object],
-        known: Callable[[int, bytes | None], object],
+        on_digest: Callable[[int, bytes | None], object],
     ) -> None:
-        self._submit, self._post, self._known = submit, post, known
-        self._waiting: deque[AuditView] = deque()
-        self._working = False
-        self._spaces = DigestTable()
-        self._tables: dict[int, dict[int, bytes]] = {}  # uid -> snapshot id -> digest of its table, which never changes
-        self._whole = False  # whether `known` has digests of all spaces
-        self.left_out = 0
+        self._submit, self._post, self._on_digest = submit, post, on_digest
+        self._queued_views: deque[AuditView] = deque()
+        self._is_working = False
+        self._space_digests = DigestTable()
+        # uid -> snapshot ID -> digest of the snapshot's page table, which never changes
+        self._snapshot_digests: dict[int, dict[int, bytes]] = {}
+        self._has_all_digests = False  # whether `_space_digests` is complete
+        self.left_out = 0  # number of skipped audits
 
     @property
     def behind(self) -> bool:
-        """Whether too many audits wait. Then the next one is left out."""
-        return len(self._waiting) >= WAITING_MAX
+        """Whether the queue is full, so that the next audit must be skipped."""
+        return len(self._queued_views) >= WAITING_MAX
 
     def take(self, view: AuditView) -> None:
-        """Queues an audit. `known` is called with its digest later."""
-        self._waiting.append(view)
-        if not self._working:
-            self._working = True
-            self._submit(self._work)
+        """Queues an audit, whose result is later passed to `on_digest`. It must be called on the apply thread."""
+        self._queued_views.append(view)
+        if not self._is_working:
+            self._is_working = True
+            self._submit(self._hash_next_view)
 
-    def _work(self) -> None:
-        """Computes one audit. Worker thread."""
-        view = self._waiting.popleft()
+    def _hash_next_view(self) -> None:
+        """Computes the digest of the oldest queued audit, on a worker thread."""
+        view = self._queued_views.popleft()
         digest: bytes | None
         try:
-            digest = self._digest(view)
+            digest = self._hash_state(view)
         except (RottenSlot, LocalCorruption, Corrupt, OSError):
-            digest, self._whole = None, False  # the scrub and the repair report the damage
+            # The scrub and the repair report the corruption.
+            digest, self._has_all_digests = None, False
         index = view.index
         del view
-        self._post(lambda: self._finished(index, digest))
+        self._post(lambda: self._deliver_digest(index, digest))
 
-    def _finished(self, index: int, digest: bytes | None) -> None:
-        self._working = bool(self._waiting)
-        if self._waiting:
-            self._submit(self._work)
-        self._known(index, digest)
+    def _deliver_digest(self, index: int, digest: bytes | None) -> None:
+        self._is_working = bool(self._queued_views)
+        if self._queued_views:
+            self._submit(self._hash_next_view)
+        self._on_digest(index, digest)
 
-    def _digest(self, view: AuditView) -> bytes | None:
-        if view.known is not None:
-            self._spaces, self._tables, self._whole = view.known, {}, True
-        if not self._whole:
+    def _hash_state(self, view: AuditView) -> bytes | None:
+        if view.initial_digests is not None:
+            self._space_digests, self._snapshot_digests, self._has_all_digests = view.initial_digests, {}, True
+        if not self._has_all_digests:
             return None
-        for uid in view.gone:
-            self._tables.pop(uid, None)
+        for uid in view.removed_uids:
+            self._snapshot_digests.pop(uid, None)
         level = view.meta.raised.needs.level
-        self._spaces.update({uid: self._space(uid, image, level) for uid, image in view.spaces.items()}, view.gone)
+        self._space_digests.update(
+            {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
+        )
         hasher = _STATE.copy()
         hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))  # blobs are local
-        self._spaces.feed(hasher)
+        self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
-    def _space(self, uid: int, image: AnyImage, level: int) -> bytes:
-        tables = self._tables.pop(uid, {})
-        digest = space_digest(image, level, tables)
-        if tables and isinstance(image, SpaceImage):
-            kept = (each.meta.facts.id for each in image.snapshots)
-            self._tables[uid] = {identity: tables[identity] for identity in kept}
+    def _hash_space(self, uid: int, image: AnyImage, level: int) -> bytes:
+        snapshot_digests = self._snapshot_digests.pop(uid, {})
+        digest = space_digest(image, level, snapshot_digests)
+        if snapshot_digests and isinstance(image, SpaceImage):
+            snapshot_ids = (snapshot.meta.facts.id for snapshot in image.snapshots)
+            self._snapshot_digests[uid] = {snapshot_id: snapshot_digests[snapshot_id] for snapshot_id in snapshot_ids}
         return digest
 
 
-def space_digest(image: AnyImage, level: int, tables: dict[int, bytes]) -> bytes:
-    """Returns the digest of one space, whether it is packed or not. Raises RottenSlot.
+def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]) -> bytes:
+    """Returns the digest of one space, which does not depend on whether it is packed. Raises RottenSlot.
 
-    `tables`: known digests of the page tables of its snapshots. Missing ones are added, unless the space is small.
+    `snapshot_digests` caches the digests of the snapshots' page tables. Missing ones are added, unless the space is
+    small.
     """
     if isinstance(image, Packed):
         return packed_digest(image)
-    small = small_digest(image) if level >= PACKED_SPACES else None
-    if small is not None:
-        tables.clear()
-        return small
+    digest_if_packed = small_digest(image) if level >= PACKED_SPACES else None
+    if digest_if_packed is not None:
+        snapshot_digests.clear()
+        return digest_if_packed
     hasher = _SPACE.copy()
-    bounds = image.window.first_lvc, image.window.count
-    hasher.update(_encode((*digested(image.meta), bounds)) + table_digest(image.leaves))
+    window_bounds = image.window.first_lvc, image.window.count
+    hasher.update(_encode((*digested(image.meta), window_bounds)) + table_digest(image.leaves))
     for snapshot in image.snapshots:
-        identity = snapshot.meta.facts.id
-        if identity not in tables:
-            tables[identity] = table_digest(snapshot.leaves)
+        snapshot_id = snapshot.meta.facts.id
+        if snapshot_id not in snapshot_digests:
+            snapshot_digests[snapshot_id] = table_digest(snapshot.leaves)
         # The root is derived, and one node may know it earlier than another.
-        hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)) + tables[identity])
+        hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)) + snapshot_digests[snapshot_id])
     return hasher.digest(DIGEST_BYTES)
 
 
 def table_digest(leaves: Leaves) -> bytes:
-    """Digest of a frozen page table: bytes, versions and marks of all pages. Raises RottenSlot."""
+    """Hashes the content, version and mark of every page in a frozen page table. Raises RottenSlot."""
     hasher = _TABLE.copy()
     for number in sorted(leaves):
         leaf = leaves[number]
@@ -155,13 +169,12 @@ def table_digest(leaves: Leaves) -> bytes:
 
 
 def _facts_digest(leaf: Leaf) -> bytes:
-    """Returns the digest of a frozen leaf's versions and marks, and of which pages are present. Stores it in the
-    leaf."""
-    known = leaf.facts_digest
-    if known is None:
+    """Returns the digest of the versions, marks and presence of a frozen leaf's pages, and caches it in the leaf."""
+    digest = leaf.facts_digest
+    if digest is None:
         block = leaf.block
-        known = leaf.facts_digest = facts_digest(block[:SLOTS_AT], block[MARKS_AT:], (leaf.slots != 0).tobytes())
-    return known
+        digest = leaf.facts_digest = facts_digest(block[:SLOTS_AT], block[MARKS_AT:], (leaf.slots != 0).tobytes())
+    return digest
 
 
 Slices = Iterator[AuditView | None]

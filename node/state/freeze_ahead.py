@@ -1,7 +1,8 @@
-"""Images made ahead of a freeze, some in each tick of the loop, while entries are applied in between.
+"""Prepares the images for a freeze over several ticks of the event loop, while entries continue to be applied.
 
-A freeze takes one tick, so the changes of many entries are imaged before it. An object that changes after its image was
-made is imaged again, at the freeze at the latest.
+An image is an immutable copy of a space or of a table row. The freeze itself must complete in one tick, so most images
+are captured in advance. An object that changes afterwards becomes stale, and is captured again during the freeze at the
+latest.
 """
 
 from __future__ import annotations
@@ -11,88 +12,93 @@ from typing import Any, Final, Generic, TypeVar
 
 from lastgood_server.node.state.packed import AnyImage
 
-SPACES_AHEAD: Final = 64  # images made in one tick, which takes about a millisecond
-ROWS_AHEAD: Final = 512  # rows of each table in one tick,
-AHEAD: Final = {"session": 128, "blob": 4_096}  # except for these tables
-TICKS_MIN: Final = 1_000  # ticks allowed for images that writes change again and again, besides twice the usual number
+SPACES_AHEAD: Final = 64  # spaces captured per tick, which takes about a millisecond
+ROWS_AHEAD: Final = 512  # default number of rows captured per table and tick
+ROWS_AHEAD_BY_TABLE: Final = {"session": 128, "blob": 4_096}
+TICKS_MIN: Final = 1_000  # a preparation may take this many ticks plus twice its initial estimate
 
 Name = TypeVar("Name")
 Image = TypeVar("Image")
 
 
 class Images(Generic[Name, Image]):
-    """Collects images of things of one kind before a freeze. `image_of` returns the present image, or None if the thing
-    was deleted."""
+    """Collects the images of spaces, or of the rows of one table, before a freeze."""
 
     def __init__(
-        self, image_of: Callable[[Name], Image | None], first: Iterable[Name] = (), newest: Name | None = None
+        self, image_of: Callable[[Name], Image | None], initial_names: Iterable[Name] = (), newest: Name | None = None
     ) -> None:
-        """`first`: the names that exist now. A list, because building a set of a million takes too long for one tick.
-        `newest`: where names only rise, those above it have never been stored."""
-        self.stale: set[Name] = set()  # to be imaged, for the first time or again
-        self._first = list(first)
-        self.made: dict[Name, Image] = {}
-        self.gone: set[Name] = set()
+        """`image_of` returns the current image of an object, or None if the object has been deleted.
+
+        `initial_names` are captured even if they do not change. If names are increasing numbers, those above `newest`
+        have never been stored, so their deletion need not be recorded.
+        """
+        self.stale: set[Name] = set()  # names whose image is missing or outdated
+        self._initial_names = list(initial_names)  # building a set of a million names would not fit into one tick
+        self.captured: dict[Name, Image] = {}
+        self.deleted: set[Name] = set()
         self._image_of = image_of
         self._newest: Any = newest
 
     def __len__(self) -> int:
-        """Returns how many are left to be imaged. Some may count twice."""
-        return len(self._first) + len(self.stale)
+        """Returns how many images remain to be captured. Some may be counted twice."""
+        return len(self._initial_names) + len(self.stale)
 
-    def make_some(self, many: int) -> bool:
-        """Makes up to `many` images. Returns whether more than that are left."""
-        stale, at = self.stale, max(len(self._first) - many, 0)
-        names = self._first[at:]
-        del self._first[at:]
-        names += [stale.pop() for _ in range(min(many - len(names), len(stale)))]
+    def capture_some(self, count_max: int) -> bool:
+        """Captures up to `count_max` images. Returns whether more than `count_max` still remain."""
+        stale, batch_start = self.stale, max(len(self._initial_names) - count_max, 0)
+        names = self._initial_names[batch_start:]
+        del self._initial_names[batch_start:]
+        names += [stale.pop() for _ in range(min(count_max - len(names), len(stale)))]
         for name in names:
-            self.make(name)
-        return len(self) > many
+            self.capture(name)
+        return len(self) > count_max
 
-    def make(self, name: Name) -> None:
-        """Makes the image of `name` now."""
+    def capture(self, name: Name) -> None:
+        """Captures the current image of an object, or records that it has been deleted."""
         self.stale.discard(name)
         image = self._image_of(name)
         if image is None:
-            self.made.pop(name, None)
+            self.captured.pop(name, None)
             if self._newest is None or name <= self._newest:
-                self.gone.add(name)
+                self.deleted.add(name)
         else:
-            self.gone.discard(name)
-            self.made[name] = image
+            self.deleted.discard(name)
+            self.captured[name] = image
 
 
 class Preparation:
-    """Images of spaces and of table rows that the next freeze needs, made a few at a time before it."""
+    """Collects the images of spaces and table rows for the next freeze, a few at a time."""
 
     def __init__(self, spaces: Images[int, AnyImage], tables: dict[str, Images[Any, Any]]) -> None:
         self.spaces = spaces
         self.tables = tables
         self._ticks_left: int | None = None
 
-    def note(self, spaces: set[int], rows: dict[str, set[Any]]) -> None:
-        """Notes that these spaces and rows have changed, so their images are made again."""
+    def mark_stale(self, spaces: set[int], rows: dict[str, set[Any]]) -> None:
+        """Records that these spaces and rows have changed, so that their images are captured again."""
         self.spaces.stale |= spaces
-        for name, changed in rows.items():
-            self.tables[name].stale |= changed
+        for name, changed_names in rows.items():
+            self.tables[name].stale |= changed_names
 
-    def make_some(self) -> bool:
-        """Makes the images of one tick. Returns False once the freeze may make the rest: because few are left, or
-        because writes have changed images faster than ticks make them for a long time."""
+    def capture_some(self) -> bool:
+        """Captures one tick's worth of images. Returns False once the freeze should capture the rest.
+
+        That is the case when few remain, or when writes have long been invalidating images faster than they are
+        captured.
+        """
         if self._ticks_left is None:
-            self._ticks_left = TICKS_MIN + 2 * self._ticks()
+            self._ticks_left = TICKS_MIN + 2 * self._estimate_ticks()
         self._ticks_left -= 1
-        kinds = [self.spaces.make_some(SPACES_AHEAD)]
-        kinds += [rows.make_some(AHEAD.get(name, ROWS_AHEAD)) for name, rows in self.tables.items()]
-        return any(kinds) and self._ticks_left > 0
+        has_more = [self.spaces.capture_some(SPACES_AHEAD)]
+        has_more += [rows.capture_some(ROWS_AHEAD_BY_TABLE.get(name, ROWS_AHEAD)) for name, rows in self.tables.items()]
+        return any(has_more) and self._ticks_left > 0
 
-    def _ticks(self) -> int:
+    def _estimate_ticks(self) -> int:
         """Estimates how many ticks are left if nothing changes again."""
-        rows = (len(rows) // AHEAD.get(name, ROWS_AHEAD) for name, rows in self.tables.items())
-        return max(len(self.spaces) // SPACES_AHEAD, *rows)
+        table_ticks = (len(rows) // ROWS_AHEAD_BY_TABLE.get(name, ROWS_AHEAD) for name, rows in self.tables.items())
+        return max(len(self.spaces) // SPACES_AHEAD, *table_ticks)
 
     def finish(self) -> None:
-        """Makes all images that are left. Called by the freeze."""
-        for kind in (self.spaces, *self.tables.values()):
-            kind.make_some(len(kind))
+        """Captures all remaining images, as part of the freeze."""
+        for images in (self.spaces, *self.tables.values()):
+            images.capture_some(len(images))

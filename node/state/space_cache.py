@@ -1,9 +1,13 @@
-"""All spaces of a node: recently used ones as objects, every other as its packed image (node/state/packed.py).
+"""Stores all spaces of a node, and caches the recently used ones as objects.
 
-An object is whole, or has only what small writes need (node/state/partly_unpacked.py). Looking a space up gives the
-whole object in each case. Decisions of apply never depend on which it was.
+A space is in one of three forms:
 
-Readers get a space's facts from `Registry.look_up`, and ask `Spaces` for what else they need: neither unpacks it.
+- Packed: it has no object, and its image in `Spaces.images` is its current state (node/state/packed.py).
+- Partly unpacked: its object has only what small writes need (node/state/partly_unpacked.py).
+- Whole: its object is fully unpacked. `ByName` and `ByUid` always return this form.
+
+The decisions of apply never depend on the form. An object is evicted only if nothing else refers to it, so a space
+never has two objects. Readers avoid unpacking by using `Registry.look_up` and the query methods of `Spaces`.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from lastgood_server.node.state.packed import (
     Packed,
     Row,
     Summary,
-    lasting_at,
+    lasting_offset,
     policy_at,
     stamp_of,
     unpack,
@@ -39,18 +43,20 @@ from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight
 from lastgood_server.wal.checks import invariant
 
-# How many spaces stay whole. Rolling back an update of 10,000 takes three times as long if each must be unpacked
-# first. But each space adds up to sixteen objects to the pauses of the garbage collector.
+# The number of spaces that stay fully unpacked. Rolling back an update of 10,000 spaces takes three times as long if
+# each must be unpacked first, but each space adds up to sixteen objects to the garbage collector's pauses.
 OBJECTS_MAX: Final = 12_288
-PARTLY_FACTOR: Final = 5  # so many times more stay partly unpacked: these are smaller, and the collector skips them
-TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used again
-UNPACKED_MAX: Final = 128  # before the collector has to look at them
-PIECE_NAMES: Final = 1_024
-GONE_FEW: Final = 64
+# This multiple of OBJECTS_MAX stays partly unpacked. Such spaces are smaller, and the garbage collector skips them.
+PARTLY_UNPACKED_FACTOR: Final = 5
+EVICTIONS_PER_ACCESS: Final = 2  # evictions attempted from each full cache when a space is added or unpacked
+UNPACKED_MAX: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
+NAMES_PER_CHUNK: Final = 1_024
+REMOVED_UIDS_SLACK: Final = 64  # `Spaces.order` is rebuilt when its removed uids exceed half of it by this many
 
-SpaceFacts: TypeAlias = Brief | SpaceState  # a space for reading: the fields of `Brief`
-Numbers: TypeAlias = Row | SpaceState  # its `size`, `lvc`, `epoch` and `seen`, which cost far less
-Tables: TypeAlias = list[tuple[int | None, Leaves]]  # by snapshot; None: the live state, 0: kept by undo records
+SpaceFacts: TypeAlias = Brief | SpaceState  # a read-only view with the fields of `Brief`
+Numbers: TypeAlias = Row | SpaceState  # a much cheaper view with only `size`, `lvc`, `epoch` and `seen`
+# Page tables with their snapshot ID. None denotes the live state, and 0 a table that an undo record retains.
+Tables: TypeAlias = list[tuple[int | None, Leaves]]
 
 
 class FirstPage(NamedTuple):
@@ -63,90 +69,89 @@ class FirstPage(NamedTuple):
 
 
 class Spaces:
-    """Storage of all spaces, accessed by `ByName` and `ByUid`. `images` are those of the last freeze or newer. The
-    image of a space without an object is always its present state."""
+    """Holds every space as an object or as a packed image, and converts between these forms."""
 
     def __init__(self) -> None:
         self.uids: dict[str, int] = {}
-        # The `gc.freeze` of a starting node misses an empty plain dict. Each full collection would visit its entries.
+        # This is not a plain dict, because the `gc.freeze` at startup misses an empty one. Every full collection would
+        # then visit its entries.
         self.objects = defaultdict[int, SpaceState]()
-        self.whole = OrderedDict[int, None]()  # uids of the whole ones, oldest first
-        self._partly = OrderedDict[int, None]()  # and of the others
-        self.images: dict[int, AnyImage] = {}
-        self.replaced: list[AnyImage] = []  # since the last freeze; the durable checkpoint may need their pages
-        self._newer = set[int]()  # uids of images that no freeze has seen: these can be freed when they are replaced
+        self.whole = OrderedDict[int, None]()  # uids of the fully unpacked spaces, in eviction order
+        self._partly_unpacked = OrderedDict[int, None]()  # uids of the other objects, in eviction order
+        self.images: dict[int, AnyImage] = {}  # from the last freeze, or newer
+        self.replaced: list[AnyImage] = []  # superseded images whose pages the durable checkpoint may still need
+        self._unfrozen_uids = set[int]()  # their images are in no freeze, and can be freed as soon as they are replaced
         self.objects_max = OBJECTS_MAX
-        self.packed_snapshots = 0  # of living spaces, as far as no object has them
-        self.names = Names()
-        self.order = array("Q")  # uids, ascending; some may have gone
-        self._gone = 0  # so many of these
-        self._unpacked = 0  # since the collector looked
+        self.packed_snapshots = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
+        self.names = SortedNames()
+        self.order = array("Q")  # all uids in ascending order, including some of removed spaces
+        self._removed_count = 0  # number of removed spaces in `order`
+        self._unpacks_since_gc = 0
+        # `Freezer` installs these callbacks.
         self.unpack_partly: Callable[[Packed], SpaceState] = _nothing_is_packed
-        self.open: Callable[[SpaceState], object] = lambda space: None  # unpacks what `unpack_partly` has left packed
-        self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # None: it has to stay an object
-        self.let_go: Callable[[int], object] = lambda uid: None  # hears of each object that went
+        self.unpack_rest: Callable[[SpaceState], object] = lambda space: None
+        self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # returns None if it cannot be packed
+        self.on_evicted: Callable[[int], object] = lambda uid: None
 
     def add(self, space: SpaceState) -> None:
-        """Adds a new space, unless it is there already."""
+        """Adds a fully unpacked space. Adding it again is harmless."""
         if not self.order or space.uid > self.order[-1]:
             self.order.append(space.uid)
         self.objects[space.uid], self.whole[space.uid] = space, None
         self._pack_some()
 
     def remove(self, space: SpaceState) -> None:
-        """Removes a space for good. The checkpoint may still need its pages."""
+        """Removes a space permanently. Its last frozen image stays alive, because the checkpoint may need its pages."""
         del self.objects[space.uid], self.whole[space.uid]
         self.replace(space.uid, None)
-        self._gone += 1
-        if self._gone > GONE_FEW + len(self.order) // 2:
+        self._removed_count += 1
+        if self._removed_count > REMOVED_UIDS_SLACK + len(self.order) // 2:
             self.order = array("Q", [uid for uid in self.order if uid in self.objects or uid in self.images])
-            self._gone = 0
+            self._removed_count = 0
 
     def __len__(self) -> int:
-        return len(self.order) - self._gone
+        return len(self.order) - self._removed_count
 
-    def name(self, name: str, uid: int) -> None:
-        """Gives the name to that space."""
+    def bind_name(self, name: str, uid: int) -> None:
         self.uids[name] = uid
         self.names.add(name)
 
-    def unname(self, name: str) -> None:
-        """Frees the name."""
+    def unbind_name(self, name: str) -> None:
         del self.uids[name]
         self.names.remove(name)
 
     def rename_all(self, uids: dict[str, int]) -> None:
-        """Gives these names to these spaces, and frees all other names."""
+        """Replaces the entire mapping from names to uids."""
         self.uids.clear()
         self.uids.update(uids)
-        self.names = Names(uids)
+        self.names = SortedNames(uids)
 
     def replace(self, uid: int, image: AnyImage | None) -> None:
         """Replaces the image of a space, or removes it."""
-        before = self.images.get(uid)
-        if before is image:
+        old_image = self.images.get(uid)
+        if old_image is image:
             return
-        if uid not in self._newer:
-            self._newer.add(uid)
-            if before is not None:
-                self.replaced.append(before)
+        if uid not in self._unfrozen_uids:
+            self._unfrozen_uids.add(uid)
+            if old_image is not None:
+                self.replaced.append(old_image)
         if image is not None:
             self.images[uid] = image
         else:
             del self.images[uid]
 
-    def freeze(self, made: dict[int, AnyImage]) -> None:
-        """Takes the images of changed spaces that `replace` has not got, and notes that a freeze has seen all."""
-        self.replaced += filter(None, map(self.images.get, made))
-        self.images.update(made)
-        self._newer.clear()
+    def freeze(self, new_images: dict[int, AnyImage]) -> None:
+        """Installs the new images that were not passed to `replace`, and records that all images are now frozen."""
+        self.replaced += filter(None, map(self.images.get, new_images))
+        self.images.update(new_images)
+        self._unfrozen_uids.clear()
 
     def take_replaced(self) -> list[AnyImage]:
         """Returns the images that were replaced since the last call."""
-        replaced, self.replaced = self.replaced, []
-        return replaced
+        replaced_images, self.replaced = self.replaced, []
+        return replaced_images
 
-    def weigh(self, uid: int) -> Weight | None:
+    def window_weight(self, uid: int) -> Weight | None:
         """Returns the weight of a packed space's undo window."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
@@ -159,46 +164,56 @@ class Spaces:
         packed = self.packed(uid)
         return None if packed is None else packed.entry(lvc)
 
-    def restore(self, images: dict[int, AnyImage], found: Summary, filed: set[int]) -> None:
-        """Loads the spaces of a whole state. The caller files those that are not packed, and each of `filed`."""
+    def restore(self, images: dict[int, AnyImage], summary: Summary, ever_deleted_uids: set[int]) -> None:
+        """Loads the images of a whole state, and binds the names of its packed spaces.
+
+        The caller must index the spaces that are not packed, and those in `ever_deleted_uids`.
+        """
         self.images = images
         self.order = array("Q", sorted(images))
-        named = zip(found.names, found.uids, strict=True)
+        names_and_uids = zip(summary.names, summary.uids, strict=True)
         # The name of a deleted space may belong to another space by now.
-        self.uids.update(((name, uid) for name, uid in named if uid not in filed) if filed else named)
-        self.packed_snapshots = found.snapshots
-        self.names = Names(self.uids)
+        self.uids.update(
+            ((name, uid) for name, uid in names_and_uids if uid not in ever_deleted_uids)
+            if ever_deleted_uids
+            else names_and_uids
+        )
+        self.packed_snapshots = summary.snapshots
+        self.names = SortedNames(self.uids)
 
     def uid_of(self, name: str) -> int | None:
         """Returns the uid of the space that `ByName` finds by that name."""
         return name.uid if type(name) is Deleted else self.uids.get(name)
 
     def packed(self, uid: int | None) -> Packed | None:
-        """Returns the present state of a space that has no whole object."""
+        """Returns the current state of a space in packed form, or None if it is fully unpacked or does not exist."""
         if (space := self.objects.get(uid or 0)) is not None:
             return None if space.left is None else repack(space, space.left)
         image = self.images.get(uid or 0)
         return image if isinstance(image, Packed) else None
 
     def last_packed(self, uid: int) -> Packed | None:
-        """Like `packed`, but small writes may have followed. A new row would make the next write copy its page."""
+        """Returns the most recent packed form of a space, which may lack later small writes.
+
+        Unlike `packed`, it does not build a new row, which would force the next write to copy its page.
+        """
         space = self.objects.get(uid)
         return self.packed(uid) if space is None else space.left and space.left[0]
 
     def brief(self, uid: int) -> Brief | None:
-        """Returns the facts of a space that has no whole object."""
+        """Returns the metadata of a space, or None if it is fully unpacked or does not exist."""
         packed = self.last_packed(uid)
         return None if packed is None else packed.brief(self.objects.get(uid))
 
-    # ------------------------------------------------------------ questions that unpack nothing
+    # ------------------------------------------------------------ queries that do not unpack a space
 
     def page_size(self, uid: int) -> int:
-        """Returns the page size of a space, which stays packed; 0 if there is no such space."""
+        """Returns the page size of a space, or 0 if it does not exist."""
         space = self.objects.get(uid) or self.packed(uid)
         return 0 if space is None else space.heap.page_size
 
     def size_max(self, uid: int) -> int:
-        """Returns the size limit of a space, which stays packed; 0 if there is no such space."""
+        """Returns the size limit of a space, or 0 if it does not exist."""
         if (space := self.objects.get(uid)) is not None:
             return space.max_pages * space.page_size
         packed = self.packed(uid)
@@ -207,9 +222,10 @@ class Spaces:
     def policy(self, uid: int) -> PolicyRecord:
         """Returns the policy of an existing space, which stays packed."""
         packed = None if uid in self.objects else self.packed(uid)
-        return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_at(packed.row))
+        return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_offset(packed.row))
 
     def numbers(self, uid: int) -> Numbers | None:
+        """Returns the size and counters of a space, or None if it does not exist."""
         if (space := self.objects.get(uid)) is not None:
             return space
         packed = self.packed(uid)
@@ -227,31 +243,38 @@ class Spaces:
         return (self.last_packed(uid) or self.objects[uid]).name
 
     def is_deleted(self, uid: int) -> bool:
-        """Tells whether an existing space is deleted, and can be restored."""
+        """Returns whether a space, which must be stored here, is deleted but restorable."""
         if (packed := self.last_packed(uid)) is None:
             return self.objects[uid].gone is not None
         return packed.is_special and packed.brief().gone is not None
 
     def is_plainly_at(self, uid: int, lvc: int, seen: int) -> bool:
-        """True if a space is certainly living, at that LVC, and has followed bulk operation `seen`."""
+        """Checks cheaply that a space is not deleted, is at `lvc`, and has caught up to bulk operation `seen`.
+
+        False is inconclusive.
+        """
         packed = self.packed(uid)
         return packed is not None and packed.is_plainly_at(lvc, seen)
 
     def newest_key(self, uid: int) -> int:
-        """Returns the place of the last change in the log, 0 if the undo window does not have it."""
+        """Returns the `Entry.key` of the last change, or 0 if the undo window is empty."""
         if (space := self.objects.get(uid)) is not None:
             return space.window.newest_key
         packed = self.packed(uid)
         return 0 if packed is None else packed.newest_key
 
     def resting(self, uid: int) -> tuple[SpaceMeta, int] | None:
-        """Returns a space's settings and counters, and the first LVC of its undo window. None: it is in use, and
-        looking it up costs no more."""
+        """Returns the metadata of a packed space, and the first LVC of its undo window.
+
+        Returns None for a fully unpacked space, for which an ordinary lookup is just as cheap.
+        """
         packed = self.packed(uid)
-        return None if packed is None else packed.look()
+        return None if packed is None else packed.read_meta()
 
     def first_page(self, uid: int) -> tuple[Numbers, Heap, int] | None:
-        """Returns a space with the slot of its page 0, which is valid within this tick."""
+        """Returns the counters and heap of a space, and the slot of its page 0, which is valid only within
+        this tick.
+        """
         if (space := self.objects.get(uid)) is not None:
             return space, space.heap, slot_of(space.table.leaves, 0)
         if (packed := self.packed(uid)) is None:
@@ -260,32 +283,39 @@ class Spaces:
         return row, packed.heap, packed.first_slot(row)
 
     def first_page_at(self, uid: int, ref: str) -> FirstPage | None:
-        """Does the same for the snapshot with that id or `@label`."""
+        """Locates page 0 of the snapshot with this ID or `@label`. The slot is valid only within this tick."""
         space = self.objects.get(uid)
         if space is not None and space.left is None:
-            found = space.find(ref)
-            return None if found is None else FirstPage(space.heap, found.facts, slot_of(found.leaves, 0), found.root)
+            snapshot = space.find(ref)
+            return (
+                None
+                if snapshot is None
+                else FirstPage(space.heap, snapshot.facts, slot_of(snapshot.leaves, 0), snapshot.root)
+            )
         packed = self.last_packed(uid)
         if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
             return None
         return FirstPage(packed.heap, *facts_and_slot, None)
 
     def frozen(self, uid: int) -> tuple[Heap, Leaves]:
-        """Returns the present page table of an existing space, which later writes leave unchanged."""
+        """Returns the heap and an immutable copy of the current page table of an existing space."""
         if (packed := self.packed(uid)) is not None:
             return packed.heap, packed.leaves()
         table = self.objects[uid].table
         return table.heap, table.freeze()
 
     def present(self, uid: int) -> tuple[Numbers, Heap, Leaves] | None:
-        """Returns a space with its page table, which is valid within this tick."""
+        """Returns the counters, heap and current page table of a space. The table is valid only within this tick."""
         if (space := self.objects.get(uid)) is not None and space.left is None:
             return space, space.heap, space.table.leaves
         packed = self.packed(uid)
         return None if packed is None else (packed.row, packed.heap, packed.leaves())
 
     def finish_some(self, uid: int) -> bool:
-        """Does some of the work that a rollback has left for `frozen`. Returns whether there was any."""
+        """Completes some of a rollback's deferred page table work. Returns whether there was any.
+
+        Otherwise, freezing the table would have to do all of that work in one step.
+        """
         space = self.objects.get(uid)
         return space is not None and space.table.finish_some()
 
@@ -295,122 +325,132 @@ class Spaces:
             if packed.heap is not heap or not np.isin(np.frombuffer(packed.slots, np.uint32), slots).any():
                 return []
             image = unpack(packed)
-            live, kept = image.leaves, image.window.retained
-            taken = [(snapshot.meta.facts.id, snapshot.leaves) for snapshot in image.snapshots]
+            live_leaves, retained_tables = image.leaves, image.window.retained
+            snapshot_tables = [(snapshot.meta.facts.id, snapshot.leaves) for snapshot in image.snapshots]
         elif (space := self.objects.get(uid)) is not None and space.heap is heap:
-            live, kept = space.table.leaves, space.window.retained
-            taken = [(identity, snapshot.leaves) for identity, snapshot in space.snapshots.items()]
+            live_leaves, retained_tables = space.table.leaves, space.window.retained
+            snapshot_tables = [(snapshot_id, snapshot.leaves) for snapshot_id, snapshot in space.snapshots.items()]
         else:
             return []
-        return [(None, live), *taken, *((0, leaves) for leaves in kept.values())]
+        return [(None, live_leaves), *snapshot_tables, *((0, leaves) for leaves in retained_tables.values())]
 
     @property
     def snapshots(self) -> int:
-        """Snapshots of all living spaces."""
-        living = (space for uid in self.whole if (space := self.objects[uid]).gone is None)
-        return sum(len(space.snapshots) for space in living) + self.packed_snapshots
+        """The number of snapshots in all spaces that are not deleted."""
+        unpacked_spaces = (space for uid in self.whole if (space := self.objects[uid]).gone is None)
+        return sum(len(space.snapshots) for space in unpacked_spaces) + self.packed_snapshots
 
     # ------------------------------------------------------------ unpacking and packing
 
     def use(self, uid: int) -> SpaceState | None:
-        """Makes the object of a packed space and returns it; None if there is no such space. The object may lack parts
-        that small writes don't need."""
+        """Unpacks a packed space at least far enough for small writes. Returns None if there is no such space."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
         space = self.objects[uid] = self.unpack_partly(image)
-        self._partly[uid] = None
+        self._partly_unpacked[uid] = None
         if space.left is not None and space.left[1].retains:  # to evict such a record needs the pages
-            self.opened(space)
+            self.unpack_fully(space)
         self._pack_some()
         return space
 
-    def _collect(self) -> None:
-        """Runs the garbage collector on young objects. By itself it only runs when the number of objects grows. Here as
-        many are freed as made, and it would find a hundred thousand young ones at once."""
-        self._unpacked += 1
-        if self._unpacked == UNPACKED_MAX:
-            self._unpacked = 0
+    def _collect_garbage_if_due(self) -> None:
+        """Collects the young generations after every UNPACKED_MAX calls.
+
+        Python collects automatically only when the number of objects grows. The cache frees as many objects as it
+        creates, so a hundred thousand young objects would accumulate for a single long pause.
+        """
+        self._unpacks_since_gc += 1
+        if self._unpacks_since_gc == UNPACKED_MAX:
+            self._unpacks_since_gc = 0
             if gc.isenabled():
                 gc.collect(1)
 
-    def opened(self, space: SpaceState | None) -> SpaceState | None:
-        """Adds the missing parts to a space's object."""
+    def unpack_fully(self, space: SpaceState | None) -> SpaceState | None:
+        """Completes a partly unpacked space in place, and returns it."""
         if space is not None and space.left is not None:
-            self.open(space)
-            self.whole[space.uid] = self._partly.pop(space.uid)
+            self.unpack_rest(space)
+            self.whole[space.uid] = self._partly_unpacked.pop(space.uid)
             if space.gone is None:
                 self.packed_snapshots -= len(space.snapshots)
-            self._collect()
+            self._collect_garbage_if_due()
         return space
 
     def find(self, name: str) -> SpaceState | None:
-        """Returns the space of that name for a small write. The object may lack other parts."""
+        """Returns the space with this name for a small write. It may be only partly unpacked."""
         uid = self.uids.get(name)
         return None if uid is None else self.objects.get(uid) or self.use(uid)
 
     def make_writable(self, space: SpaceState, writes: list[tuple[int, memoryview]]) -> None:
-        """Unpacks more of a space from `find`, if it lacks the entries of a small transaction's pages."""
+        """Fully unpacks a partly unpacked space if its leaves have no entry for a page that `writes` modifies."""
         leaves, page_size = space.table.leaves, space.page_size
         for offset, _ in writes if space.left is not None else ():
             page = offset // page_size
             leaf = leaves.get(page >> 8)
             if leaf is None or page & 255 >= len(leaf.slot_of):
-                self.whole_one(space.uid)
+                self.get_unpacked(space.uid)
                 return
 
     def change_snapshots(self, space: SpaceState, taken_max: int, change: Callable[[SpaceState], object]) -> bool:
-        """Takes and drops snapshots of a living space from `find` without unpacking more of it, if that is possible:
-        see node/state/partly_unpacked.py."""
+        """Lets `change` take up to `taken_max` snapshots and remove others, while the space stays partly unpacked.
+
+        The space must not be deleted. Returns False without calling `change` if the space is fully unpacked or too
+        large.
+        """
         if (left := space.left) is None or not change_snapshots(space, left, taken_max, change):
             return False
         self.packed_snapshots += (space.left or left)[1].snapshots - left[1].snapshots
         return True
 
     @property
-    def has_many_whole(self) -> bool:
+    def has_many_unpacked(self) -> bool:
         return len(self.whole) > self.objects_max // 8
 
-    def whole_one(self, uid: int) -> SpaceState | None:
-        """Returns the whole object of a space."""
+    def get_unpacked(self, uid: int) -> SpaceState | None:
+        """Returns a space, fully unpacking it if necessary."""
         space = self.objects.get(uid) or self.use(uid)
         if space is not None and space.left is not None:
-            self.opened(space)
+            self.unpack_fully(space)
             self._pack_some()
         return space
 
     def _pack_some(self) -> None:
-        """Packs the oldest objects, so that there are not too many. Spaces in use stay objects."""
-        for uids, most in ((self.whole, self.objects_max), (self._partly, PARTLY_FACTOR * self.objects_max)):
-            for _ in range(min(TRIED_AT_ONCE, len(uids) - most)):
-                self.put_away(next(iter(uids)))
+        """Tries to evict the oldest objects from each cache that exceeds its capacity."""
+        for uids, capacity in (
+            (self.whole, self.objects_max),
+            (self._partly_unpacked, PARTLY_UNPACKED_FACTOR * self.objects_max),
+        ):
+            for _ in range(min(EVICTIONS_PER_ACCESS, len(uids) - capacity)):
+                self.try_evict(next(iter(uids)))
 
     def pack_oldest(self) -> bool:
-        """Tries to pack the oldest object, a whole one first. Returns whether there was one."""
+        """Tries to evict the oldest object, preferring fully unpacked ones. Returns whether there was any object."""
         if not self.objects:
             return False
-        self.put_away(next(iter(self.whole or self._partly)))
+        self.try_evict(next(iter(self.whole or self._partly_unpacked)))
         return True
 
-    def put_away(self, uid: int, image: Packed | None = None) -> None:
-        """Replaces an object by its packed image, which the caller may have made. One that is too large, or to which
-        anybody still refers, stays and counts as the newest."""
+    def try_evict(self, uid: int, image: Packed | None = None) -> None:
+        """Replaces an object with its packed image, which the caller may supply.
+
+        An object that cannot be packed, or that is still referenced, stays and moves to the end of the eviction order.
+        """
         space = self.objects[uid]
         image = image or self.pack(space)
-        uids = self.whole if space.left is None else self._partly
+        uids = self.whole if space.left is None else self._partly_unpacked
         uids.move_to_end(uid)
         if image is None:
             return
         self.replace(uid, image)
-        counted = len(space.snapshots) if space.left is None and space.gone is None else 0
-        there = weakref.ref(space)
+        snapshot_count = len(space.snapshots) if space.left is None and space.gone is None else 0
+        weak_space = weakref.ref(space)
         del space, self.objects[uid]
-        if (still := there()) is not None:  # its user would continue with a stale object
-            self.objects[uid] = still
+        if (referenced_space := weak_space()) is not None:  # Evicting it would leave its user with a stale object.
+            self.objects[uid] = referenced_space
             return
         del uids[uid]
-        self.packed_snapshots += counted
-        self.let_go(uid)
+        self.packed_snapshots += snapshot_count
+        self.on_evicted(uid)
 
 
 def _nothing_is_packed(packed: Packed) -> SpaceState:
@@ -419,13 +459,13 @@ def _nothing_is_packed(packed: Packed) -> SpaceState:
 
 
 class ByUid(Mapping[int, SpaceState]):
-    """Spaces by uid."""
+    """Maps uids to spaces, including restorable deleted ones. Accessing a space unpacks it fully."""
 
     def __init__(self, spaces: Spaces) -> None:
         self._spaces = spaces
 
     def get(self, uid: int, default: None = None) -> SpaceState | None:  # type: ignore[override]
-        return self._spaces.whole_one(uid)
+        return self._spaces.get_unpacked(uid)
 
     def __getitem__(self, uid: int) -> SpaceState:
         space = self.get(uid)
@@ -447,15 +487,17 @@ class ByUid(Mapping[int, SpaceState]):
 
 
 class Deleted(str):
-    """Name by which this node's own readers find a deleted space that can be restored. Requests can't contain one,
-    because their names are plain text, and its text is no valid name."""
+    """An internal name by which readers on this node look up a deleted but restorable space.
+
+    A request cannot contain one, because its names are plain strings, and this text is not a valid name.
+    """
 
     __slots__ = ("uid",)
 
     def __new__(cls, name: str, uid: int) -> Deleted:
-        made = super().__new__(cls, f"{name} (deleted)")
-        made.uid = uid
-        return made
+        instance = super().__new__(cls, f"{name} (deleted)")
+        instance.uid = uid
+        return instance
 
     # Several deleted spaces may have had the same name, and must not share an entry of a dict.
     def __eq__(self, other: object) -> bool:
@@ -470,19 +512,19 @@ class Deleted(str):
 
 
 class ByName(Mapping[str, SpaceState]):
-    """Spaces by name."""
+    """Maps names to spaces. Accessing a space unpacks it fully."""
 
     def __init__(self, spaces: Spaces) -> None:
         self._spaces = spaces
-        self._uid = spaces.uids.get
+        self._uid_of = spaces.uids.get
 
     def get(self, name: str, default: None = None) -> SpaceState | None:  # type: ignore[override]
-        uid = self._uid(name)
+        uid = self._uid_of(name)
         if uid is None:
             if type(name) is not Deleted:
                 return None
             uid = name.uid
-        return self._spaces.whole_one(uid)
+        return self._spaces.get_unpacked(uid)
 
     def __getitem__(self, name: str) -> SpaceState:
         space = self.get(name)
@@ -500,44 +542,50 @@ class ByName(Mapping[str, SpaceState]):
         return len(self._spaces.uids)
 
 
-class Names:
-    """Sorted names, in pieces, so that adding or removing one moves some hundreds of others and not a million."""
+class SortedNames:
+    """A sorted list of names. It is stored in chunks, so that an insertion or removal shifts only one chunk."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
-        ordered = sorted(names)
-        self._pieces = [ordered[at : at + PIECE_NAMES] for at in range(0, len(ordered), PIECE_NAMES)]
-        self._firsts = [piece[0] for piece in self._pieces]
+        sorted_names = sorted(names)
+        self._chunks = [
+            sorted_names[offset : offset + NAMES_PER_CHUNK] for offset in range(0, len(sorted_names), NAMES_PER_CHUNK)
+        ]
+        self._first_names = [chunk[0] for chunk in self._chunks]
 
     def add(self, name: str) -> None:
-        if not self._pieces:
-            self._pieces, self._firsts = [[name]], [name]
+        if not self._chunks:
+            self._chunks, self._first_names = [[name]], [name]
             return
-        at = max(0, bisect_right(self._firsts, name) - 1)
-        piece = self._pieces[at]
-        insort(piece, name)
-        self._firsts[at] = piece[0]
-        if len(piece) > 2 * PIECE_NAMES:
-            self._pieces[at : at + 1] = [piece[:PIECE_NAMES], piece[PIECE_NAMES:]]
-            self._firsts.insert(at + 1, piece[PIECE_NAMES])
+        chunk_index = max(0, bisect_right(self._first_names, name) - 1)
+        chunk = self._chunks[chunk_index]
+        insort(chunk, name)
+        self._first_names[chunk_index] = chunk[0]
+        if len(chunk) > 2 * NAMES_PER_CHUNK:
+            self._chunks[chunk_index : chunk_index + 1] = [chunk[:NAMES_PER_CHUNK], chunk[NAMES_PER_CHUNK:]]
+            self._first_names.insert(chunk_index + 1, chunk[NAMES_PER_CHUNK])
 
     def remove(self, name: str) -> None:
-        at = bisect_right(self._firsts, name) - 1
-        piece = self._pieces[at]
-        del piece[bisect_left(piece, name)]
-        if piece:
-            self._firsts[at] = piece[0]
+        chunk_index = bisect_right(self._first_names, name) - 1
+        chunk = self._chunks[chunk_index]
+        del chunk[bisect_left(chunk, name)]
+        if chunk:
+            self._first_names[chunk_index] = chunk[0]
         else:
-            del self._pieces[at], self._firsts[at]
+            del self._chunks[chunk_index], self._first_names[chunk_index]
 
     def below(self, name: str) -> int:
         """Returns how many names sort before that one, whether it exists or not."""
-        at = bisect_right(self._firsts, name) - 1
-        return 0 if at < 0 else sum(map(len, self._pieces[:at])) + bisect_left(self._pieces[at], name)
+        chunk_index = bisect_right(self._first_names, name) - 1
+        return (
+            0
+            if chunk_index < 0
+            else sum(map(len, self._chunks[:chunk_index])) + bisect_left(self._chunks[chunk_index], name)
+        )
 
     def since(self, start: str) -> Iterator[str]:
-        """Yields names from `start` on. Must not be continued after a name was added or removed."""
-        if not self._pieces:
+        """Yields the names from `start` on. Adding or removing a name invalidates the iterator."""
+        if not self._chunks:
             return iter(())
-        at = max(0, bisect_right(self._firsts, start) - 1)
-        piece = self._pieces[at]
-        return chain(piece[bisect_left(piece, start) :], chain.from_iterable(self._pieces[at + 1 :]))
+        chunk_index = max(0, bisect_right(self._first_names, start) - 1)
+        chunk = self._chunks[chunk_index]
+        return chain(chunk[bisect_left(chunk, start) :], chain.from_iterable(self._chunks[chunk_index + 1 :]))

@@ -76,7 +76,9 @@ def test_no_handler_gets_all_parts():
 def test_readers_and_writers_do_not_know_which_spaces_are_packed():
     readers = inside("node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime")
     assert (
-        using({"Packed", "Brief", "last_packed", "whole_one", "objects"}, readers | inside("node.apply", "node.writes"))
+        using(
+            {"Packed", "Brief", "last_packed", "get_unpacked", "objects"}, readers | inside("node.apply", "node.writes")
+        )
         == set()
     )
 

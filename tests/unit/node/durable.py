@@ -160,7 +160,7 @@ def everything(node: DurableNode) -> dict[str, object]:
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
         "undo": (registry.book.bytes, registry.book.retained_bytes, registry.book.meta),
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
-        "deleted": (registry.gone[:], registry.gone_bytes, dict(registry.covered), registry.covered_bytes),
+        "deleted": (registry.gone[:], registry.deleted_bytes, dict(registry.covered), registry.covered_bytes),
         **{
             f"table {name}": {
                 key: msgspec.msgpack.decode(msgspec.msgpack.encode(table.find(key))) for key in table.names()

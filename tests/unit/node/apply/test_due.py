@@ -62,7 +62,7 @@ def test_intervals_that_end_together() -> None:
 
 def test_timers_of_what_has_gone_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each snapshot that a ring dropped was remembered until its time to live would have been over, some for years."""
-    monkeypatch.setattr(registry, "TIMERS_FEW", 10)
+    monkeypatch.setattr(registry, "STALE_TIMERS_SLACK", 10)
     rig = Rig()
     spaces = names(rig, 8, ring=2, ttl_s=1_000, interval_s=900)
     rig.apply(CreateSpaceOp("kept"), TakeSnapshotsOp(["kept"], ttl_ms=2_000), StagePart("s", 0, []))

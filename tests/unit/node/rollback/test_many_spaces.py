@@ -431,7 +431,7 @@ def test_restore_is_refused_if_an_open_update_needs_the_name(rig: Rig) -> None:
 
 
 def test_delete_is_refused_if_the_update_could_not_restore_the_space(rig: Rig) -> None:
-    rig.machine.registry.gone_max = 1
+    rig.machine.registry.deleted_spaces_max = 1
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     rig.one(DeleteSpaceOp("a1"))
     refused = rig.one(DeleteSpaceOp("a2"))
@@ -613,7 +613,7 @@ def test_undo_includes_spaces_whose_rollback_is_pending(tmp_path):
 
 def test_rollback_restores_spaces_before_purging_the_oldest_deleted_ones(tmp_path):
     life = Life(0, 0, tmp_path)
-    life.node.machine.registry.gone_max = 2
+    life.node.machine.registry.deleted_spaces_max = 2
     for name in ("a1", "a2"):
         life.do(CreateSpaceOp(name))
     life.do(TakeSnapshotsOp(prefix="a", label="good"))

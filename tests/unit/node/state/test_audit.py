@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import (
     encode_command,
 )
 from lastgood_server.node.machine import SlicedEntry
-from lastgood_server.node.state.audit import SPACES_A_SLICE, Auditor
+from lastgood_server.node.state.audit import SPACES_PER_SLICE, Auditor
 from tests.unit.node.rig import Rig
 
 
@@ -143,12 +143,12 @@ def test_only_what_changed_is_looked_at_again():
     rig.auditor.take = lambda view: (seen.append(view), take(view))
     rig.apply(Tx("s-7", [(0, b"x")]), DeleteSpaceOp("s-8"), DeleteCopyOp("s-9"))
     rig.audit()
-    assert (len(seen[0].spaces), len(seen[0].gone), seen[0].known) == (2, 1, None)
+    assert (len(seen[0].spaces), len(seen[0].removed_uids), seen[0].initial_digests) == (2, 1, None)
 
 
 def test_many_spaces_are_fixed_in_slices():
     rig = Audited()
-    rig.apply(*(CreateSpaceOp(f"s-{number}") for number in range(5 * SPACES_A_SLICE)))
+    rig.apply(*(CreateSpaceOp(f"s-{number}") for number in range(5 * SPACES_PER_SLICE)))
     steps: list[int] = []
     raw = encode_command([Audit()], stamp_ms=rig.now_ms, wall_ms=0)
     rig.index += 1
@@ -164,8 +164,8 @@ def test_many_spaces_are_fixed_in_slices():
 def test_unreadable_bytes_leave_an_audit_out_and_the_next_begins_anew():
     rig = small()
     rig.audit()
-    assert rig.auditor._whole
-    rig.auditor._whole = False  # as after an error
+    assert rig.auditor._has_all_digests
+    rig.auditor._has_all_digests = False  # as after an error
     rig.apply(Tx("a", [(0, b"x")]))
     assert rig.audit() is None
     rig.machine.forget_audits()

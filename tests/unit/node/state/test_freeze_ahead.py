@@ -23,7 +23,7 @@ from tests.unit.node.durable import DurableNode, Looks, everything, same
 def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for part in ("SPACES_AHEAD", "ROWS_AHEAD"):
         monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, part, 1)
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "AHEAD", {})
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD_BY_TABLE", {})
     yield
 
 
@@ -159,7 +159,7 @@ def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
 
 def test_a_whole_state_tells_in_parts_where_undo_records_lie(tmp_path, monkeypatch):
     """After weeks of one small write an entry there are a million, and the leader may be who is asked for the state."""
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "AHEAD", {"blob": 7})
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD_BY_TABLE", {"blob": 7})
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*map(CreateSpaceOp, "abcd"), now_ms=1)
     for number in range(60):

@@ -20,7 +20,7 @@ from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.long_reads import run_to_completion
-from lastgood_server.node.state.registry import FRESH_MS
+from lastgood_server.node.state.registry import RECENT_DELETION_MS
 from lastgood_server.node.undo import window
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, same
@@ -59,10 +59,10 @@ def with_deleted_rooms(build: Build, ago_ms: int) -> list[int]:
 
 
 def test_long_deleted_spaces_lose_their_records_first_in_the_order_of_deletion():
-    assert with_deleted_rooms(THIS, FRESH_MS + 1) == [4] * 17 + [0] * 3 + [30]
+    assert with_deleted_rooms(THIS, RECENT_DELETION_MS + 1) == [4] * 17 + [0] * 3 + [30]
 
 
-@pytest.mark.parametrize(("build", "ago_ms"), [(THIS, FRESH_MS - 1_000), (FIFTH, 10 * FRESH_MS)])
+@pytest.mark.parametrize(("build", "ago_ms"), [(THIS, RECENT_DELETION_MS - 1_000), (FIFTH, 10 * RECENT_DELETION_MS)])
 def test_just_deleted_spaces_keep_their_share_and_so_do_all_below_the_level(build, ago_ms):
     *rooms, living = with_deleted_rooms(build, ago_ms)
     assert rooms == [4] * 20 and living < 30
@@ -77,7 +77,7 @@ def test_pages_that_deleted_spaces_retain_go_first_too():
         save(rig, name, nbytes=nbytes)
         rig.one(RollbackOp(name, snapshot="1"))
     rig.apply(DeleteSpaceOp("plain"), DeleteSpaceOp("dead"))
-    rig.now_ms += FRESH_MS + 1
+    rig.now_ms += RECENT_DELETION_MS + 1
     save(rig, "living", nbytes=40_000)
     rig.one(RollbackOp("living", snapshot="1"))
     assert records(rig) == {"plain": 1, "dead": 0, "living": 4}
@@ -109,7 +109,7 @@ def test_a_node_that_restarts_and_packs_evicts_the_same(tmp_path, monkeypatch, s
     other = DurableNode(str(tmp_path / "other"), [], level=1)
     for turn in range(400):
         name, kind = f"room-{rng.randrange(turn // 8, turn // 8 + 6)}", rng.random()
-        now_ms += rng.choice([0, 0, 1, FRESH_MS // 8])
+        now_ms += rng.choice([0, 0, 1, RECENT_DELETION_MS // 8])
         if turn in (0, 60):
             operations = [RaiseLevel(THIS if turn else FIFTH)]
         elif kind < 0.15:

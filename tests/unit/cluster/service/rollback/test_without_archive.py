@@ -7,7 +7,7 @@ import pytest
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.state.registry import FRESH_MS
+from lastgood_server.node.state.registry import RECENT_DELETION_MS
 from tests.unit.cluster.service.rollback.leader import Leader, shown
 
 TOTAL = 100_000
@@ -91,7 +91,7 @@ async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(
         for _ in range(2):
             write(leader, f"old{number}", bytes(2_000))
         leader.one(ops.DeleteSpaceOp(f"old{number}"))
-    leader.now_ms += FRESH_MS
+    leader.now_ms += RECENT_DELETION_MS
     at = shown(leader.wall_ms)
     for name in ROOMS[:4]:
         write(leader, name, b"bad!")
