@@ -70,7 +70,9 @@ class Auditor:
         post: Callable[[Task], object],
         on_digest: Callable[[int, bytes | None], object],
     ) -> None:
-        self._submit, self._post, self._on_digest = submit, post, on_digest
+        self._submit = submit
+        self._post = post
+        self._on_digest = on_digest
         self._queued_views: deque[AuditView] = deque()
         self._is_working = False
         self._space_digests = DigestTable()
@@ -99,7 +101,8 @@ class Auditor:
             digest = self._hash_state(view)
         except (RottenSlot, LocalCorruption, Corrupt, OSError):
             # The scrub and the repair report the corruption.
-            digest, self._has_all_digests = None, False
+            digest = None
+            self._has_all_digests = False
         index = view.index
         del view
         self._post(lambda: self._deliver_digest(index, digest))
@@ -112,7 +115,9 @@ class Auditor:
 
     def _hash_state(self, view: AuditView) -> bytes | None:
         if view.initial_digests is not None:
-            self._space_digests, self._snapshot_digests, self._has_all_digests = view.initial_digests, {}, True
+            self._space_digests = view.initial_digests
+            self._snapshot_digests = {}
+            self._has_all_digests = True
         if not self._has_all_digests:
             return None
         for uid in view.removed_uids:

@@ -45,7 +45,8 @@ class Images(Generic[Name, Image]):
 
     def capture_some(self, count_max: int) -> bool:
         """Captures up to `count_max` images. Returns whether more than `count_max` still remain."""
-        stale, batch_start = self.stale, max(len(self._initial_names) - count_max, 0)
+        stale = self.stale
+        batch_start = max(len(self._initial_names) - count_max, 0)
         names = self._initial_names[batch_start:]
         del self._initial_names[batch_start:]
         names += [stale.pop() for _ in range(min(count_max - len(names), len(stale)))]

@@ -34,7 +34,8 @@ from lastgood_server.node.undo.window import ENTRY, UndoWindow
 
 _LEAF_LAYOUTS: Final = {entry_count: Layout(f"{LEAF.format}{entry_count}Q{entry_count}I") for entry_count in FEW}
 _new_uninitialized = object.__new__
-_unpack_row, _pack_row = ROW.unpack_from, ROW.pack
+_unpack_row = ROW.unpack_from
+_pack_row = ROW.pack
 _ENTRY_COUNT_OFFSET: Final = LEAF.size - 1  # within the header of a leaf
 _ENTRY_BYTES: Final = ENTRY.size
 # Hides an object from the garbage collector. It is still freed with its last reference. The parts of a space form no
@@ -44,16 +45,28 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrac
 
 def unpack_partly(packed: Packed) -> SpaceState:
     """Creates an object with the attributes that small writes need. `Spaces.unpack_fully` adds the rest."""
-    raw, heap = packed.raw, packed.heap
+    raw = packed.raw
+    heap = packed.heap
     space: SpaceState = _new_uninitialized(SpaceState)
     row = Row(*_unpack_row(raw))
-    space.heap, space.page_size, space.max_pages = heap, heap.page_size, row.max_pages
-    space.uid, space.epoch, space.lvc = row.uid, row.epoch, row.lvc
-    space.size, space.pages = row.size, row.pages
-    space.log_seq, space.seen, space.transactions = row.log_seq, row.seen, row.transactions
-    space.interval, space.baseline_interval, space.chain = row.interval, row.baseline_interval, row.chain
-    space.last_snapshot, space.baseline = row.last_snapshot, row.baseline
-    space.dirty_pages, space.baseline_dirty_pages = row.dirty_pages, row.baseline_dirty_pages
+    space.heap = heap
+    space.page_size = heap.page_size
+    space.max_pages = row.max_pages
+    space.uid = row.uid
+    space.epoch = row.epoch
+    space.lvc = row.lvc
+    space.size = row.size
+    space.pages = row.pages
+    space.log_seq = row.log_seq
+    space.seen = row.seen
+    space.transactions = row.transactions
+    space.interval = row.interval
+    space.baseline_interval = row.baseline_interval
+    space.chain = row.chain
+    space.last_snapshot = row.last_snapshot
+    space.baseline = row.baseline
+    space.dirty_pages = row.dirty_pages
+    space.baseline_dirty_pages = row.baseline_dirty_pages
     table = space.table = Table(heap)
     untracked_parts: list[object] = [space, table, table.leaves]
     leaf_offset = ROW.size
@@ -64,7 +77,8 @@ def unpack_partly(packed: Packed) -> SpaceState:
         entry_count = raw[leaf_offset + _ENTRY_COUNT_OFFSET]
         leaf = Few(heap, table.generation)
         leaf_number, _, *versions_and_marks = _LEAF_LAYOUTS[entry_count].unpack_from(raw, leaf_offset)
-        leaf.version_of, leaf.mark_of = versions_and_marks[:entry_count], versions_and_marks[entry_count:]
+        leaf.version_of = versions_and_marks[:entry_count]
+        leaf.mark_of = versions_and_marks[entry_count:]
         slots = leaf.slot_of = [*SLOTS[entry_count].unpack_from(raw, slot_offset)]
         for slot in slots:
             if slot:
@@ -96,14 +110,16 @@ def change_snapshots(
     `change` must not read the pages of snapshots. Returns False, without changing anything, if the result might be too
     large for a row.
     """
-    snapshots, table = PackedSnapshots(*packed_parts[1:]), space.table
+    snapshots = PackedSnapshots(*packed_parts[1:])  # the fixed fields and the tail
+    table = space.table
     if snapshots.leaves + (1 + taken_max) * max(1, len(table.leaves)) > LEAVES_MAX:
         return False
-    current_packed, generation = repack(space, packed_parts), table.generation
+    current_packed = repack(space, packed_parts)
+    generation = table.generation
     snapshots.fill(space)
     change(space)
     table.generation = generation  # the row gets references of its own to the slots, so the leaves stay writable
-    _build_row(space, *snapshots.packed(space, current_packed))
+    _build_row(space, *snapshots.encode(space, current_packed))
     del space.snapshots, space.labels, space.snapshot_ids_by_ring
     return True
 
@@ -111,16 +127,20 @@ def change_snapshots(
 def repack(space: SpaceState, packed_parts: PackedParts) -> Packed:
     """Returns the current packed form of a partly unpacked space, reusing the previous one if it is up to date."""
     packed, row, tail = packed_parts
-    return packed if row.lvc == space.lvc and row.first_lvc == space.window.first_lvc else _build_row(space, row, tail)
+    is_up_to_date = row.lvc == space.lvc and row.first_lvc == space.window.first_lvc
+    return packed if is_up_to_date else _build_row(space, row, tail)
 
 
 def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
     """Encodes the unpacked attributes in front of `tail`. The new row gets its own references to its slots."""
-    heap, window = space.heap, space.window
-    row.lvc, row.first_lvc = space.lvc, window.first_lvc
+    heap = space.heap
+    window = space.window
+    row.lvc = space.lvc
+    row.first_lvc = window.first_lvc
     ref_of = heap.ref_of
     leaves: dict[int, Few] = space.table.leaves  # type: ignore[assignment]
-    encoded_leaves, encoded_slots = [], []
+    encoded_leaves = []
+    encoded_slots = []
     for leaf_number, leaf in leaves.items():
         slot_of = leaf.slot_of
         entry_count = len(slot_of)
@@ -133,7 +153,8 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
                 ref_of[slot] += 1
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
     version, stamp = (STAMPED, STAMP.pack(*space.changed, window.evicted)) if space.changed else (PLAIN, b"")
-    before_stamp, after_stamp = tail[: stamp_offset(row)], tail[row.lasting_bytes :]
+    before_stamp = tail[: stamp_offset(row)]
+    after_stamp = tail[row.lasting_bytes :]
     fixed_fields = _pack_row(
         version, row.is_special, row.retains, row.snapshots, row.live, row.taken, row.retained,
         len(before_stamp) + len(stamp), window.retained_bytes, window.bytes, row.page_shift, len(encoded_leaves),

@@ -97,7 +97,8 @@ class Spaces:
         """Adds a fully unpacked space. Adding it again is harmless."""
         if not self.order or space.uid > self.order[-1]:
             self.order.append(space.uid)
-        self.objects[space.uid], self.whole[space.uid] = space, None
+        self.objects[space.uid] = space
+        self.whole[space.uid] = None
         self._pack_some()
 
     def remove(self, space: SpaceState) -> None:
@@ -148,7 +149,8 @@ class Spaces:
 
     def take_replaced(self) -> list[AnyImage]:
         """Returns the images that were replaced since the last call."""
-        replaced_images, self.replaced = self.replaced, []
+        replaced_images = self.replaced
+        self.replaced = []
         return replaced_images
 
     def window_weight(self, uid: int) -> Weight | None:
@@ -198,7 +200,12 @@ class Spaces:
         Unlike `packed`, it does not build a new row, which would force the next write to copy its page.
         """
         space = self.objects.get(uid)
-        return self.packed(uid) if space is None else space.left and space.left[0]
+        if space is None:
+            return self.packed(uid)
+        if space.left is None:
+            return None
+        packed, _, _ = space.left
+        return packed
 
     def brief(self, uid: int) -> Brief | None:
         """Returns the metadata of a space, or None if it is fully unpacked or does not exist."""
@@ -234,9 +241,12 @@ class Spaces:
     def changed_ms(self, uid: int) -> int | None:
         """Returns the wall time of the last change, without pending bulk operations. The space stays packed."""
         if (space := self.objects.get(uid)) is not None:
-            return None if space.changed is None else space.changed[1]
-        stamp = None if (packed := self.packed(uid)) is None else stamp_of(packed.raw, packed.row)
-        return None if stamp is None else stamp[1]
+            _, wall_ms = space.changed or (None, None)
+            return wall_ms
+        if (packed := self.packed(uid)) is None:
+            return None
+        _, wall_ms, _ = stamp_of(packed.raw, packed.row) or (None, None, None)
+        return wall_ms
 
     def name_of(self, uid: int) -> str:
         """Returns the name of an existing space."""
@@ -325,10 +335,12 @@ class Spaces:
             if packed.heap is not heap or not np.isin(np.frombuffer(packed.slots, np.uint32), slots).any():
                 return []
             image = unpack(packed)
-            live_leaves, retained_tables = image.leaves, image.window.retained
+            live_leaves = image.leaves
+            retained_tables = image.window.retained
             snapshot_tables = [(snapshot.meta.facts.id, snapshot.leaves) for snapshot in image.snapshots]
         elif (space := self.objects.get(uid)) is not None and space.heap is heap:
-            live_leaves, retained_tables = space.table.leaves, space.window.retained
+            live_leaves = space.table.leaves
+            retained_tables = space.window.retained
             snapshot_tables = [(snapshot_id, snapshot.leaves) for snapshot_id, snapshot in space.snapshots.items()]
         else:
             return []
@@ -349,8 +361,10 @@ class Spaces:
             return None
         space = self.objects[uid] = self.unpack_partly(image)
         self._partly_unpacked[uid] = None
-        if space.left is not None and space.left[1].retains:  # to evict such a record needs the pages
-            self.unpack_fully(space)
+        if space.left is not None:
+            _, row, _ = space.left
+            if row.retains:  # Evicting an undo record that retains pages requires its leaves.
+                self.unpack_fully(space)
         self._pack_some()
         return space
 
@@ -383,8 +397,11 @@ class Spaces:
 
     def make_writable(self, space: SpaceState, writes: list[tuple[int, memoryview]]) -> None:
         """Fully unpacks a partly unpacked space if its leaves have no entry for a page that `writes` modifies."""
-        leaves, page_size = space.table.leaves, space.page_size
-        for offset, _ in writes if space.left is not None else ():
+        if space.left is None:
+            return
+        leaves = space.table.leaves
+        page_size = space.page_size
+        for offset, _ in writes:
             page = offset // page_size
             leaf = leaves.get(page >> 8)
             if leaf is None or page & 255 >= len(leaf.slot_of):
@@ -397,9 +414,12 @@ class Spaces:
         The space must not be deleted. Returns False without calling `change` if the space is fully unpacked or too
         large.
         """
-        if (left := space.left) is None or not change_snapshots(space, left, taken_max, change):
+        old_parts = space.left
+        if old_parts is None or not change_snapshots(space, old_parts, taken_max, change):
             return False
-        self.packed_snapshots += (space.left or left)[1].snapshots - left[1].snapshots
+        _, old_row, _ = old_parts
+        _, new_row, _ = space.left or old_parts
+        self.packed_snapshots += new_row.snapshots - old_row.snapshots
         return True
 
     @property
@@ -554,7 +574,8 @@ class SortedNames:
 
     def add(self, name: str) -> None:
         if not self._chunks:
-            self._chunks, self._first_names = [[name]], [name]
+            self._chunks = [[name]]
+            self._first_names = [name]
             return
         chunk_index = max(0, bisect_right(self._first_names, name) - 1)
         chunk = self._chunks[chunk_index]
