@@ -18,7 +18,7 @@ from lastgood_server.node.checkpoint.rows import (
 from lastgood_server.node.log.results import KvRow, UpdateInfo
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.state.image import KeyImage, SessionImage, StageImage
-from lastgood_server.node.state.packed import check_packed, load
+from lastgood_server.node.state.packed_checkpoint import check_packed, load
 from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.undo.record import Pieces, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant

@@ -22,7 +22,8 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest
 from lastgood_server.node.state.image import (
     FrozenState,
 )
-from lastgood_server.node.state.packed import Packed, stored_images
+from lastgood_server.node.state.packed import Packed
+from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.undo.record import HOLE, Pieces, decode_record, without_holes
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 from lastgood_server.wal.undo_log import UndoLog

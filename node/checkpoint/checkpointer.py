@@ -27,10 +27,11 @@ from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, de
 from lastgood_server.node.checkpoint.store import CheckpointTarget, NoRoom, no_fault
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.image import Base, FrozenState
-from lastgood_server.node.state.packed import AnyImage, Packed, stored_images
+from lastgood_server.node.state.packed import AnyImage, Packed
+from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.undo.compaction import UndoCompactor
 from lastgood_server.node.undo.record import without_holes
-from lastgood_server.node.undo.window import UndoCompactor
 from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoMark
 

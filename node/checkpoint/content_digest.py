@@ -17,7 +17,9 @@ from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.page_table import Leaves
 from lastgood_server.node.state.audit import space_digest
 from lastgood_server.node.state.image import FrozenState, SpaceImage, digested
-from lastgood_server.node.state.packed import Packed, packed_digest, stored_images
+from lastgood_server.node.state.packed import Packed
+from lastgood_server.node.state.packed_batches import stored_images
+from lastgood_server.node.state.packed_digests import packed_digest
 from lastgood_server.node.state.roots import hash_leaf
 
 _STATE_HASHER: Final = blake3(derive_key_context="lastgood v1 checkpoint")

@@ -40,7 +40,9 @@ from lastgood_server.node.checkpoint.rows import (
 from lastgood_server.node.checkpoint.store import Row
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
-from lastgood_server.node.state.packed import Packed, store, stored_images
+from lastgood_server.node.state.packed import Packed
+from lastgood_server.node.state.packed_batches import stored_images
+from lastgood_server.node.state.packed_checkpoint import store
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.wal.checks import invariant
 

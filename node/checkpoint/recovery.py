@@ -63,15 +63,9 @@ from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
-from lastgood_server.node.state.packed import (
-    PACKED_VERSIONS,
-    ROWS_TOGETHER,
-    AnyImage,
-    Packed,
-    SpaceImages,
-    Summary,
-    load_all,
-)
+from lastgood_server.node.state.packed import PACKED_VERSIONS, AnyImage, Packed
+from lastgood_server.node.state.packed_batches import ROWS_TOGETHER, SpaceImages, Summary
+from lastgood_server.node.state.packed_checkpoint import load_all
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import columns_of

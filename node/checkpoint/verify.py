@@ -47,7 +47,7 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_di
 from lastgood_server.node.pages.heap import U8, U32
 from lastgood_server.node.pages.slot_verification import match_digests
 from lastgood_server.node.state.image import BLOB, REPLICATED, SnapshotMeta
-from lastgood_server.node.state.packed import StoredPacked, check_packed, is_packed, load
+from lastgood_server.node.state.packed_checkpoint import StoredPacked, check_packed, is_packed, load
 from lastgood_server.node.undo.record import Pieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt

@@ -29,7 +29,8 @@ from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import RottenSlot
 from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Leaves
 from lastgood_server.node.state.image import SpaceImage, StateMeta, digested
-from lastgood_server.node.state.packed import AnyImage, Packed, packed_digest, small_digest
+from lastgood_server.node.state.packed import AnyImage, Packed
+from lastgood_server.node.state.packed_digests import packed_digest, small_digest
 from lastgood_server.node.state.roots import Task, hash_leaf
 from lastgood_server.wal.checks import Corrupt
 

@@ -23,12 +23,12 @@ from lastgood_server.node.state.packed import (
     STAMPED,
     VERSION_AND_MARK_BYTES,
     Packed,
-    PackedSnapshots,
     Row,
     policy_at,
     retain,
     stamp_offset,
 )
+from lastgood_server.node.state.packed_snapshots import PackedSnapshots
 from lastgood_server.node.state.space import PackedParts, SpaceState
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 

@@ -27,17 +27,8 @@ from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
 from lastgood_server.node.pages.heap import U32, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
-from lastgood_server.node.state.packed import (
-    AnyImage,
-    Brief,
-    Packed,
-    Row,
-    Summary,
-    lasting_offset,
-    policy_at,
-    stamp_of,
-    unpack,
-)
+from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Row, lasting_offset, policy_at, stamp_of, unpack
+from lastgood_server.node.state.packed_batches import Summary
 from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight

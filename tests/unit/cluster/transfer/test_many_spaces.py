@@ -13,7 +13,8 @@ from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx
 from lastgood_server.node.pages.page_table import Small, few_entries
-from lastgood_server.node.state.packed import Rows, retain
+from lastgood_server.node.state.packed import retain
+from lastgood_server.node.state.packed_batches import Rows
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
 from tests.unit.node.durable import DurableNode, same
 

@@ -19,7 +19,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.rollback.catch_up import CatchUp
 from lastgood_server.node.state.audit import space_digest
-from lastgood_server.node.state.packed import stored_images
+from lastgood_server.node.state.packed_batches import stored_images
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 

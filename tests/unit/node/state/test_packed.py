@@ -25,7 +25,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.pinned import pin_live
 from lastgood_server.node.reads.undo_steps import few_back
 from lastgood_server.node.state.audit import Auditor
-from lastgood_server.node.state.packed import small_digest
+from lastgood_server.node.state.packed_digests import small_digest
 from lastgood_server.node.state.space_cache import UNPACKED_MAX
 from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after

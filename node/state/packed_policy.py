@@ -1,0 +1,77 @@
+"""Converts policies to and from their stored forms. The results are cached, because most spaces share a policy."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood_server.node.log.results import BasicPolicy, PolicyRecord
+from lastgood_server.node.state.image import Before, Gone, KeptPolicy, RemovedLabel, extended
+from lastgood_server.node.tables.bulk import Absences
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder().decode
+
+
+@lru_cache(maxsize=1_024)
+def kept_policy(
+    policy: PolicyRecord,
+    removed: tuple[RemovedLabel, ...],
+    seen: int,
+    taken: tuple[tuple[int, int], ...],
+    gone: Gone | None,
+    away: Absences,
+    before: Before | None = None,
+    owner: int = 0,
+) -> KeptPolicy:
+    """Returns the stored form of a policy, which includes the given `SpaceState` fields unless they are empty."""
+    stored_policy = _normalize_numbers(
+        KeptPolicy(
+            **{name: getattr(policy, name) for name in BasicPolicy.__struct_fields__},
+            removed=removed or UNSET,
+            seen=seen or UNSET,
+            taken=taken or UNSET,
+            gone=gone or UNSET,
+            away=away or UNSET,
+            before=before or UNSET,
+            owner=owner or UNSET,
+        )
+    )
+    return extended(stored_policy, conditional=policy.conditional)
+
+
+def _settings_of(stored_policy: KeptPolicy) -> list[Any]:
+    return [getattr(stored_policy, name) for name in PolicyRecord.__struct_fields__]
+
+
+def _normalize_numbers(policy: KeptPolicy) -> KeptPolicy:
+    """Converts integral floats to integers. A restored policy holds floats, and 0.0 is not encoded like 0."""
+    fields = {name: getattr(policy, name) for name in policy.__struct_fields__}
+    return replace(
+        policy,
+        **{name: int(value) for name, value in fields.items() if isinstance(value, float) and value.is_integer()},
+    )
+
+
+@lru_cache(maxsize=1_024)
+def policy_of(stored_policy: KeptPolicy) -> PolicyRecord:
+    """Returns the policy without the other fields stored with it."""
+    return PolicyRecord(*_settings_of(stored_policy))
+
+
+@lru_cache(maxsize=1_024)
+def say_policy(stored_policy: KeptPolicy) -> bytes:
+    """Encodes the settings of a policy as a list in field order, omitting those that are unset."""
+    settings = _settings_of(_normalize_numbers(stored_policy))
+    return _encode([value for value in settings if value is not UNSET])
+
+
+@lru_cache(maxsize=1_024)
+def policy_in(encoded: bytes) -> PolicyRecord:
+    """Inverse of `say_policy`. Raises msgspec.MsgspecError."""
+    settings = msgspec.convert(_decode(encoded), list[float | int | None])
+    return msgspec.convert(dict(zip(PolicyRecord.__struct_fields__, settings, strict=False)), PolicyRecord)
