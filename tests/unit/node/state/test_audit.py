@@ -1,4 +1,4 @@
-"""Audits: equal states have equal digests, however they came about; any difference shows; what is unchanged is kept."""
+"""Equal states have equal audit digests, differences are detected, and unchanged spaces are not hashed again."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def random_operation(rng: Random, name: str):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_nodes_agree_however_they_got_there(seed):
+def test_digest_is_independent_of_earlier_audits_checkpoints_and_restores(seed):
     """One is audited and checkpointed all the time, one only at the end, one was restored in the middle."""
     rng = Random(seed)
     often, rare, restored = Audited(), Audited(), Audited()
@@ -115,7 +115,7 @@ def small():
     ],
     ids=lambda operation: type(operation).__name__,
 )
-def test_any_difference_shows(operation):
+def test_any_state_difference_changes_the_digest(operation):
     one, other = small(), small()
     assert one.audit() == other.audit() != None  # noqa: E711
     one.apply(operation)
@@ -123,7 +123,7 @@ def test_any_difference_shows(operation):
     assert one.audit() != other.audit()
 
 
-def test_a_wrong_byte_in_memory_shows_once_its_page_is_hashed():
+def test_corrupt_byte_changes_the_digest_once_its_page_is_hashed():
     one, other = small(), small()
     for rig in (one, other):
         rig.apply(Tx("a", [(9000, b"fresh")]))
@@ -133,7 +133,7 @@ def test_a_wrong_byte_in_memory_shows_once_its_page_is_hashed():
     assert one.audit() != other.audit()
 
 
-def test_only_what_changed_is_looked_at_again():
+def test_audit_includes_only_changed_spaces():
     rig = Audited()
     rig.apply(*(CreateSpaceOp(f"s-{number}") for number in range(50)))
     rig.audit()
@@ -146,7 +146,7 @@ def test_only_what_changed_is_looked_at_again():
     assert (len(seen[0].spaces), len(seen[0].removed_uids), seen[0].initial_digests) == (2, 1, None)
 
 
-def test_many_spaces_are_fixed_in_slices():
+def test_view_of_many_spaces_is_built_in_slices():
     rig = Audited()
     rig.apply(*(CreateSpaceOp(f"s-{number}") for number in range(5 * SPACES_PER_SLICE)))
     steps: list[int] = []
@@ -161,7 +161,7 @@ def test_many_spaces_are_fixed_in_slices():
     assert rig.digests[rig.index] is not None
 
 
-def test_unreadable_bytes_leave_an_audit_out_and_the_next_begins_anew():
+def test_read_error_skips_one_audit_and_the_next_succeeds():
     rig = small()
     rig.audit()
     assert rig.auditor._has_all_digests
@@ -172,7 +172,7 @@ def test_unreadable_bytes_leave_an_audit_out_and_the_next_begins_anew():
     assert rig.audit() is not None
 
 
-def test_how_much_the_next_one_has_to_look_at():
+def test_unaudited_counts_spaces_changed_since_the_last_audit():
     """The leader waits longer for it when it is much."""
     rig = Audited()
     rig.apply(*(CreateSpaceOp(name) for name in "abcd"))

@@ -1,4 +1,4 @@
-"""What is imaged ahead of a freeze, while entries are applied, makes the checkpoint that one freeze would have made."""
+"""Capturing images in advance, while entries are applied, produces the same checkpoint as a single freeze."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
-def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
+def test_prepared_checkpoint_restores_the_same_state_as_replay(tmp_path, seed):
     """Parts of the freeze at random moments, entries between them, checkpoints, audits and restarts."""
     random_log = RandomLog(seed).start()
     log = []
@@ -53,7 +53,7 @@ def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(4)))
-def test_a_whole_state_that_was_prepared_is_the_present_one(tmp_path, seed):
+def test_prepared_whole_freeze_contains_the_current_state(tmp_path, seed):
     """Whatever was written, made ahead for checkpoints, frozen and audited since its images were made."""
     random_log = RandomLog(seed).start()
     rng = Random(seed)
@@ -71,7 +71,7 @@ def test_a_whole_state_that_was_prepared_is_the_present_one(tmp_path, seed):
     assert everything(here) == expected
 
 
-def test_changed_sessions_and_windows_that_others_cut_are_imaged_ahead(tmp_path, monkeypatch):
+def test_changed_sessions_and_shortened_windows_are_captured_in_advance(tmp_path, monkeypatch):
     here = DurableNode(
         str(tmp_path / "n"), [], level=FAIR_EVICTION - 1
     )  # one space can evict the records of all others
@@ -93,7 +93,7 @@ def test_changed_sessions_and_windows_that_others_cut_are_imaged_ahead(tmp_path,
     assert len(made) <= 2 and len(frozen.spaces) == 21 and len(frozen.tables["session"].rows) == 20
 
 
-def test_a_preparation_ends_though_all_changes_all_the_time(tmp_path, monkeypatch):
+def test_preparation_ends_despite_continuous_changes(tmp_path, monkeypatch):
     """After as many turns as it may need for what there was, and some more."""
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "TICKS_MIN", 3)
     here = DurableNode(str(tmp_path / "n"), [])
@@ -106,7 +106,7 @@ def test_a_preparation_ends_though_all_changes_all_the_time(tmp_path, monkeypatc
     assert len(here.machine.freeze().spaces) == 20
 
 
-def test_what_changes_after_its_image_is_imaged_again(tmp_path):
+def test_object_changed_after_capture_is_captured_again(tmp_path):
     log: list[bytes] = []
     here = DurableNode(str(tmp_path / "n"), log)
     here.apply(*[CreateSpaceOp(name, ident=Key(f"make {name}", b"f")) for name in "abcd"], now_ms=1)
@@ -122,7 +122,7 @@ def test_what_changes_after_its_image_is_imaged_again(tmp_path):
     assert here.replayed == 0 and everything(here) == expected
 
 
-def test_a_key_that_ran_out_after_its_image_is_gone(tmp_path):
+def test_key_that_expires_after_capture_is_recorded_as_deleted(tmp_path):
     log: list[bytes] = []
     here = DurableNode(str(tmp_path / "n"), log)
     here.apply(CreateSpaceOp("a", ident=Key("one", b"f")), now_ms=1_000)
@@ -135,7 +135,7 @@ def test_a_key_that_ran_out_after_its_image_is_gone(tmp_path):
     assert frozen.tables["key"] == ({}, {"one", "two"})
 
 
-def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
+def test_each_tick_captures_a_bounded_number_of_images(tmp_path, monkeypatch):
     """However much has changed; the freeze after it has no more to do than any other turn."""
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*[CreateSpaceOp(f"s{number}", ident=Key(f"k{number}", b"f")) for number in range(40)], now_ms=1)
@@ -157,7 +157,7 @@ def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
     assert len(frozen.spaces) == 40 and len(frozen.tables["key"].rows) == 40
 
 
-def test_a_whole_state_tells_in_parts_where_undo_records_lie(tmp_path, monkeypatch):
+def test_whole_freeze_captures_blob_locations_in_batches(tmp_path, monkeypatch):
     """After weeks of one small write an entry there are a million, and the leader may be who is asked for the state."""
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD_BY_TABLE", {"blob": 7})
     here = DurableNode(str(tmp_path / "n"), [])
@@ -179,7 +179,7 @@ def test_a_whole_state_tells_in_parts_where_undo_records_lie(tmp_path, monkeypat
     assert frozen.blobs == {number: blob.pieces for number, blob in looks.items()}
 
 
-def test_the_collector_does_not_look_at_undo_records(tmp_path):
+def test_garbage_collector_does_not_track_blobs(tmp_path):
     """At a million of them it would take so long that a leader loses its office."""
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(CreateSpaceOp("a"), now_ms=1)
@@ -190,7 +190,7 @@ def test_the_collector_does_not_look_at_undo_records(tmp_path):
     assert not gc.is_tracked(blob) and not gc.is_tracked(blob.others)
 
 
-def test_slots_of_dead_leaves_are_freed_in_parts(tmp_path):
+def test_slots_of_released_leaves_are_freed_in_batches(tmp_path):
     """Of a few thousand that a checkpoint let go no entry takes more than a part, and an entry that needs them all gets
     them."""
     here = DurableNode(str(tmp_path / "n"), [])

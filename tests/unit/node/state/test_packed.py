@@ -1,4 +1,4 @@
-"""Spaces that nobody uses are rows of bytes. Nothing that anybody is told depends on which ones are."""
+"""Idle spaces are packed into rows of bytes, and no result depends on which spaces are packed."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def installs(node: DurableNode) -> None:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(12)))
-def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed):
+def test_packing_does_not_affect_results_state_or_digests(tmp_path, seed):
     """Checkpoints, prepared and whole freezes, audits and restarts come in between on the one that packs."""
     random_log = RandomLog(seed).start()
     rng = Random(seed)
@@ -93,7 +93,7 @@ def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed
 
 @pytest.mark.parametrize("objects_max", range(6))
 @pytest.mark.parametrize("end", ["confirmed", "aborted", "expired"])
-def test_the_end_of_an_update_frees_spaces_that_are_packed_meanwhile(tmp_path, objects_max, end):
+def test_ending_an_update_releases_spaces_packed_during_it(tmp_path, objects_max, end):
     node = DurableNode(str(tmp_path / "n"), [])
     names = [f"s{number}" for number in range(5)]
     node.apply(*map(CreateSpaceOp, names), *[Tx(name, [(0, b"good" * 1_000)]) for name in names], now_ms=1)
@@ -114,7 +114,7 @@ def test_the_end_of_an_update_frees_spaces_that_are_packed_meanwhile(tmp_path, o
             assert (space.update, space.state, covered) == (0, "active", 0)
 
 
-def test_too_many_objects_are_packed_before_a_checkpoint(tmp_path):
+def test_excess_objects_are_packed_before_a_checkpoint(tmp_path):
     """After the level was raised all spaces are objects, and maybe nobody looks another one up."""
     log: list[bytes] = []
     node = DurableNode(str(tmp_path / "n"), log, level=PACKED_SPACES - 1)
@@ -141,7 +141,7 @@ def test_too_many_objects_are_packed_before_a_checkpoint(tmp_path):
     assert node.replayed == 0 and everything(node) == expected
 
 
-def test_a_small_space_with_many_undo_records(tmp_path):
+def test_small_space_with_too_many_undo_records_to_pack_has_a_packed_digest(tmp_path):
     """It is no row, but it has the digest of one."""
     node = DurableNode(str(tmp_path / "n"), [])
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), now_ms=1)
@@ -151,7 +151,7 @@ def test_a_small_space_with_many_undo_records(tmp_path):
     assert len(digests) == 2 and None not in digests
 
 
-def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path, monkeypatch):
+def test_unpacking_triggers_collection_of_young_objects(tmp_path, monkeypatch):
     """As many objects go as come, so by itself it would wait until there is too much for one look."""
     node = packs(DurableNode(str(tmp_path / "n"), []))
     names = [f"s{number:03}" for number in range(UNPACKED_MAX + 1)]
@@ -162,7 +162,7 @@ def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path,
     assert set(looks) == {1}
 
 
-def test_busy_rooms_stay_in_their_rows_and_out_of_the_collector(tmp_path):
+def test_busy_small_spaces_stay_partly_unpacked_and_untracked(tmp_path):
     node, names = DurableNode(str(tmp_path / "n"), [], limits=StateLimits()), [f"s{number}" for number in range(30)]
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
     machine, spaces = node.machine, node.machine.registry.spaces
@@ -178,7 +178,7 @@ def test_busy_rooms_stay_in_their_rows_and_out_of_the_collector(tmp_path):
     assert [len(list(node.storage.store.rows(table))) for table in (SPACE, LEAF, WINDOW)] == [len(names), 0, 0]
 
 
-def test_the_past_of_a_space_is_read_without_unpacking_it_also_after_a_rollback(tmp_path):
+def test_history_is_read_without_unpacking_even_after_a_rollback(tmp_path):
     node = packs(DurableNode(str(tmp_path / "n"), []))
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"1")]), Tx("a", [(0, b"2")]), now_ms=1)
     node.apply(RollbackOp("a", snapshot=None, to_lvc=1), now_ms=1)

@@ -1,4 +1,4 @@
-"""Roots are computed by a thread, and by the one that applies only where that takes next to no time."""
+"""Snapshot roots are computed on a worker thread, unless very little has to be hashed."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def work(rig: Rig, later: list[Task]) -> None:
         rig.machine.poll()
 
 
-def test_a_root_of_few_pages_is_known_at_once(rig: Rig, later: list[Task]) -> None:
+def test_root_of_few_pages_is_computed_immediately(rig: Rig, later: list[Task]) -> None:
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"x"))]))
     (done,) = rig.apply(TakeSnapshotsOp(["a"]))
     assert len(ask(rig, done.snapshots)) == 1
 
 
-def test_a_little_snapshot_right_after_a_large_one_waits_for_the_thread(rig: Rig, later: list[Task]) -> None:
+def test_small_snapshot_after_an_unhashed_large_one_waits_for_the_worker(rig: Rig, later: list[Task]) -> None:
     """All of the large one was hashed in the loop: 0.4 s for 512 MiB."""
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(bytes(4096 * (INLINE_PAGES_MAX + 1))))]))
     rig.apply(TakeSnapshotsOp(["a"]))
@@ -56,7 +56,7 @@ def test_a_little_snapshot_right_after_a_large_one_waits_for_the_thread(rig: Rig
     assert told == [rig.machine.root_of(1, 2)]
 
 
-def test_most_roots_of_a_cut_over_many_spaces_wait_for_the_thread(rig: Rig, later: list[Task]) -> None:
+def test_inline_roots_per_tick_are_limited(rig: Rig, later: list[Task]) -> None:
     """10,000 of them took 0.6 s of one tick of the loop."""
     names = [f"room-{n}" for n in range(3 * INLINE_ROOTS_MAX)]
     rig.apply(*map(CreateSpaceOp, names))
@@ -68,7 +68,7 @@ def test_most_roots_of_a_cut_over_many_spaces_wait_for_the_thread(rig: Rig, late
     assert sorted(told) == sorted(rig.machine.root_of(info.uid, info.id) for info in done.snapshots)
 
 
-def test_little_is_hashed_when_somebody_asks(rig: Rig, later: list[Task]) -> None:
+def test_small_snapshots_are_hashed_only_on_request(rig: Rig, later: list[Task]) -> None:
     """Most of many snapshots have gone by then. What they left to hash adds up, and is left to the thread."""
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(bytes(4096 * 2 * INLINE_PAGES_MAX)))]))
     rig.apply(TakeSnapshotsOp(["a"]))

@@ -1,4 +1,4 @@
-"""A sparse gibibyte, and threads that hash: the same answers and roots whatever happens beside."""
+"""Results and roots are correct for a sparse 1 GiB space, and while threads hash concurrently with writes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE = 4096
 GIB = 1 << 30
 
 
-def test_a_sparse_gibibyte():
+def test_sparse_gibibyte_uses_few_pages_and_rolls_back():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"))
     rng = random.Random(3)
@@ -42,7 +42,7 @@ def test_a_sparse_gibibyte():
     assert rig.machine.space("a").pages == 0
 
 
-def test_threads_hash_while_writes_go_on(tmp_path):
+def test_roots_are_correct_when_hashed_concurrently_with_writes(tmp_path):
     """Real threads and a real mapping: every root is that of the bytes at the snapshot."""
     disk = RealDisk()
     disk.makedirs(str(tmp_path / "undo"))

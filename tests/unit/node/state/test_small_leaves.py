@@ -1,4 +1,4 @@
-"""What snapshots hold of a small space takes little memory, also while its dead leaves wait for the heap."""
+"""The leaves of a small space's snapshots use little memory, even while their slots are waiting to be freed."""
 
 import gc
 
@@ -7,7 +7,7 @@ from lastgood_server.node.pages.page_table import BLOCK_BYTES, Small
 from tests.unit.node.rig import Rig
 
 
-def test_a_small_leaf_keeps_no_block_once_it_was_written_past():
+def test_small_frozen_leaf_releases_its_block_after_a_later_write():
     rig = Rig()
     rig.one(CreateSpaceOp("room"))
     rig.one(Tx("room", [(0, memoryview(b"good"))]))

@@ -1,4 +1,4 @@
-"""Who made a change: a row of a replicated table for each author, whose number the change keeps."""
+"""Each change records its author, as the number of a row in a replicated table."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def by(rig: Rig, name: str = "a") -> list[Author | None]:
     return [rig.machine.registry.authors.get(row.author) for row in rows]
 
 
-def test_each_way_of_writing_names_its_author(rig: Rig) -> None:
+def test_every_kind_of_write_records_its_author(rig: Rig) -> None:
     """Small ones in a row and by several, one of many pages, one that lowers the size, and a rollback."""
     large = [(0, memoryview(bytes(300_000)))]
     rig.apply(
@@ -59,7 +59,7 @@ def test_each_way_of_writing_names_its_author(rig: Rig) -> None:
     assert again.result.lvc == 4, "the same request, whoever is said to have made it"
 
 
-def test_many_records_of_authors_are_undone_together(rig: Rig) -> None:
+def test_records_with_authors_are_undone_in_a_batch(rig: Rig) -> None:
     for number in range(200):
         rig.one(Tx("a", [(number * 7, b"%d" % number)], ident=Authored(ANN)))
     past = rig.bytes_of("a", at_lvc=20)
@@ -67,7 +67,7 @@ def test_many_records_of_authors_are_undone_together(rig: Rig) -> None:
     assert rig.bytes_of("a") == past
 
 
-def test_a_rollback_of_many_spaces_names_who_asked_whenever_a_space_follows(rig: Rig) -> None:
+def test_bulk_rollback_keeps_its_author_when_spaces_catch_up_later(rig: Rig) -> None:
     rig.apply(*[CreateSpaceOp(f"room-{n}") for n in range(ROOMS)])
     rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
     rig.apply(*[Tx(f"room-{n}", [(0, b"bad")], ident=Authored(BOB)) for n in range(ROOMS)])
@@ -81,7 +81,7 @@ def test_a_rollback_of_many_spaces_names_who_asked_whenever_a_space_follows(rig:
     assert (told.body["by"], told.body["program"], told.body["address"]) == ("ann", "shop 1.2", "10.0.0.7")
 
 
-def test_authors_outlive_a_restart(tmp_path) -> None:
+def test_authors_survive_a_restart(tmp_path) -> None:
     log: list[bytes] = []
     node = DurableNode(str(tmp_path / "n"), log)
     node.apply(CreateSpaceOp("a"), KvOp([KvStep("set", "k", b"v")], ident=Authored(BOB)), now_ms=1)
@@ -95,7 +95,7 @@ def test_authors_outlive_a_restart(tmp_path) -> None:
     assert [book.get(row.author) for row in node.machine.wal("a")] == [ANN, BOB, ANN]
 
 
-def test_the_oldest_go_and_come_back_under_another_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_author_gets_a_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authors, "AUTHORS_MAX", 3)
     book = AuthorBook()
     many = [Author(None, "p", str(number)) for number in range(5)]

@@ -1,11 +1,11 @@
-"""Rows of bulk operations have a bound that does not depend on how many spaces there are."""
+"""The size of the bulk operation table is bounded, regardless of the number of spaces."""
 
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.tables import bulk
 from lastgood_server.node.tables.bulk import BulkBook, BulkSnapshot
 
 
-def test_the_oldest_bulk_snapshots_go_once_too_many_spaces_have_their_snapshots(monkeypatch):
+def test_oldest_bulk_snapshots_are_pruned_when_too_many_are_materialized(monkeypatch):
     monkeypatch.setattr(bulk, "TAKEN_MAX", 100)
     book = BulkBook()
     for seq in range(1, 11):

@@ -1,4 +1,4 @@
-"""The clock that leaders write into the log: what it showed some time ago, however it was set since."""
+"""Relative times resolve to the correct wall time even if the leader's clock has jumped."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Leaders:
 
 
 @pytest.mark.parametrize("written", [True, False])
-def test_a_leader_whose_clock_is_ahead_of_the_last_one(written: bool) -> None:
+def test_forward_clock_jump_does_not_count_as_elapsed_time(written: bool) -> None:
     """It is not as if more time had passed."""
     log = Leaders()
     log.lead(100, ahead_ms=0)
@@ -40,7 +40,7 @@ def test_a_leader_whose_clock_is_ahead_of_the_last_one(written: bool) -> None:
     assert [log.ago(ago, 8_000) for ago in (0, 20, 50)] == [now + 8, now - 20, now - 50]
 
 
-def test_a_leader_whose_clock_is_behind_the_last_one() -> None:
+def test_ambiguous_time_after_a_backward_jump_is_refused() -> None:
     """What was shown twice means the later time, so a length of time that leads to the earlier one is refused."""
     log = Leaders()
     log.lead(100, ahead_ms=8_000)
@@ -48,7 +48,7 @@ def test_a_leader_whose_clock_is_behind_the_last_one() -> None:
     assert [log.ago(ago) for ago in (0, 9, 15, 50)] == [110, 101, None, 68]
 
 
-def test_time_passes_while_no_node_runs() -> None:
+def test_downtime_counts_as_elapsed_time() -> None:
     log = Leaders()
     log.lead(100, ahead_ms=0)
     log.clock._was_live = False  # all this was read from the journal

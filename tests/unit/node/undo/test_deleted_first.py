@@ -1,4 +1,4 @@
-"""A full undo log takes from long deleted spaces first, and spaces without records still know their last change."""
+"""Eviction prefers spaces that were deleted long ago, and spaces without records retain their time of last change."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def test_long_deleted_spaces_lose_their_records_first_in_the_order_of_deletion()
 
 
 @pytest.mark.parametrize(("build", "ago_ms"), [(THIS, RECENT_DELETION_MS - 1_000), (FIFTH, 10 * RECENT_DELETION_MS)])
-def test_just_deleted_spaces_keep_their_share_and_so_do_all_below_the_level(build, ago_ms):
+def test_recent_deletions_and_older_levels_get_no_eviction_priority(build, ago_ms):
     *rooms, living = with_deleted_rooms(build, ago_ms)
     assert rooms == [4] * 20 and living < 30
 
 
-def test_pages_that_deleted_spaces_retain_go_first_too():
+def test_retained_pages_of_deleted_spaces_are_evicted_first():
     rig = raised()
     rig.apply(*map(CreateSpaceOp, ["plain", "dead", "living"]))
     save(rig, "plain")
@@ -84,7 +84,7 @@ def test_pages_that_deleted_spaces_retain_go_first_too():
 
 
 @pytest.mark.parametrize(("build", "lost"), [(FIFTH, 2), (THIS, 10)])
-def test_the_common_bound_takes_an_eighth_of_a_window(build, lost):
+def test_global_limit_evicts_an_eighth_of_a_window(build, lost):
     rig = raised(build)
     rig.one(CreateSpaceOp("busy"))
     while not rig.machine.space("busy").undo_from_lvc:
@@ -102,7 +102,7 @@ def test_one_slice_evicts_from_few_spaces():
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(8)))
-def test_a_node_that_restarts_and_packs_evicts_the_same(tmp_path, monkeypatch, seed):
+def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(window, "DELETED_MAX", 2)
     rng, now_ms = random.Random(seed), 0
     lasting = DurableNode(str(tmp_path / "lasting"), [], level=1)
@@ -153,7 +153,7 @@ def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
 
 
 @pytest.mark.parametrize("packed", [False, True])
-def test_spaces_without_records_know_whether_they_have_changed(packed):
+def test_changes_are_detected_for_spaces_without_records(packed):
     rig, names = raised(), ["room-quiet", "room-bad", "room-quiet-deleted", "room-bad-deleted"]
     rig.machine.registry.spaces.objects_max = 0 if packed else 100
     rig.apply(*map(CreateSpaceOp, names))
@@ -174,7 +174,7 @@ def test_spaces_without_records_know_whether_they_have_changed(packed):
 
 
 @pytest.mark.parametrize("packed", [False, True])
-def test_the_version_before_the_oldest_record_counts_only_from_its_own_time_on(packed):
+def test_version_before_the_oldest_record_is_not_resolved_for_earlier_times(packed):
     rig, times = raised(), []
     registry = rig.machine.registry
     rig.one(CreateSpaceOp("room", policy={"undo_bytes": 0}))
@@ -189,7 +189,7 @@ def test_the_version_before_the_oldest_record_counts_only_from_its_own_time_on(p
     assert found == [Unwritten(1, 2), 2, 3]
 
 
-def test_a_change_below_the_level_is_known_to_be_older_than_the_level():
+def test_unstamped_change_is_treated_as_older_than_the_level_upgrade():
     rig = raised(FIFTH)
     rig.one(CreateSpaceOp("room-old"))
     save(rig, "room-old")

@@ -1,4 +1,4 @@
-"""Busy spaces cost a quiet one nothing: neither its undo window nor its timed snapshots."""
+"""Busy spaces do not displace the undo records of idle ones, and other snapshots do not displace timed ones."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def undo_from(rig: Rig, *names: str) -> list[int]:
     return [rig.machine.space(name).undo_from_lvc for name in names]
 
 
-def test_who_takes_most_of_the_undo_log_gives_way_first():
+def test_largest_window_is_evicted_first():
     rig = raised()
     rig.apply(*map(CreateSpaceOp, ["quiet", "busy", "other"]))
     rig.apply(*(Tx("quiet", [(0, b"gold=%d" % gold)]) for gold in range(5)))
@@ -44,7 +44,7 @@ def test_who_takes_most_of_the_undo_log_gives_way_first():
     assert undo_from(rig, "quiet", "busy", "other") == [5, 100, 101], "the newest change stays, whatever it takes"
 
 
-def test_what_rollbacks_hold_is_shared_in_the_same_way():
+def test_space_with_most_retained_pages_is_evicted_first():
     rig = raised()
     rig.apply(*map(CreateSpaceOp, ["quiet", "busy"]))
     for name, nbytes in (("quiet", 9_000), ("busy", 90_000)):
@@ -56,7 +56,7 @@ def test_what_rollbacks_hold_is_shared_in_the_same_way():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
+def test_restarted_node_evicts_the_same_records(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(eviction, "STALE_KEYS_SLACK", 2)
     rng = random.Random(seed)
     log: list[bytes] = []
@@ -82,7 +82,7 @@ def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
     restarted.close()
 
 
-def test_timed_snapshots_stay_whatever_else_is_taken():
+def test_other_snapshots_do_not_evict_timed_snapshots():
     rig = raised()
     rig.apply(CreateSpaceOp("world", policy={"interval_s": 1, "ring": 3, "dirty_pages_min": 1}))
     for turn in range(60):

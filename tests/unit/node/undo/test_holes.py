@@ -1,4 +1,4 @@
-"""Compaction copies only the records of a blob that are still in a window, and all readers get along with the holes."""
+"""Compaction copies only the live records of a blob, and all readers handle the resulting holes."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def sent(node: DurableNode) -> list[bytes]:
     return again
 
 
-def test_short_games_keep_the_disk_within_three_times_the_bound_and_lose_nothing(tmp_path):
+def test_compaction_keeps_disk_usage_within_three_times_the_limit_without_loss(tmp_path):
     node = opened(tmp_path / "n")
     assert play(node, 100) <= 3 * TOTAL
     assert holes(node) > 20 and not scrubbed(node)
@@ -97,14 +97,14 @@ def test_short_games_keep_the_disk_within_three_times_the_bound_and_lose_nothing
     uncompacted.close()
 
 
-def test_below_the_level_blobs_stay_whole_for_older_releases(tmp_path):
+def test_blobs_have_no_holes_at_older_feature_levels(tmp_path):
     node = opened(tmp_path, SPARSE_UNDO_BLOBS - 1)
     play(node, 40)
     assert node.storage.undo.tail >> OFFSET_BITS > 24 and not holes(node)
     node.close()
 
 
-def test_a_long_blob_may_get_holes_while_it_is_read(tmp_path, monkeypatch):
+def test_long_blob_is_read_correctly_during_compaction(tmp_path, monkeypatch):
     monkeypatch.setattr(window, "BLOB_BYTES", 100)
     monkeypatch.setattr(window, "CHUNK_BYTES", 1_000)
     node = opened(tmp_path)

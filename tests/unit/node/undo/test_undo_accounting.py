@@ -1,8 +1,8 @@
-"""What the undo log counts as alive is what the windows need, whatever went wrong on the way.
+"""The live bytes of the undo log match the needs of the windows after any failure.
 
-A node follows a leader's log through full disks, kills, power cuts, entries in slices and installs, also such as the
-log overtook, while the bound on all windows together evicts. After each step every segment's living bytes are those of
-the blobs that lie in it, and every record of every window can be read.
+A node applies a leader's log while the global limit evicts records. It undergoes full disks, kills, power failures,
+partly applied entries and snapshot transfers, including transfers that the log overtakes. After each step, the live
+bytes of each segment must equal those of its blobs, and every record in every window must be readable.
 """
 
 from __future__ import annotations
@@ -272,7 +272,7 @@ class Follower:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, [10, 12, 13, 15]))
-def test_living_bytes_are_those_of_the_windows(tmp_path, seed):
+def test_live_bytes_match_the_windows_after_failures(tmp_path, seed):
     """Covers a compaction that meets a full disk, and an install that interrupts a partly applied entry."""
     follower = Follower(seed, tmp_path)
     for _ in range(120):

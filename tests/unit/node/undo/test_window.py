@@ -1,4 +1,4 @@
-"""What drops out of an undo window agrees with counting one record after the other."""
+"""Undo windows and the eviction queue select the correct records, and use bounded memory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, Undo
     bytes_max=st.integers(0, 4_000),
     records_max=st.integers(1, 45),
 )
-def test_excess_agrees_with_dropping_one_by_one(counted, dead, bytes_max, records_max):
+def test_excess_records_matches_evicting_one_by_one(counted, dead, bytes_max, records_max):
     entries = b"".join(ENTRY.pack(1, 1, 0, 0, many, 1, 1) for many in [9] * dead + counted)
     window = UndoWindow(1, 1, entries, sum(counted))
     window.head = dead
@@ -50,7 +50,7 @@ class NoLog:
 
 
 @pytest.mark.parametrize("living", [1, 1_000])
-def test_dead_entries_do_not_pile_up(living):
+def test_evicted_entries_do_not_accumulate(living):
     """Half of all columns were dead before they were cut off, and 4,096 entries of each space always."""
     book = UndoBook(NoLog(), StateLimits(undo_records_max=living))
     window = book.open(1, 0)
@@ -69,7 +69,7 @@ UIDS = st.sampled_from([first + n for first in (0, NEIGHBOURS, NEIGHBOURS * GROU
     restored=st.dictionaries(UIDS, st.integers(-20, 20)),
     steps=st.lists(st.tuples(UIDS, st.integers(-20, 20) | st.none(), st.booleans()), max_size=200),
 )
-def test_who_pays_is_the_one_of_the_lowest_rank(restored, steps):
+def test_eviction_queue_returns_the_lowest_rank(restored, steps):
     ranks: dict[int, int | None] = dict(restored)
     queue = EvictionQueue()
     queue.restore(np.array([*restored], np.uint64), np.array([*restored.values()], np.int64))
@@ -81,7 +81,7 @@ def test_who_pays_is_the_one_of_the_lowest_rank(restored, steps):
             assert queue.first(ranks.get) == (min(living)[1] if living else None)
 
 
-def test_ranks_of_before_do_not_pile_up():
+def test_stale_ranks_do_not_accumulate():
     queue = EvictionQueue()
     for turn in range(1_000):
         queue.outdated.add(turn % 3)
@@ -89,7 +89,7 @@ def test_ranks_of_before_do_not_pile_up():
         assert len(queue._heap) <= STALE_KEYS_SLACK + 7
 
 
-def test_a_full_undo_log_keeps_no_room_for_all_spaces_that_each_write_would_search():
+def test_outdated_set_shrinks_after_ranking():
     queue = EvictionQueue()
     queue.outdated.update(range(1, 10_000))
     assert queue.first(lambda uid: -uid) == 9_999

@@ -1,4 +1,4 @@
-"""Follows the states of an undo window, one after the other."""
+"""Reconstructs the successive states of an undo window."""
 
 from __future__ import annotations
 

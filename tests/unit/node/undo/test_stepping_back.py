@@ -1,4 +1,4 @@
-"""The states of the undo window in a row are the very ones that a read at each of their LVCs gives."""
+"""Stepping back through an undo window produces the same states as reading each version directly."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def some_change(rig: Rig, chance: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_step_back_matches_a_read_of_that_version(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rig, chance = Rig(), random.Random(seed)
     rig.one(CreateSpaceOp("a"))
     for _ in range(120):

@@ -1,4 +1,4 @@
-"""Living undo records leave thin segments as far as there is room; what can not stays where it is and counts once."""
+"""Compaction moves live undo records out of thin segments. Records that cannot be moved stay and are counted once."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def counted(node: DurableNode) -> dict[int, int]:
     return {number: one.live_bytes for number, one in node.storage.undo._segments.items() if one.live_bytes}
 
 
-def test_a_full_disk_leaves_records_where_they_are(tmp_path):
+def test_full_disk_leaves_records_in_place(tmp_path):
     """Where nothing fits any more a checkpoint copies nothing, and takes its time."""
     disk = SimDisk()
     node = with_thin_segments(disk, tmp_path / "lmdb")
@@ -95,7 +95,7 @@ class FullLog:
         self.released.append(position)
 
 
-def test_what_can_not_be_moved_is_not_let_go():
+def test_failed_move_does_not_release_the_blob():
     log = FullLog(1)
     book = UndoBook(log, StateLimits())
     window = book.open(1, 0)
@@ -108,7 +108,7 @@ def test_what_can_not_be_moved_is_not_let_go():
     assert log.released == [1]
 
 
-def test_a_damaged_record_stays_and_the_others_go(tmp_path):
+def test_corrupt_record_stays_while_others_are_moved(tmp_path):
     disk = SimDisk()
     node = with_thin_segments(disk, tmp_path / "lmdb", quiet=3)
     undo = node.storage.undo
@@ -125,7 +125,7 @@ def test_a_damaged_record_stays_and_the_others_go(tmp_path):
     assert counted(node) == living(node)
 
 
-def test_what_lies_in_front_of_a_thin_segment_is_not_looked_at(tmp_path):
+def test_compaction_does_not_scan_blobs_before_a_thin_segment(tmp_path):
     disk = SimDisk()
     node = DurableNode("/n", [], disk=disk, checkpoint_folder=str(tmp_path / "lmdb"))
     names = [f"idle{number}" for number in range(30)]
@@ -146,7 +146,7 @@ def test_what_lies_in_front_of_a_thin_segment_is_not_looked_at(tmp_path):
     node.work()
 
 
-def test_thin_segments_go_after_a_restart_too(tmp_path):
+def test_thin_segments_are_compacted_after_a_restart(tmp_path):
     """A checkpoint names blobs space by space; the book looks for the oldest in the order of positions."""
     disk = SimDisk()
     node = with_thin_segments(disk, tmp_path / "lmdb", quiet=4)
@@ -162,7 +162,7 @@ def test_thin_segments_go_after_a_restart_too(tmp_path):
     assert node.storage.undo.bytes_allocated <= 6 * SEGMENT
 
 
-def test_a_record_of_a_quiet_space_keeps_no_large_one_of_its_entry(tmp_path):
+def test_idle_space_does_not_keep_a_large_record_of_the_same_entry_alive(tmp_path):
     limits = StateLimits(undo_records_max=10)
     node = DurableNode("/n", [], disk=SimDisk(), checkpoint_folder=str(tmp_path / "lmdb"), limits=limits)
     names = [f"quiet{number}" for number in range(30)]
@@ -173,7 +173,7 @@ def test_a_record_of_a_quiet_space_keeps_no_large_one_of_its_entry(tmp_path):
     assert node.storage.undo.live_bytes < 300_000
 
 
-def test_between_checkpoints_segments_with_little_in_them_go_when_they_are_many(tmp_path):
+def test_oversized_log_is_compacted_between_checkpoints(tmp_path):
     node = with_thin_segments(SimDisk(), tmp_path / "lmdb", quiet=8)
     undo, book = node.storage.undo, node.machine.registry.book
     before = undo.bytes_in_live_segments
