@@ -104,7 +104,7 @@ class Spaces:
     def __len__(self) -> int:
         return len(self.order) - self._removed_count
 
-    def bind_name(self, name: str, uid: int) -> None:
+    def name(self, name: str, uid: int) -> None:
         self.uids[name] = uid
         self.names.add(name)
 

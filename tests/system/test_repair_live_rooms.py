@@ -268,7 +268,8 @@ async def test_a_save_in_the_millisecond_of_the_deletion_is_passed(store):
 
 @pytest.mark.slow
 async def test_a_room_whose_predecessor_was_purged_is_reported(started, python_with):
-    cluster = started(env=python_with("import lastgood_server.node.state.registry as registry; registry.GONE_MAX = 1"))
+    patch = "import lastgood_server.node.state.registry as registry; registry.DELETED_SPACES_MAX = 1"
+    cluster = started(env=python_with(patch))
     async with lastgood.connect(cluster.endpoints) as store:
         scene = await Scene(store).begin(2)
         for number in range(2):

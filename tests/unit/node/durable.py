@@ -138,7 +138,8 @@ def everything(node: DurableNode) -> dict[str, object]:
         spaces[name] = (
             space.info(), space.context(), space.interval_due_ms, space.snapshot_seq, space.snapshot_lvc, space.log_seq,
             machine.read(name, 0, None).data, rows(space.table.leaves), snapshots, space.labels,
-            {name: ids[:] for name, ids in space.filed.items() if ids}, space.removed, space.last_change(),
+            {name: ids[:] for name, ids in space.snapshot_ids_by_ring.items() if ids},
+            space.removed, space.last_change(),
             [(entry.key, entry.counted) for entry in map(space.window.entry, range(len(space.window)))],
             {lvc: (rows(leaves), pages(space.heap, leaves)) for lvc, leaves in space.window.retained.items()},
             machine.wal(name, limit=1000),

@@ -416,7 +416,7 @@ def test_deadlines_of_ended_updates_are_thrown_out(rig: Rig) -> None:
     kept = opened(rig, "other", deadline_ms=7 * 86_400_000)
     for _ in range(300):
         rig.apply(OpenUpdateOp("v", DEADLINE_MS, ["room-1"]), ConfirmUpdateOp(rig.machine.registry.updates.seq + 1))
-    assert len(rig.machine.registry.updates._due) < 100
+    assert len(rig.machine.registry.updates._deadlines) < 100
     assert rig.machine.next_due_ms() == kept.due_ms
 
 

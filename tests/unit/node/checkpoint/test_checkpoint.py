@@ -24,7 +24,7 @@ from lastgood_server.node.log.commands import (
     Tx,
 )
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.state import freeze as node_freeze
+from lastgood_server.node.state import restore as node_restore
 from lastgood_server.node.undo import window
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
@@ -497,8 +497,8 @@ def test_install_builds_spaces_on_worker_thread(tmp_path, monkeypatch):
     source.apply(*[write(f"s{number}", UNPACKED_OFFSET, b"x") for number in range(30)], now_ms=1)
     node = DurableNode(str(tmp_path / "node"), list(log))
     made: list[int] = []
-    restore = node_freeze._restore_space
-    monkeypatch.setattr(node_freeze, "_restore_space", lambda *rest: made.append(1) or restore(*rest))
+    restore = node_restore._restore_space
+    monkeypatch.setattr(node_restore, "_restore_space", lambda *rest: made.append(1) or restore(*rest))
     checkpointer = node.checkpointer
     run = checkpointer.begin_install(node.machine.freeze(whole=True), prev_index=0, prev_term=1, digest=b"d")
     checkpointer.commit_install(run)
