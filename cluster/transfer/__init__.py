@@ -4,5 +4,8 @@
 what to request without doing I/O (read it first), `TransferClient` handles the sockets, and `TransferStore` stores the
 data and records it in a `ProgressFile`. `Fetcher` then installs the complete state atomically. Pages are requested by
 digest and verified before use, so a transfer can resume from any peer. Data that is verified and durable is not
-requested again. frames.py, manifest.py, state_wire.py and undo_chunks.py own the wire formats.
+requested again.
+
+A state is sent as pages, leaves (the blocks of page tables) and chunks (slices of the encoded metadata or of the undo
+records). frames.py, manifest.py, leaf_entries.py, state_wire.py, row_blocks.py and undo_refs.py own the wire formats.
 """

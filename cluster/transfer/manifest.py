@@ -1,5 +1,9 @@
-"""The manifest, which lists the parts of a checkpoint by digest, and the entries of leaves (blocks of a page table) as
-a transfer sends them."""
+"""The manifest, which lists the leaves and chunks of a checkpoint by digest.
+
+This module owns its format (docs/format.md, "Manifest"). A manifest describes only replicated state, and contains
+nothing local to the sender, such as slot numbers. All nodes therefore build the same manifest for the same request and
+log index, and any of them can continue a transfer that another began.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +30,17 @@ from lastgood_server.wal.checks import invariant
 # ------------------------------------------------------------------
 # Digests that only transfers use: 16 bytes of BLAKE3, domain-separated from those of pages, leaves and roots.
 
-_meta = domain("lastgood 2026 transfer leaf metadata v1")
-_chunk = domain("lastgood 2026 transfer chunk v1")
-_manifest = domain("lastgood 2026 transfer manifest v1")
+_hash_metadata = domain("lastgood 2026 transfer leaf metadata v1")
+_hash_chunk = domain("lastgood 2026 transfer chunk v1")
+_hash_manifest = domain("lastgood 2026 transfer manifest v1")
 
 
 def chunk_digest(raw: bytes | memoryview) -> bytes:
-    return _chunk((raw,))
+    return _hash_chunk((raw,))
 
 
 def manifest_digest(body: bytes | memoryview) -> bytes:
-    return _manifest((body,))
+    return _hash_manifest((body,))
 
 
 # ------------------------------------------------------------------
@@ -48,14 +52,14 @@ def manifest_digest(body: bytes | memoryview) -> bytes:
 
 MAGIC: Final = b"LGMF"
 VERSION: Final = 1
-# magic version 0 | index term prev_index prev_term | content digest | leaves chunks
-HEAD: Final = Layout(">4sHHQQQQ16sII")
-invariant(HEAD.size == 64, "docs/format.md, table manifest", size=HEAD.size)
+# magic, version, 0, index, term, prev_index, prev_term, content digest, leaf count, chunk count
+HEADER: Final = Layout(">4sHHQQQQ16sII")
+invariant(HEADER.size == 64, "docs/format.md, table manifest", size=HEADER.size)
 
 LEAF_ROW: Final = np.dtype(
     [
         ("digest", "u1", (16,)),
-        ("meta", "u1", (16,)),
+        ("meta", "u1", (16,)),  # the digest of the presence flags, versions and marks
         ("uid", "<u8"),
         ("leaf_no", "<u4"),
         ("page_shift", "u1"),
@@ -66,53 +70,51 @@ LEAF_ROW: Final = np.dtype(
 CHUNK_ROW: Final = np.dtype([("digest", "u1", (16,)), ("raw_bytes", "<u4"), ("purpose", "u1"), ("zero", "u1", (3,))])
 invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "docs/format.md, table manifest")
 
-CHUNK_BYTES: Final = 256 * 1024  # most raw bytes of one chunk
-META: Final = 0  # purpose of a chunk: a part of the encoded state without pages
-UNDO: Final = 1  # purpose of a chunk: undo records of the spaces' windows
-PAGE_SHIFTS: Final = range(12, 17)
-MANIFEST_BYTES_MAX: Final = 1 << 30  # the receiver stores it in one frame, see PAYLOAD_BYTES_MAX in wal/frame.py
+CHUNK_BYTES: Final = 256 * 1024  # the maximum uncompressed size of a chunk
+META: Final = 0  # the purpose of a chunk that holds a part of the encoded state (state_wire.py)
+UNDO: Final = 1  # the purpose of a chunk that holds undo records
+PAGE_SHIFTS: Final = range(12, 17)  # log2 of the supported page sizes
+# The receiver stores a manifest in one record (`PAYLOAD_BYTES_MAX` in wal/frame.py).
+MANIFEST_BYTES_MAX: Final = 1 << 30
 
 
-_LEAF_ROW: Final = Layout("<16s16sQIBxH")
-_CHUNK_ROW: Final = Layout("<16sIB3x")
+_LEAF_ROW_LAYOUT: Final = Layout("<16s16sQIBxH")
+_CHUNK_ROW_LAYOUT: Final = Layout("<16sIB3x")
 
 
 def chunk_row(raw: bytes, purpose: int) -> bytes:
     """Returns the manifest row of a chunk."""
-    return _CHUNK_ROW.pack(chunk_digest(raw), len(raw), purpose)
+    return _CHUNK_ROW_LAYOUT.pack(chunk_digest(raw), len(raw), purpose)
 
 
 def chunk_rows(chunks: np.ndarray) -> Iterator[tuple[bytes, int, int]]:
-    """Yields digest, size and purpose of each chunk."""
-    return _CHUNK_ROW.iter_unpack(chunks.tobytes())
+    """Yields the digest, size and purpose of each chunk."""
+    return _CHUNK_ROW_LAYOUT.iter_unpack(chunks.tobytes())
 
 
 class Manifest(msgspec.Struct, frozen=True, eq=False):
-    """List of the parts of one checkpoint. `leaves` (LEAF_ROW) has each distinct leaf once, and its position is the
-    leaf's id; `chunks` are CHUNK_ROW.
+    """Lists the parts of one checkpoint.
 
-    `uid` and `leaf_no` of a row name the first place where the leaf is used, so a receiver that has this space can
-    request only newer entries. `content` is the digest that the consensus message carries
-    (node/checkpoint/checkpointer.py); `digest` is the manifest's own. `prev_index` and `prev_term` name the entry
-    before `index`, which the consensus core also needs.
+    Each distinct leaf appears once, and its position is its ID. The `uid` and `leaf_no` of its row identify the leaf's
+    first use, so that a receiver that has this space can request only the newer entries.
     """
 
     index: int
     term: int
-    prev_index: int
+    prev_index: int  # Raft also needs the index and term of the preceding entry.
     prev_term: int
-    content: bytes
-    leaves: np.ndarray
-    chunks: np.ndarray
-    digest: bytes
+    content: bytes  # the state's digest, which the Raft message also carries (node/checkpoint/checkpointer.py)
+    leaves: np.ndarray  # rows of LEAF_ROW
+    chunks: np.ndarray  # rows of CHUNK_ROW
+    digest: bytes  # the digest of the manifest itself
 
     @property
     def encoded_bytes(self) -> int:
-        return DIGEST_BYTES + HEAD.size + self.leaves.nbytes + self.chunks.nbytes
+        return DIGEST_BYTES + HEADER.size + self.leaves.nbytes + self.chunks.nbytes
 
     def leaf_rows(self) -> Iterator[tuple[bytes, bytes, int, int, int, int]]:
-        """Yields digest, metadata digest, uid, leaf number, log2 of the page size and pages of each leaf."""
-        return _LEAF_ROW.iter_unpack(self.leaves.tobytes())
+        """Yields the digest, metadata digest, uid, leaf number, log2 of the page size and page count of each leaf."""
+        return _LEAF_ROW_LAYOUT.iter_unpack(self.leaves.tobytes())
 
 
 def build_manifest(
@@ -127,36 +129,38 @@ def build_manifest(
 ) -> Manifest:
     invariant(leaves.dtype == LEAF_ROW and chunks.dtype == CHUNK_ROW, "rows of a manifest")
     invariant(len(content) == DIGEST_BYTES, "a content digest", content=content)
-    made = Manifest(index, term, prev_index, prev_term, content, leaves, chunks, b"")
-    return msgspec.structs.replace(made, digest=manifest_digest(_body(made)))
+    manifest = Manifest(index, term, prev_index, prev_term, content, leaves, chunks, b"")
+    return msgspec.structs.replace(manifest, digest=manifest_digest(_encode_body(manifest)))
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Packs a manifest: digest (16 bytes), head, leaf rows, chunk rows."""
-    return manifest.digest + _body(manifest)
+    """Encodes a manifest as its 16-byte digest, header, leaf rows and chunk rows."""
+    return manifest.digest + _encode_body(manifest)
 
 
-def _body(made: Manifest) -> bytes:
-    numbers = (made.index, made.term, made.prev_index, made.prev_term)
-    head = HEAD.pack(MAGIC, VERSION, 0, *numbers, made.content, len(made.leaves), len(made.chunks))
-    return head + made.leaves.tobytes() + made.chunks.tobytes()
+def _encode_body(manifest: Manifest) -> bytes:
+    log_position = (manifest.index, manifest.term, manifest.prev_index, manifest.prev_term)
+    header = HEADER.pack(MAGIC, VERSION, 0, *log_position, manifest.content, len(manifest.leaves), len(manifest.chunks))
+    return header + manifest.leaves.tobytes() + manifest.chunks.tobytes()
 
 
 def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
-    """Unpacks a manifest and verifies its digest. Raises Damaged."""
-    if len(raw) < DIGEST_BYTES + HEAD.size:
+    """Decodes a manifest and verifies its digest. Raises Damaged."""
+    if len(raw) < DIGEST_BYTES + HEADER.size:
         raise Damaged(f"manifest of {len(raw)} bytes")
     digest, body = bytes(raw[:DIGEST_BYTES]), memoryview(raw)[DIGEST_BYTES:]
-    magic, version, flags, index, term, prev_index, prev_term, content, leaf_count, chunk_count = HEAD.unpack_from(body)
+    magic, version, flags, index, term, prev_index, prev_term, content, leaf_count, chunk_count = HEADER.unpack_from(
+        body
+    )
     if magic != MAGIC or version != VERSION or flags != 0:
         raise Damaged(f"manifest {magic!r} version {version} flags {flags}, known is {MAGIC!r} version {VERSION}")
     if manifest_digest(body) != digest:
         raise Damaged("manifest digest mismatch")
-    chunks_at = HEAD.size + leaf_count * LEAF_ROW.itemsize
-    if len(body) != chunks_at + chunk_count * CHUNK_ROW.itemsize:
+    chunks_offset = HEADER.size + leaf_count * LEAF_ROW.itemsize
+    if len(body) != chunks_offset + chunk_count * CHUNK_ROW.itemsize:
         raise Damaged(f"manifest of {len(body)} bytes for {leaf_count} leaves and {chunk_count} chunks")
-    leaves = np.frombuffer(body, LEAF_ROW, leaf_count, HEAD.size)
-    chunks = np.frombuffer(body, CHUNK_ROW, chunk_count, chunks_at)
+    leaves = np.frombuffer(body, LEAF_ROW, leaf_count, HEADER.size)
+    chunks = np.frombuffer(body, CHUNK_ROW, chunk_count, chunks_offset)
     if not np.isin(leaves["page_shift"], list(PAGE_SHIFTS)).all() or not (chunks["raw_bytes"] <= CHUNK_BYTES).all():
         raise Damaged("manifest rows")
     return Manifest(index, term, prev_index, prev_term, content, leaves, chunks, digest)
@@ -169,26 +173,27 @@ def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
 # rollback can leave a version on an absent page) or a mark. `merge` adds entries above a version to those that the
 # receiver already has.
 
-ENTRIES: Final = 256
-# leaf id, entries, codec of the columns, 0, bytes of the columns
-LEAF_HEAD: Final = Layout(">IHBBI")
-invariant(LEAF_HEAD.size == 12, "docs/format.md, table leaf entries", size=LEAF_HEAD.size)
+ENTRIES_PER_LEAF: Final = 256
+# leaf ID, entry count, codec of the columns, 0, size of the columns
+LEAF_HEADER: Final = Layout(">IHBBI")
+invariant(LEAF_HEADER.size == 12, "docs/format.md, table leaf entries", size=LEAF_HEADER.size)
 ENTRY_BYTES: Final = 1 + 1 + 8 + 4 + 16  # position, presence, version, mark, digest
 ENTRIES_RAW: Final = 0
 ENTRIES_LZ4: Final = 1
 
 
-WIDTHS: Final = (1, 8, 4, DIGEST_BYTES)  # of one entry in each column
-POSITIONS: Final = bytes(range(ENTRIES))
-_FLAGS: Final = bytes([0] + [1] * 255)
-_DIGITS: Final = b"0" + b"1" * 255
+COLUMN_WIDTHS: Final = (1, 8, 4, DIGEST_BYTES)  # the bytes per entry in each column of `LeafEntries`
+ALL_POSITIONS: Final = bytes(range(ENTRIES_PER_LEAF))
+_TO_FLAG: Final = bytes([0] + [1] * 255)  # a table for `bytes.translate` that maps any nonzero byte to 1
+_TO_BINARY_DIGIT: Final = b"0" + b"1" * 255
 
 
 class LeafEntries(NamedTuple):
-    """Entries of one leaf, as columns: presence (0 or 1), versions (u64), marks (u32) and digests. They end with the
-    last entry that is not empty, so a small space costs little. Most leaves have no holes, and need no NumPy.
+    """The entries of one leaf, as columns of presence flags (0 or 1), versions (u64), marks (u32) and digests.
 
-    An absent page has a digest of zeros here, although the leaf digest counts it as a zero page.
+    The columns end with the last nonempty entry, so a small space costs little. Most leaves have no gaps, and are
+    handled without NumPy. An absent page has an all-zero digest here, although the leaf digest counts it as a page of
+    zeros.
     """
 
     present: bytes
@@ -197,48 +202,54 @@ class LeafEntries(NamedTuple):
     digests: bytes
 
     def padded(self) -> LeafEntries:
-        """Returns the columns over all 256 positions."""
-        return LeafEntries(*[column.ljust(ENTRIES * width, b"\0") for column, width in zip(self, WIDTHS, strict=True)])
+        """Returns the columns, padded to all 256 positions."""
+        return LeafEntries(
+            *[column.ljust(ENTRIES_PER_LEAF * width, b"\0") for column, width in zip(self, COLUMN_WIDTHS, strict=True)]
+        )
 
     def meta_digest(self) -> bytes:
-        """Digest of all columns but the page digests, which the leaf digest covers."""
+        """Returns the digest of all columns except the page digests, which the leaf digest covers."""
         return _meta_digest(self.present, self.versions, self.marks)
 
     def present_digests(self) -> bytes:
-        """Digests of the pages that are present."""
+        """Returns the digests of the pages that are present."""
         if 0 not in self.present:
             return self.digests
-        return bytes(_rows(self.digests, DIGEST_BYTES)[np.frombuffer(self.present, bool)].tobytes())
+        return bytes(_as_rows(self.digests, DIGEST_BYTES)[np.frombuffer(self.present, bool)].tobytes())
 
     def page_digests(self, page_size: int) -> bytes:
-        """Digests of all 256 positions as the leaf digest covers them: an absent page counts as a page of zeros."""
-        absent = absent_digests(page_size)
+        """Returns the digests of all 256 positions, with that of a page of zeros for each absent page."""
+        zero_digests = absent_digests(page_size)
         if 0 not in self.present:
-            return self.digests + absent[len(self.digests) :]
-        return _put(absent, np.flatnonzero(np.frombuffer(self.present, bool)), self.present_digests(), DIGEST_BYTES)
+            return self.digests + zero_digests[len(self.digests) :]
+        return _replace_in_column(
+            zero_digests, np.flatnonzero(np.frombuffer(self.present, bool)), self.present_digests(), DIGEST_BYTES
+        )
 
 
 EMPTY: Final = LeafEntries(b"", b"", b"", b"")
 
 
-@lru_cache(256)  # small spaces have few different ones
+@lru_cache(256)  # Many small spaces have the same metadata.
 def _meta_digest(present: bytes, versions: bytes, marks: bytes) -> bytes:
-    bits = int(present.translate(_DIGITS).ljust(ENTRIES, b"0"), 2).to_bytes(ENTRIES // 8)
-    return _meta((bits + versions.ljust(8 * ENTRIES, b"\0") + marks.ljust(4 * ENTRIES, b"\0"),))
+    bitmap = int(present.translate(_TO_BINARY_DIGIT).ljust(ENTRIES_PER_LEAF, b"0"), 2).to_bytes(ENTRIES_PER_LEAF // 8)
+    return _hash_metadata(
+        (bitmap + versions.ljust(8 * ENTRIES_PER_LEAF, b"\0") + marks.ljust(4 * ENTRIES_PER_LEAF, b"\0"),)
+    )
 
 
-def _rows(column: bytes, width: int) -> np.ndarray:
+def _as_rows(column: bytes, width: int) -> np.ndarray:
     return np.frombuffer(column, np.uint8).reshape(-1, width)
 
 
-def _put(column: bytes, at: np.ndarray, values: bytes, width: int) -> bytes:
+def _replace_in_column(column: bytes, positions: np.ndarray, values: bytes, width: int) -> bytes:
     """Returns a copy of the column with `values` at these positions."""
-    rows = _rows(column, width).copy()
-    rows[at] = _rows(values, width)
+    rows = _as_rows(column, width).copy()
+    rows[positions] = _as_rows(values, width)
     return rows.tobytes()
 
 
-def _trimmed(present: bytes, versions: bytes, marks: bytes, digests: bytes) -> LeafEntries:
+def _trim_empty_tail(present: bytes, versions: bytes, marks: bytes, digests: bytes) -> LeafEntries:
     count = len(present)
     if not present.endswith(b"\1"):
         count = max(len(present.rstrip(b"\0")), -(-len(versions.rstrip(b"\0")) // 8), -(-len(marks.rstrip(b"\0")) // 4))
@@ -246,40 +257,48 @@ def _trimmed(present: bytes, versions: bytes, marks: bytes, digests: bytes) -> L
 
 
 def encode_leaf(leaf_id: int, entries: LeafEntries, *, since: int = 0, compress: bool = True) -> bytes:
-    """Packs the entries with a version above `since`; if `since` is 0, all that are not empty."""
-    at = POSITIONS[: len(entries.present)]
+    """Encodes the entries with a version above `since`, or all nonempty entries if `since` is 0."""
+    positions = ALL_POSITIONS[: len(entries.present)]
     if since or 0 in entries.present:
-        sent = np.frombuffer(entries.versions, "<u8") > since
+        is_selected = np.frombuffer(entries.versions, "<u8") > since
         if not since:
-            sent |= np.frombuffer(entries.present, bool) | (np.frombuffer(entries.marks, "<u4") > 0)
-        at = _rows(at, 1)[sent].tobytes()
-        entries = LeafEntries(*[_rows(one, width)[sent].tobytes() for one, width in zip(entries, WIDTHS, strict=True)])
-    columns = at + entries.present + entries.versions + entries.marks
+            is_selected |= np.frombuffer(entries.present, bool) | (np.frombuffer(entries.marks, "<u4") > 0)
+        positions = _as_rows(positions, 1)[is_selected].tobytes()
+        entries = LeafEntries(
+            *[
+                _as_rows(column, width)[is_selected].tobytes()
+                for column, width in zip(entries, COLUMN_WIDTHS, strict=True)
+            ]
+        )
+    columns = positions + entries.present + entries.versions + entries.marks
     codec = ENTRIES_RAW
     if compress and columns:
-        packed = lz4.block.compress(columns, store_size=False)
-        if len(packed) < len(columns):
-            codec, columns = ENTRIES_LZ4, packed
-    return LEAF_HEAD.pack(leaf_id, len(at), codec, 0, len(columns)) + columns + entries.digests  # these don't compress
+        compressed = lz4.block.compress(columns, store_size=False)
+        if len(compressed) < len(columns):
+            codec, columns = ENTRIES_LZ4, compressed
+    # Digests are incompressible, so they follow the compressed columns.
+    return LEAF_HEADER.pack(leaf_id, len(positions), codec, 0, len(columns)) + columns + entries.digests
 
 
 def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntries, bytes]]:
-    """Unpacks a LEAVES body. Returns (leaf id, positions that were sent, entries, their packed bytes) of each leaf.
-    Raises Damaged."""
-    view, offset, found = memoryview(body), 0, []
+    """Decodes a LEAVES body. Raises Damaged.
+
+    For each leaf, it returns the ID, the positions that were sent, the entries and their encoded bytes.
+    """
+    view, offset, leaves = memoryview(body), 0, []
     while offset < len(view):
-        if len(view) - offset < LEAF_HEAD.size:
+        if len(view) - offset < LEAF_HEADER.size:
             raise Damaged("leaf entries end in a header")
-        leaf_id, count, codec, zero, packed_bytes = LEAF_HEAD.unpack_from(view, offset)
-        began, offset = offset, offset + LEAF_HEAD.size
-        stop = offset + packed_bytes + 16 * count
-        if count > ENTRIES or zero != 0 or stop > len(view):
+        leaf_id, count, codec, reserved, column_bytes = LEAF_HEADER.unpack_from(view, offset)
+        start, offset = offset, offset + LEAF_HEADER.size
+        stop = offset + column_bytes + 16 * count
+        if count > ENTRIES_PER_LEAF or reserved != 0 or stop > len(view):
             raise Damaged(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
-        columns = _unpack(view[offset : offset + packed_bytes], codec, count * (ENTRY_BYTES - 16))
-        digests = bytes(view[offset + packed_bytes : stop])
-        found.append((leaf_id, *_columns(leaf_id, columns, count, digests), bytes(view[began:stop])))
+        columns = _decompress_columns(view[offset : offset + column_bytes], codec, count * (ENTRY_BYTES - 16))
+        digests = bytes(view[offset + column_bytes : stop])
+        leaves.append((leaf_id, *_decode_columns(leaf_id, columns, count, digests), bytes(view[start:stop])))
         offset = stop
-    return found
+    return leaves
 
 
 def decode_leaf(body: bytes) -> LeafEntries:
@@ -287,12 +306,12 @@ def decode_leaf(body: bytes) -> LeafEntries:
     return entries
 
 
-def _unpack(packed: memoryview, codec: int, raw_bytes: int) -> bytes:
+def _decompress_columns(compressed: memoryview, codec: int, raw_bytes: int) -> bytes:
     if codec == ENTRIES_RAW:
-        columns = bytes(packed)
+        columns = bytes(compressed)
     elif codec == ENTRIES_LZ4:
         try:
-            columns = lz4.block.decompress(packed, uncompressed_size=raw_bytes)
+            columns = lz4.block.decompress(compressed, uncompressed_size=raw_bytes)
         except (lz4.block.LZ4BlockError, ValueError) as error:
             raise Damaged(f"leaf entries: {error}") from error
     else:
@@ -302,27 +321,29 @@ def _unpack(packed: memoryview, codec: int, raw_bytes: int) -> bytes:
     return columns
 
 
-def _columns(leaf_id: int, columns: bytes, count: int, digests: bytes) -> tuple[bytes, LeafEntries]:
-    at, present = columns[:count], columns[count : 2 * count].translate(_FLAGS)
-    sent = LeafEntries(present, columns[2 * count : 10 * count], columns[10 * count :], digests)
-    if POSITIONS.startswith(at):
-        return at, _trimmed(*sent)
-    if at != bytes(sorted(set(at))):
+def _decode_columns(leaf_id: int, columns: bytes, count: int, digests: bytes) -> tuple[bytes, LeafEntries]:
+    """Returns the positions that were sent, and a leaf with the entries at those positions."""
+    positions, present = columns[:count], columns[count : 2 * count].translate(_TO_FLAG)
+    entries = LeafEntries(present, columns[2 * count : 10 * count], columns[10 * count :], digests)
+    if ALL_POSITIONS.startswith(positions):
+        return positions, _trim_empty_tail(*entries)
+    if positions != bytes(sorted(set(positions))):
         raise Damaged(f"leaf {leaf_id}: positions out of order")
-    return at, _with(EMPTY, at, sent)
+    return positions, _replace_entries(EMPTY, positions, entries)
 
 
-def _with(base: LeafEntries, at: bytes, values: Iterable[bytes]) -> LeafEntries:
-    places = np.frombuffer(at, np.uint8)
-    columns = zip(base.padded(), values, WIDTHS, strict=True)
-    return _trimmed(*[_put(column, places, new, width) for column, new, width in columns])
+def _replace_entries(base: LeafEntries, positions: bytes, new_columns: Iterable[bytes]) -> LeafEntries:
+    indexes = np.frombuffer(positions, np.uint8)
+    columns = zip(base.padded(), new_columns, COLUMN_WIDTHS, strict=True)
+    return _trim_empty_tail(*[_replace_in_column(column, indexes, values, width) for column, values, width in columns])
 
 
-def merge(base: LeafEntries, at: bytes, newer: LeafEntries) -> LeafEntries:
-    """Copy of `base` with the positions `at` taken from `newer`. The caller has to check by digest that this is the
-    right leaf."""
-    places, columns = np.frombuffer(at, np.uint8), zip(newer.padded(), WIDTHS, strict=True)
-    return _with(base, at, [_rows(column, width)[places].tobytes() for column, width in columns])
+def merge(base: LeafEntries, positions: bytes, newer: LeafEntries) -> LeafEntries:
+    """Returns a copy of `base` with the entries at `positions` taken from `newer`. The caller must verify its
+    digests.
+    """
+    indexes, columns = np.frombuffer(positions, np.uint8), zip(newer.padded(), COLUMN_WIDTHS, strict=True)
+    return _replace_entries(base, positions, [_as_rows(column, width)[indexes].tobytes() for column, width in columns])
 
 
 def entries_of(leaf: Leaf) -> LeafEntries:
@@ -338,19 +359,21 @@ def entries_of(leaf: Leaf) -> LeafEntries:
     slots = np.frombuffer(numbers, np.uint32)
     present, digests = slots != 0, leaf.heap.digests.take(slots, 0)
     digests[~present] = 0
-    return _trimmed(present.tobytes(), facts[: 8 * len(slots)], facts[8 * len(slots) :], digests.tobytes())
+    return _trim_empty_tail(present.tobytes(), facts[: 8 * len(slots)], facts[8 * len(slots) :], digests.tobytes())
 
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
-    """Returns the manifest row of a frozen leaf, and its digest + metadata digest."""
-    digest = _small_digest(leaf) if isinstance(leaf, Small) else hash_leaf(leaf.heap, leaf)
+    """Returns the manifest row of a frozen leaf, and its key, which is its digest followed by its metadata digest."""
+    digest = _small_leaf_digest(leaf) if isinstance(leaf, Small) else hash_leaf(leaf.heap, leaf)
     entries, page_shift = entries_of(leaf), leaf.heap.page_size.bit_length() - 1
-    meta = entries.meta_digest()
-    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, page_shift, entries.present.count(1)), digest + meta
+    meta_digest = entries.meta_digest()
+    return _LEAF_ROW_LAYOUT.pack(
+        digest, meta_digest, uid, leaf_no, page_shift, entries.present.count(1)
+    ), digest + meta_digest
 
 
-def _small_digest(leaf: Small) -> bytes:
-    """Digest of a small leaf, without making its block."""
+def _small_leaf_digest(leaf: Small) -> bytes:
+    """Returns the digest of a small leaf without expanding it to a full block."""
     slots, heap = memoryview(leaf.numbers).cast("I").tolist(), leaf.heap
     return leaf.digest or leaf_digest(
         page_digests_in(heap, slots) + absent_digests(heap.page_size)[len(slots) * DIGEST_BYTES :]

@@ -1,8 +1,15 @@
-"""Checkpoints that a sender keeps for its transfers, and when it lets them go.
+"""Tracks the checkpoints that a sender pins for its snapshot transfers, and decides when to release them.
 
-A checkpoint keeps pages and undo records that the node has dropped since. So it is released when the receiver says that
-it can't go on, when the transfer makes no progress, and when this node lacks room. That costs little: the receiver
-keeps what it has, and asks for a newer state.
+An outgoing transfer is in one of these states:
+
+- running: it has a checkpoint and a connection.
+- retrying: its connections have ended, and its checkpoint stays pinned for the next one.
+- waiting: its checkpoint was released.
+- done or failed: it is no longer tracked here.
+
+A pinned checkpoint occupies pages and undo records that the node would otherwise free. It is therefore released if the
+receiver reports that it cannot continue, if the transfer makes no progress, or if this node runs out of disk space.
+This costs little, because the receiver keeps its data and requests a newer state.
 """
 
 from __future__ import annotations
@@ -23,34 +30,38 @@ from lastgood_server.cluster.transfer.wire import TransferSocket
 
 log = get_log("cluster.transfer")
 
-STALL_S: Final = 60.0  # a checkpoint is kept for so long without progress …
-WORK_S: Final = 600.0  # … or so long, while the receiver says by PING that it works
-TIGHT_S: Final = 2.0  # and for so long in all if it takes room that this node lacks
-# For a connected receiver these times double with each release, up to this factor. So a slow one ends all the same.
-PATIENCE_MAX: Final = 256
-LINGER_S: Final = 180.0  # a transfer without a connection counts as failed after this time
+STALL_S: Final = 60.0  # A checkpoint is released after this long without progress.
+BUSY_STALL_S: Final = 600.0  # This limit applies instead while the receiver is sending PING frames.
+DISK_FULL_HOLD_S: Final = 2.0  # This limit applies despite progress if the node needs the checkpoint's disk space.
+# For a connected receiver, the limits double after each timeout, up to this factor, so that a slow one still finishes.
+TIMEOUT_FACTOR_MAX: Final = 256
+LINGER_S: Final = 180.0  # A transfer fails after this long without a connection.
 
 
 @dataclass(eq=False)
 class PinnedTransfer:
-    """Transfer as the sender knows it. Times are monotonic seconds."""
+    """The sender's state of one transfer. Times are in seconds of a monotonic clock."""
 
-    tracked: Tracked  # its row in the list of transfers
+    tracked: Tracked  # its entry in the list of transfers
     checkpoint: PinnedCheckpoint | None = None  # None after a release
-    wires: list[TransferSocket] = field(default_factory=list)
-    # Page size -> for each slot, a tag of the digest of the page that was sent from it.
-    sent: dict[int, np.ndarray] = field(default_factory=dict)
-    asked: set[tuple[int, int]] = field(default_factory=set)  # kind and checksum of the requests for `checkpoint`
-    has_chunks: bool = False  # the receiver has all chunks of `checkpoint`
-    patience: int = 1
+    connections: list[TransferSocket] = field(default_factory=list)
+    # For each page size and slot, 32 bits of the digest of the page that was last sent from it. They identify resent
+    # pages.
+    sent_tags: dict[int, np.ndarray] = field(default_factory=dict)
+    seen_requests: set[tuple[int, int]] = field(default_factory=set)  # the kind and CRC of each request
+    has_chunks: bool = False  # whether the receiver has all chunks of `checkpoint`
+    timeout_factor: int = 1
     pinned_at: float = 0.0
-    moved_at: float = 0.0
+    progressed_at: float = 0.0
     pinged_at: float = -inf
-    left_at: float = 0.0  # when the last connection ended
+    disconnected_at: float = 0.0  # when the last connection ended
 
 
-class Pins:
-    """Checkpoints in use, by transfer. Any thread. `is_in_the_way(checkpoint)`: it keeps room that this node lacks."""
+class CheckpointPins:
+    """Holds the checkpoint of each outgoing transfer. It is thread-safe.
+
+    `occupies_needed_space` returns whether a checkpoint holds disk space that this node needs.
+    """
 
     def __init__(
         self,
@@ -58,139 +69,155 @@ class Pins:
         registry: TransferRegistry,
         now: Callable[[], float],
         threads: Threads,
-        is_in_the_way: Callable[[PinnedCheckpoint], bool],
+        occupies_needed_space: Callable[[PinnedCheckpoint], bool],
     ) -> None:
         self.now = now
         self._source = source
         self._registry = registry
-        self._is_in_the_way = is_in_the_way
+        self._occupies_needed_space = occupies_needed_space
         self._lock = threads.lock()
-        self._kept: dict[str, PinnedTransfer] = {}
-        self._choosing: list[str] = []  # nodes that wait for a checkpoint
-        # New checkpoint that no transfer uses yet, and when it was made. Making it may take a minute, and the receiver
-        # may be disconnected meanwhile.
+        self._transfers: dict[str, PinnedTransfer] = {}  # by transfer ID
+        self._waiting_nodes: list[str] = []  # nodes for which a checkpoint is being built
+        # A new checkpoint that no transfer uses yet, and the time when it was built. Building it can take a minute,
+        # during which the receiver may lose its connection.
         self._unclaimed: tuple[PinnedCheckpoint, float] | None = None
 
     def receivers(self) -> set[str]:
-        """Nodes for which a checkpoint is being made, or is kept while they are connected."""
+        """Returns the nodes that are waiting for a checkpoint, or have one and are connected."""
         with self._lock:
-            served = [kept for kept in self._kept.values() if kept.checkpoint is not None and kept.wires]
-            return {*self._choosing, *(kept.tracked.row.peer or "" for kept in served)}
+            active_transfers = [
+                transfer
+                for transfer in self._transfers.values()
+                if transfer.checkpoint is not None and transfer.connections
+            ]
+            return {*self._waiting_nodes, *(transfer.tracked.row.peer or "" for transfer in active_transfers)}
 
-    def known_to(self, asked: GetManifest) -> PinnedCheckpoint | None:
+    def find_known_checkpoint(self, request: GetManifest) -> PinnedCheckpoint | None:
         """Returns the checkpoint whose manifest the receiver has, if a transfer still uses it."""
         with self._lock:
-            used = (kept.checkpoint for kept in self._kept.values() if kept.checkpoint is not None)
-            return next((checkpoint for checkpoint in used if checkpoint.is_known_to(asked)), None)
+            checkpoints = (
+                transfer.checkpoint for transfer in self._transfers.values() if transfer.checkpoint is not None
+            )
+            return next((checkpoint for checkpoint in checkpoints if checkpoint.is_known_to(request)), None)
 
-    def choose(self, node: str, index_min: int, spaces: bytes, *, in_blocks: bool = False) -> PinnedCheckpoint:
+    def choose(self, node: str, index_min: int, space_digests: bytes, *, in_blocks: bool = False) -> PinnedCheckpoint:
         """Returns the newest checkpoint for `node`, as `StateSource.choose` does. Raises Unavailable."""
         with self._lock:
-            self._choosing.append(node)
+            self._waiting_nodes.append(node)
         try:
-            made = self._source.choose(index_min, spaces, in_blocks=in_blocks)
-            self._unclaimed = made, self.now()
-            return made
+            checkpoint = self._source.choose(index_min, space_digests, in_blocks=in_blocks)
+            self._unclaimed = checkpoint, self.now()
+            return checkpoint
         finally:
             with self._lock:
-                self._choosing.remove(node)
+                self._waiting_nodes.remove(node)
 
-    def keep(
-        self, hello: TransferHello, wire: TransferSocket, checkpoint: PinnedCheckpoint, known: bool
+    def pin(
+        self,
+        hello: TransferHello,
+        connection: TransferSocket,
+        checkpoint: PinnedCheckpoint,
+        receiver_has_manifest: bool,
     ) -> PinnedTransfer:
-        """Keeps `checkpoint` for a transfer. `known`: the receiver already has a manifest."""
+        """Pins `checkpoint` for a transfer, and registers the connection."""
         with self._lock:
             tracked = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=hello.node)
-            kept = self._kept.setdefault(hello.transfer, PinnedTransfer(tracked))
-            if kept.checkpoint is not checkpoint:
-                self._unpin(kept)
-                kept.checkpoint, kept.asked, kept.has_chunks = checkpoint, set(), False
-                kept.pinned_at = kept.moved_at = self.now()
-            again = known or bool(kept.wires) or tracked.row.done_bytes > 0
-            if wire not in kept.wires:
-                kept.wires.append(wire)
+            transfer = self._transfers.setdefault(hello.transfer, PinnedTransfer(tracked))
+            if transfer.checkpoint is not checkpoint:
+                self._unpin(transfer)
+                transfer.checkpoint, transfer.seen_requests, transfer.has_chunks = checkpoint, set(), False
+                transfer.pinned_at = transfer.progressed_at = self.now()
+            is_resumed = receiver_has_manifest or bool(transfer.connections) or tracked.row.done_bytes > 0
+            if connection not in transfer.connections:
+                transfer.connections.append(connection)
             if self._unclaimed is not None and self._unclaimed[0] is checkpoint:
                 self._unclaimed = None
-        tracked.doing = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
-        tracked.update(state="running", reason=None, resumes=tracked.row.resumes + again)
-        self._registry.event("transfer.resumed" if again else "transfer.started", tracked)
-        return kept
+        tracked.activity = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
+        tracked.update(state="running", reason=None, resumes=tracked.row.resumes + is_resumed)
+        self._registry.emit_event("transfer.resumed" if is_resumed else "transfer.started", tracked)
+        return transfer
 
-    def got_chunks(self, kept: PinnedTransfer) -> None:
-        """Notes that the receiver has all chunks. Undo records are let go when no receiver needs them."""
+    def record_chunks_received(self, transfer: PinnedTransfer) -> None:
+        """Records that the receiver has all chunks, and releases the undo records if no other receiver needs them."""
         with self._lock:
-            kept.has_chunks, checkpoint = True, kept.checkpoint
-            users = [one for one in self._kept.values() if one.checkpoint is checkpoint]
-            if checkpoint is not None and all(one.has_chunks for one in users):
-                checkpoint.shared, checkpoint.undo_hold = False, None
+            transfer.has_chunks, checkpoint = True, transfer.checkpoint
+            sharing_transfers = [other for other in self._transfers.values() if other.checkpoint is checkpoint]
+            if checkpoint is not None and all(other.has_chunks for other in sharing_transfers):
+                checkpoint.is_shareable, checkpoint.undo_hold = False, None
 
-    def leave(self, kept: PinnedTransfer, wire: TransferSocket, reason: str) -> None:
-        """Ends one connection of a transfer. The checkpoint stays for the next one."""
+    def disconnect(self, transfer: PinnedTransfer, connection: TransferSocket, reason: str) -> None:
+        """Removes a connection from a transfer. The checkpoint stays pinned for the next connection."""
         with self._lock:
-            kept.wires.remove(wire)
-            kept.left_at = self.now()
-            if not kept.wires and kept.checkpoint is not None:
-                kept.tracked.update(state="retrying", reason=f"the connection has ended: {reason}")
+            transfer.connections.remove(connection)
+            transfer.disconnected_at = self.now()
+            if not transfer.connections and transfer.checkpoint is not None:
+                transfer.tracked.update(state="retrying", reason=f"the connection has ended: {reason}")
 
-    def finish(self, kept: PinnedTransfer) -> None:
+    def finish(self, transfer: PinnedTransfer) -> None:
         """Ends a transfer whose receiver has everything."""
         with self._lock:
-            self._end(kept, "done")
+            self._finish_as(transfer, "done")
 
-    def release(self, kept: PinnedTransfer, reason: str) -> None:
-        """Releases the checkpoint of a transfer, and closes its connections. It may go on with a newer one."""
+    def release(self, transfer: PinnedTransfer, reason: str) -> None:
+        """Releases a transfer's checkpoint and closes its connections. The transfer can resume with a newer one."""
         with self._lock:
-            self._release(kept, reason)
+            self._release(transfer, reason)
 
     def clear(self, reason: str) -> None:
         """Releases everything, and ends all transfers as failed."""
         with self._lock:
             self._unclaimed = None
-            for kept in list(self._kept.values()):
-                kept.tracked.update(reason=reason)
-                self._unpin(kept)
-                kept.tracked.finish("failed")
-            self._kept.clear()
+            for transfer in list(self._transfers.values()):
+                transfer.tracked.update(reason=reason)
+                self._unpin(transfer)
+                transfer.tracked.finish("failed")
+            self._transfers.clear()
 
     def sweep(self) -> None:
-        """Releases checkpoints whose time is over."""
+        """Releases the checkpoints that have timed out, and fails the transfers whose receivers have not returned."""
         with self._lock:
             now, unclaimed = self.now(), self._unclaimed
-            if unclaimed and now - unclaimed[1] > (TIGHT_S if self._is_in_the_way(unclaimed[0]) else STALL_S):
-                unclaimed[0].shared, self._unclaimed = False, None
-            for kept in list(self._kept.values()):
-                if reason := self._overdue(kept, now):
-                    log.warning("transfer.released", peer=kept.tracked.row.peer, reason=reason)
-                    kept.patience = min(2 * kept.patience, PATIENCE_MAX)
-                    self._release(kept, reason)
-                if not kept.wires and now - kept.left_at > LINGER_S:
-                    self._end(kept, "failed")
+            if unclaimed and now - unclaimed[1] > (
+                DISK_FULL_HOLD_S if self._occupies_needed_space(unclaimed[0]) else STALL_S
+            ):
+                unclaimed[0].is_shareable, self._unclaimed = False, None
+            for transfer in list(self._transfers.values()):
+                if reason := self._release_reason(transfer, now):
+                    log.warning("transfer.released", peer=transfer.tracked.row.peer, reason=reason)
+                    transfer.timeout_factor = min(2 * transfer.timeout_factor, TIMEOUT_FACTOR_MAX)
+                    self._release(transfer, reason)
+                if not transfer.connections and now - transfer.disconnected_at > LINGER_S:
+                    self._finish_as(transfer, "failed")
 
-    def _overdue(self, kept: PinnedTransfer, now: float) -> str | None:
-        """Why the checkpoint of a transfer has to go; None if it may stay."""
-        if kept.checkpoint is None:
+    def _release_reason(self, transfer: PinnedTransfer, now: float) -> str | None:
+        """Returns why a transfer's checkpoint must be released, or None if it may stay pinned."""
+        if transfer.checkpoint is None:
             return None
-        patience, since = (kept.patience, kept.pinned_at) if kept.wires else (1, kept.left_at)
-        works = kept.wires and now - kept.pinged_at < STALL_S
-        if now - kept.moved_at > patience * (WORK_S if works else STALL_S):
-            return f"no progress for {now - kept.moved_at:.0f} s"
-        if now - since > patience * TIGHT_S and self._is_in_the_way(kept.checkpoint):
+        timeout_factor, hold_started_at = (
+            (transfer.timeout_factor, transfer.pinned_at) if transfer.connections else (1, transfer.disconnected_at)
+        )
+        works = transfer.connections and now - transfer.pinged_at < STALL_S
+        if now - transfer.progressed_at > timeout_factor * (BUSY_STALL_S if works else STALL_S):
+            return f"no progress for {now - transfer.progressed_at:.0f} s"
+        if now - hold_started_at > timeout_factor * DISK_FULL_HOLD_S and self._occupies_needed_space(
+            transfer.checkpoint
+        ):
             return "this node needs the disk space that the transfer's snapshot occupies"
         return None
 
-    def _release(self, kept: PinnedTransfer, reason: str) -> None:
-        self._unpin(kept)
-        kept.tracked.update(state="waiting", reason=reason)
-        for wire in kept.wires:
-            wire.close()
+    def _release(self, transfer: PinnedTransfer, reason: str) -> None:
+        self._unpin(transfer)
+        transfer.tracked.update(state="waiting", reason=reason)
+        for connection in transfer.connections:
+            connection.close()
 
-    def _unpin(self, kept: PinnedTransfer) -> None:
-        if kept.checkpoint is not None:
-            kept.checkpoint.shared, kept.checkpoint = False, None
+    def _unpin(self, transfer: PinnedTransfer) -> None:
+        if transfer.checkpoint is not None:
+            transfer.checkpoint.is_shareable, transfer.checkpoint = False, None
 
-    def _end(self, kept: PinnedTransfer, state: str) -> None:
-        self._unpin(kept)
-        if self._kept.get(kept.tracked.row.id) is kept:
-            del self._kept[kept.tracked.row.id]
-            kept.tracked.finish(state)
-            self._registry.event("transfer.finished", kept.tracked)
+    def _finish_as(self, transfer: PinnedTransfer, state: str) -> None:
+        self._unpin(transfer)
+        if self._transfers.get(transfer.tracked.row.id) is transfer:
+            del self._transfers[transfer.tracked.row.id]
+            transfer.tracked.finish(state)
+            self._registry.emit_event("transfer.finished", transfer.tracked)

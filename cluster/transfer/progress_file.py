@@ -1,11 +1,13 @@
-"""Progress file of an incoming transfer: has received leaves and chunks, and lists received pages with their slots, so
-that nothing is requested twice.
+"""The progress file, which lets an incoming snapshot transfer resume after a restart.
 
-It is an append-only file of frames (wal/frame.py) after a salt. Pages are synced before the record that lists them.
-After a kill, records that were written but not synced are still there; after a power cut the file ends earlier. Pages
-after the last `DURABLE` record count only once they were read and hashed again. The file is deleted durably before
-any of its slots can be used for something else: otherwise a power cut could bring it back with claims about slots
-that hold other bytes by now.
+It contains the received leaves and chunks, and lists the received pages with their slots. The file is append-only, and
+consists of a header with a salt, followed by frames (wal/frame.py). Unsynced records survive a crash of the process,
+but a power failure may truncate them.
+
+- Pages are synced before the DURABLE record that lists them.
+- A page without such a record is trusted only after it has been read and hashed again.
+- The file is durably deleted before its slots are reused. Otherwise, a power failure could restore a file that
+  describes slots whose content has changed.
 """
 
 from __future__ import annotations
@@ -37,32 +39,34 @@ VERSION: Final = 1
 FILE_HEAD: Final = Layout(">4sHHQ")  # magic, version, 0, salt
 invariant(FILE_HEAD.size == 16, "docs/format.md, table progress file", size=FILE_HEAD.size)
 FILE_NAME: Final = "transfer-in"
-NEW_NAME: Final = "transfer-in.new"
-PLAN_HEAD: Final = Layout(">II")  # page size, pages
+TEMPORARY_NAME: Final = "transfer-in.new"
+PLAN_HEADER: Final = Layout(">II")  # page size, page count
 PAGE_SIZES: Final = frozenset(1 << shift for shift in PAGE_SHIFTS)
-PAGE_SIZE_BYTES: Final = 4  # before the spans of a DURABLE or GIVEN_BACK record
-KEY_BYTES: Final = 2 * DIGEST_BYTES  # of a leaf
+PAGE_SIZE_BYTES: Final = 4  # the size of the field that precedes the spans of a DURABLE or GIVEN_BACK record
+KEY_BYTES: Final = 2 * DIGEST_BYTES  # A leaf's key is its digest followed by its metadata digest.
 SPAN: Final = np.dtype([("start", "<u4"), ("stop", "<u4")])
 
 
 class ProgressRecord(enum.IntEnum):
-    """Kinds of records in the progress file."""
+    """The type of a record in the progress file (docs/format.md, "Progress file")."""
 
     MANIFEST = 33  # an encoded manifest
-    LEAF = 34  # digest and metadata digest (16 bytes each), then one leaf's entries as they travel
+    LEAF = 34  # a leaf's key, followed by its encoded entries
     CHUNK = 35  # digest (16 bytes), then the raw bytes
-    PLAN = 36  # page size u32, pages u32, slots u32[] little-endian, digests 16[]: where expected pages will go
-    DURABLE = 37  # page size u32, then spans (start, stop) of ordinals, u32 little-endian: verified and durable
-    NAME = 38  # of the transfer, utf-8
-    GIVEN_BACK = 39  # as DURABLE: the slots of these pages were freed, because the newest manifest does not name them
+    PLAN = 36  # a `SlotPlan`, which assigns slots to the expected pages
+    DURABLE = 37  # a page size, and the spans of the ordinals whose pages are verified and durable
+    NAME = 38  # the transfer's ID in UTF-8
+    GIVEN_BACK = 39  # like DURABLE, for pages whose slots were freed because the newest manifest does not list them
 
 
 KINDS: Final = frozenset(ProgressRecord)
 
 
 class SlotPlan(NamedTuple):
-    """Slots of the heap of `page_size` into which these pages will be received. Ordinals continue from one plan to the
-    next."""
+    """Assigns a heap slot to each expected page.
+
+    A page's ordinal is its position among the pages of all plans with the same page size.
+    """
 
     page_size: int
     slots: U32
@@ -70,62 +74,63 @@ class SlotPlan(NamedTuple):
 
 
 class LoadedRecord(NamedTuple):
-    """One record as read back: its kind, its payload (for a chunk only the digest), and the place of the payload in the
-    file."""
+    """A record that was read from the file."""
 
     kind: ProgressRecord
-    payload: memoryview
-    offset: int
-    nbytes: int
+    payload: memoryview  # only the digest, if the record is a chunk
+    offset: int  # the payload's position in the file
+    nbytes: int  # the payload's full size
 
 
 def encode_plan(plan: SlotPlan) -> bytes:
-    """Payload of a PLAN record."""
-    head = PLAN_HEAD.pack(plan.page_size, len(plan.slots))
-    return head + plan.slots.astype("<u4").tobytes() + plan.digests.tobytes()
+    """Encodes the payload of a PLAN record."""
+    header = PLAN_HEADER.pack(plan.page_size, len(plan.slots))
+    return header + plan.slots.astype("<u4").tobytes() + plan.digests.tobytes()
 
 
 def decode_plan(payload: memoryview) -> SlotPlan:
-    """Inverse of `encode_plan`. Raises Damaged: as the record's checksum was right, another version must have written
-    it."""
-    if len(payload) < PLAN_HEAD.size:
+    """Decodes the payload of a PLAN record. Raises Damaged if it is malformed.
+
+    The record's checksum has been verified, so only another release can have written a malformed plan.
+    """
+    if len(payload) < PLAN_HEADER.size:
         raise Damaged(f"a plan of {len(payload)} bytes")
-    page_size, count = PLAN_HEAD.unpack_from(payload)
-    if len(payload) != PLAN_HEAD.size + 20 * count or page_size not in PAGE_SIZES:
+    page_size, count = PLAN_HEADER.unpack_from(payload)
+    if len(payload) != PLAN_HEADER.size + 20 * count or page_size not in PAGE_SIZES:
         raise Damaged(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
-    slots = np.frombuffer(payload, "<u4", count, PLAN_HEAD.size).astype(np.uint32)
-    digests = np.frombuffer(payload, np.uint8, 16 * count, PLAN_HEAD.size + 4 * count).reshape(count, 16)
+    slots = np.frombuffer(payload, "<u4", count, PLAN_HEADER.size).astype(np.uint32)
+    digests = np.frombuffer(payload, np.uint8, 16 * count, PLAN_HEADER.size + 4 * count).reshape(count, 16)
     return SlotPlan(page_size, slots, digests.copy())
 
 
 def spans_of(ordinals: np.ndarray) -> np.ndarray:
-    """Half-open spans that cover exactly `ordinals` (any order, no repeats)."""
+    """Returns the half-open spans that cover exactly these ordinals, which must be distinct but need not be sorted."""
     if len(ordinals) == 0:
         return np.empty(0, SPAN)
-    ordered = np.sort(ordinals)
-    breaks = np.flatnonzero(np.diff(ordered) != 1)
-    spans = np.empty(len(breaks) + 1, SPAN)
-    spans["start"] = ordered[np.concatenate(([0], breaks + 1))]
-    spans["stop"] = ordered[np.concatenate((breaks, [len(ordered) - 1]))] + 1
+    sorted_ordinals = np.sort(ordinals)
+    span_ends = np.flatnonzero(np.diff(sorted_ordinals) != 1)
+    spans = np.empty(len(span_ends) + 1, SPAN)
+    spans["start"] = sorted_ordinals[np.concatenate(([0], span_ends + 1))]
+    spans["stop"] = sorted_ordinals[np.concatenate((span_ends, [len(sorted_ordinals) - 1]))] + 1
     return spans
 
 
-def encode_durable(page_size: int, ordinals: np.ndarray) -> tuple[bytes, bytes]:
-    """Parts of a DURABLE or GIVEN_BACK record for these ordinals of a page size."""
+def encode_spans(page_size: int, ordinals: np.ndarray) -> tuple[bytes, bytes]:
+    """Encodes the two parts of the payload of a DURABLE or GIVEN_BACK record."""
     return page_size.to_bytes(4, "big"), spans_of(ordinals).tobytes()
 
 
 class ProgressFile:
-    """Reads and appends to the progress file. Callers serialise their calls; `sync` may run beside `append`."""
+    """Reads and appends to the progress file. Calls must be serialized, except that `sync` may overlap `append`."""
 
-    def __init__(self, disk: Disk, folder: str, *, name: str = FILE_NAME) -> None:
-        self.path = f"{folder}/{name}"
+    def __init__(self, disk: Disk, directory: str, *, name: str = FILE_NAME) -> None:
+        self.path = f"{directory}/{name}"
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._file: File | None = None
         self._salt = 0
         self.nbytes = 0
-        self._frames = 0
+        self._record_count = 0
 
     @property
     def exists(self) -> bool:
@@ -136,22 +141,21 @@ class ProgressFile:
         return self._file is not None
 
     def open(self) -> list[LoadedRecord]:
-        """Opens or creates the file and returns its complete records. Cuts off a torn or damaged tail, which nothing
-        relies on.
+        """Opens or creates the file, and returns its complete records. An incomplete or corrupt tail is truncated.
 
-        Raises NoRoom if a new file does not fit on the disk, and OSError. The file is not open then.
+        Raises OSError, or NoRoom if a new file does not fit on the disk.
         """
-        unfinished = f"{self._folder}/{NEW_NAME}"
+        temporary_path = f"{self._directory}/{TEMPORARY_NAME}"
         try:
-            if self._disk.exists(unfinished):  # left by a crash in `rewrite`
-                self._disk.unlink(unfinished)
+            if self._disk.exists(temporary_path):  # left by a crash in `rewrite`
+                self._disk.unlink(temporary_path)
             self._file = self._disk.open(self.path, create=True)
-            if not self._read_head(self.read(0, FILE_HEAD.size)):
-                self._begin(self._file)
+            if not self._load_header(self.read(0, FILE_HEAD.size)):
+                self._initialize(self._file)
                 return []
-            # The process that wrote the file may have ended before its sync: content and name may be in the cache only.
+            # The previous process may have died before it synced the file or its directory entry.
             self._file.fdatasync()
-            self._disk.fsync_dir(self._folder)
+            self._disk.fsync_dir(self._directory)
         except OSError as error:
             self.close()
             if is_disk_full(error):
@@ -161,41 +165,42 @@ class ProgressFile:
         self._file.truncate(self.nbytes)
         return records
 
-    def _begin(self, file: File) -> None:
+    def _initialize(self, file: File) -> None:
         self._salt = int.from_bytes(self._disk.entropy(8), "big")
         file.truncate(0)
         file.pwrite(FILE_HEAD.pack(MAGIC, VERSION, 0, self._salt), 0)
         file.fdatasync()
-        self._disk.fsync_dir(self._folder)
-        self.nbytes, self._frames = FILE_HEAD.size, 0
+        self._disk.fsync_dir(self._directory)
+        self.nbytes, self._record_count = FILE_HEAD.size, 0
 
-    def _read_head(self, raw: bytes) -> bool:
+    def _load_header(self, raw: bytes) -> bool:
+        """Loads the salt from the file header. Returns whether the header is valid."""
         if len(raw) < FILE_HEAD.size:
             return False
         magic, version, _, self._salt = FILE_HEAD.unpack(raw)
         return bool(magic == MAGIC and version == VERSION)
 
-    def _read_records(self, size: int) -> list[LoadedRecord]:
-        """Reads records one by one, so that of a gibibyte of undo records only the digests stay in memory."""
-        found = []
-        self.nbytes, self._frames = FILE_HEAD.size, 0
-        while self.nbytes < size:
+    def _read_records(self, file_bytes: int) -> list[LoadedRecord]:
+        """Reads the records one at a time. Chunks can total gigabytes, so only their digests are kept in memory."""
+        records = []
+        self.nbytes, self._record_count = FILE_HEAD.size, 0
+        while self.nbytes < file_bytes:
             salt = self._salt & 0xFFFFFFFF
-            first = unpack_head(self.read(self.nbytes, HEAD_BYTES), 0, salt)
-            raw = self.read(self.nbytes, HEAD_BYTES + first.payload_bytes) if first is not None else b""
+            peeked_header = unpack_head(self.read(self.nbytes, HEAD_BYTES), 0, salt)
+            raw = self.read(self.nbytes, HEAD_BYTES + peeked_header.payload_bytes) if peeked_header is not None else b""
             try:
-                head, payload = read_payload(raw, self.path, self.nbytes, salt)
+                header, payload = read_payload(raw, self.path, self.nbytes, salt)
             except Corrupt:
                 break
-            if head.seq != self._frames + 1 or head.kind not in KINDS:
+            if header.seq != self._record_count + 1 or header.kind not in KINDS:
                 break
-            kind = ProgressRecord(head.kind)
+            kind = ProgressRecord(header.kind)
             if kind is ProgressRecord.CHUNK:
                 payload = memoryview(bytes(payload[:DIGEST_BYTES]))
-            found.append(LoadedRecord(kind, payload, self.nbytes + HEAD_BYTES, head.payload_bytes))
-            self._frames += 1
-            self.nbytes += HEAD_BYTES + head.payload_bytes
-        return found
+            records.append(LoadedRecord(kind, payload, self.nbytes + HEAD_BYTES, header.payload_bytes))
+            self._record_count += 1
+            self.nbytes += HEAD_BYTES + header.payload_bytes
+        return records
 
     def append(self, kind: ProgressRecord, *parts: bytes) -> int:
         """Writes one record, as `append_all` does, and returns the offset of its payload."""
@@ -204,57 +209,61 @@ class ProgressFile:
     def append_all(self, kind: ProgressRecord, payloads: Iterable[bytes]) -> list[int]:
         """Writes records and returns the offsets of their payloads. They are durable after the next `sync`.
 
-        Raises NoRoom on a full disk, where a partly written record does not count, and OSError.
+        Raises OSError, or NoRoom if the disk is full. The next append overwrites a partly written record.
         """
-        file, parts, offsets, stop = self._opened(), list[bytes](), [], self.nbytes
-        for number, payload in enumerate(payloads, self._frames + 1):
-            parts += pack_head(kind, len(payload), number, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
-            offsets.append(stop + HEAD_BYTES)
-            stop += HEAD_BYTES + len(payload)
+        file, parts, offsets, end_offset = self._require_open(), list[bytes](), [], self.nbytes
+        for seq, payload in enumerate(payloads, self._record_count + 1):
+            parts += pack_head(kind, len(payload), seq, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
+            offsets.append(end_offset + HEAD_BYTES)
+            end_offset += HEAD_BYTES + len(payload)
         try:
             file.pwritev(parts, self.nbytes)
         except OSError as error:
             if is_disk_full(error):
                 raise NoRoom(str(error)) from error
             raise
-        self._frames, self.nbytes = self._frames + len(offsets), stop
+        self._record_count, self.nbytes = self._record_count + len(offsets), end_offset
         return offsets
 
     def rewrite(self, records: Iterable[tuple[ProgressRecord, tuple[bytes, ...]]]) -> list[int]:
-        """Replaces the file by one with these records. Returns the offsets of their payloads.
+        """Atomically and durably replaces the file's records. Returns the offsets of the new payloads.
 
-        The new file is durable on return; a crash before that leaves the old one. Raises NoRoom, and keeps the old
-        file, and OSError. `records` may read the old file.
+        The iterator `records` may read from the old file. Raises OSError, or NoRoom, which leaves the old file intact.
         """
-        fresh = ProgressFile(self._disk, self._folder, name=NEW_NAME)
+        new_file = ProgressFile(self._disk, self._directory, name=TEMPORARY_NAME)
         try:
-            fresh.open()
-            offsets = [fresh.append(kind, *parts) for kind, parts in records]
-            fresh.sync()
+            new_file.open()
+            offsets = [new_file.append(kind, *parts) for kind, parts in records]
+            new_file.sync()
         except NoRoom:
-            fresh.remove()
+            new_file.remove()
             raise
-        self._disk.rename(fresh.path, self.path)
-        self._disk.fsync_dir(self._folder)
-        self._opened().close()
-        self._file, self._salt, self.nbytes, self._frames = fresh._file, fresh._salt, fresh.nbytes, fresh._frames
+        self._disk.rename(new_file.path, self.path)
+        self._disk.fsync_dir(self._directory)
+        self._require_open().close()
+        self._file, self._salt, self.nbytes, self._record_count = (
+            new_file._file,
+            new_file._salt,
+            new_file.nbytes,
+            new_file._record_count,
+        )
         return offsets
 
     def read(self, offset: int, nbytes: int) -> bytes:
-        """Reads from the file; returns no bytes where the disk can't read them."""
-        return read_or_nothing(self._opened(), nbytes, offset) if nbytes else b""
+        """Reads from the file. Returns no bytes if the disk cannot read them."""
+        return read_or_nothing(self._require_open(), nbytes, offset) if nbytes else b""
 
     def sync(self) -> None:
         """Makes all records appended so far durable."""
-        self._opened().fdatasync()
+        self._require_open().fdatasync()
 
     def remove(self) -> None:
         """Deletes the file durably. Only then may its slots be freed."""
         self.close()
         if self._disk.exists(self.path):
             self._disk.unlink(self.path)
-            self._disk.fsync_dir(self._folder)
-        self.nbytes = self._frames = 0
+            self._disk.fsync_dir(self._directory)
+        self.nbytes = self._record_count = 0
 
     def close(self) -> None:
         """Closes the file and leaves it for the next process."""
@@ -262,7 +271,7 @@ class ProgressFile:
             self._file.close()
             self._file = None
 
-    def _opened(self) -> File:
+    def _require_open(self) -> File:
         file = self._file
         if file is None:
             raise OSError(f"{self.path} is not open")

@@ -1,7 +1,8 @@
-"""One round of a transfer: the comparison of one manifest with this node's data, and lists of what is missing.
+"""One round of a snapshot transfer: the comparison of a manifest with this node's data, and the lists of what is
+missing.
 
-A `FetchRequest` names a range of one of these lists. When the sender moves on to a newer checkpoint, a new round
-begins as soon as no request of the old one is under way.
+A `FetchRequest` refers to a range of one of these lists, so they are only appended to while requests are open. If the
+sender changes to another checkpoint, a new round begins as soon as no request of the old one is open.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from lastgood_server.cluster.transfer.frames import FrameKind
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT, FrozenLocal
 from lastgood_server.cluster.transfer.manifest import (
     ENTRY_BYTES,
-    LEAF_HEAD,
+    LEAF_HEADER,
     META,
     UNDO,
     LeafEntries,
@@ -42,40 +43,44 @@ from lastgood_server.node.pages.heap import (
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64
-FEW_PAGES: Final = 8  # a leaf with no more is requested whole: completing an older one would save less than it costs
+# Leaves up to this size are requested whole, because completing an older version would cost more than it saves.
+WHOLE_LEAF_PAGES_MAX: Final = 8
 
 
 def digest_rows(parts: Iterable[bytes]) -> U8:
+    """Joins digests into an array with one row per digest."""
     return np.frombuffer(b"".join(parts), np.uint8).reshape(-1, DIGEST_BYTES)
 
 
 class WantedLeaf(NamedTuple):
-    """Request for the entries of leaf `leaf_id` with a version above `since` (0 = all)."""
+    """A request for the entries of a leaf with a version above `since`, or for all of them if that is 0."""
 
     leaf_id: int
     since: int
 
 
 class Round:
-    """Comparison of one manifest with this node's data, and the requests that follow from it.
+    """Compares one manifest with this node's data, and builds the requests for what is missing.
 
-    `received`: leaves from earlier rounds or processes, by digest + metadata digest."""
+    `received_leaves` is the store's map from leaf keys to encoded entries. It includes the leaves of earlier rounds and
+    processes, and grows as responses arrive.
+    """
 
     def __init__(
         self,
         manifest: Manifest,
         local: FrozenLocal,
-        received: Mapping[bytes, bytes],
+        received_leaves: Mapping[bytes, bytes],
         frame_bytes: int = frames.PAGES_BYTES_MAX,
     ) -> None:
         self.manifest = manifest
         self.local = local
-        self.local_leaves: dict[int, object] = {}  # leaf id -> a leaf that this node has, by reference
-        self.older: dict[int, LeafEntries] = {}  # leaf id -> older entries of this node, to be completed by newer ones
+        self.local_leaves: dict[int, object] = {}  # the leaves that this node already has, by ID
+        self.older_entries: dict[int, LeafEntries] = {}  # by leaf ID, to be merged with the newer entries
         self.wanted_leaves: list[WantedLeaf] = []
         self.wanted_chunks: list[int] = []
-        self.pages: list[tuple[int, SlotPool, np.ndarray]] = []  # first position, pool, ordinals in it
-        self._received = received
+        self.wanted_pages: list[tuple[int, SlotPool, np.ndarray]] = []  # first position, pool, ordinals in it
+        self._received_leaves = received_leaves
         self._frame_bytes = frame_bytes
 
     def compare(self, chunks: Container[bytes]) -> list[FetchRequest]:
@@ -86,21 +91,21 @@ class Round:
             if digest not in chunks and not (purpose == UNDO and self.local.has_undo(digest)):
                 missing[purpose].append(number)
         leaves = []
-        for leaf_id, (digest, meta, uid, leaf_no, _, pages) in enumerate(self.manifest.leaf_rows()):
-            if digest + meta in self._received:
+        for leaf_id, (digest, meta_digest, uid, leaf_no, _, pages) in enumerate(self.manifest.leaf_rows()):
+            if digest + meta_digest in self._received_leaves:
                 continue
-            here = self.local.leaf(digest, meta)
+            here = self.local.leaf(digest, meta_digest)
             if here is not None:
                 self.local_leaves[leaf_id] = here
                 continue
-            lvc, entries = (pages > FEW_PAGES and self.local.older_leaf(uid, leaf_no)) or (0, None)
+            lvc, entries = (pages > WHOLE_LEAF_PAGES_MAX and self.local.older_leaf(uid, leaf_no)) or (0, None)
             if entries is not None:
-                self.older[leaf_id] = entries
+                self.older_entries[leaf_id] = entries
             leaves.append(WantedLeaf(leaf_id, since=lvc))
         # If this node has any leaves, it asks for undo records with digests in place of pages.
         undo = FrameKind.GET_REFS if self.local.heaps else FrameKind.GET_CHUNKS
-        asks = self.request_chunks(FrameKind.GET_CHUNKS, missing[META]) + self.request_chunks(undo, missing[UNDO])
-        return asks + self.request_leaves(leaves)
+        requests = self.request_chunks(FrameKind.GET_CHUNKS, missing[META]) + self.request_chunks(undo, missing[UNDO])
+        return requests + self.request_leaves(leaves)
 
     # ------------------------------------------------------------ leaves and pages of the manifest
 
@@ -108,91 +113,92 @@ class Round:
         return 1 << int(self.manifest.leaves["page_shift"][leaf_id])
 
     def key(self, leaf_id: int) -> bytes:
-        """Digest + metadata digest of a leaf."""
+        """Returns a leaf's key, which is its digest followed by its metadata digest."""
         return self.manifest.leaves[leaf_id : leaf_id + 1].tobytes()[:KEY_BYTES]
 
-    def wanted(self) -> dict[int, np.ndarray]:
-        """Digests of the pages of all leaves that had to be received, in the order of the manifest, by page size."""
-        parts: dict[int, list[bytes]] = {}
-        for leaf_id, (digest, meta, _, _, page_shift, _) in enumerate(self.manifest.leaf_rows()):
+    def page_digests(self) -> dict[int, np.ndarray]:
+        """Returns the page digests of all received leaves, by page size and in the order of the manifest."""
+        digests_by_page_size: dict[int, list[bytes]] = {}
+        for leaf_id, (digest, meta_digest, _, _, page_shift, _) in enumerate(self.manifest.leaf_rows()):
             if leaf_id not in self.local_leaves:
-                entries = decode_leaf(self._received[digest + meta])
-                parts.setdefault(1 << page_shift, []).append(entries.present_digests())
-        return {size: digest_rows(rows) for size, rows in parts.items()}
+                entries = decode_leaf(self._received_leaves[digest + meta_digest])
+                digests_by_page_size.setdefault(1 << page_shift, []).append(entries.present_digests())
+        return {page_size: digest_rows(digests) for page_size, digests in digests_by_page_size.items()}
 
     def find_pages(self, heap: Heap, digests: U8) -> list[memoryview] | None:
-        """Returns these pages, from slots or undo records. None if this node lacks one of them."""
-        found: list[memoryview] = []
+        """Returns these pages from the local heap or undo records, or None if any of them is missing."""
+        pages: list[memoryview] = []
         for slot, digest in zip(self.local.slots(heap.page_size, digests).tolist(), digests, strict=True):
             if slot != NO_SLOT:
                 try:
-                    found.append(heap.page(slot))
+                    pages.append(heap.page(slot))
                     continue
-                except RottenSlot:  # rotted since it was last read; the heap has reported it
+                except RottenSlot:
+                    # The page has become corrupt since it was last read, and the heap has reported that.
                     pass
-            undone = self.local.undo_page(digest.tobytes(), heap.page_size)
-            if undone is None:
+            before_image = self.local.undo_page(digest.tobytes(), heap.page_size)
+            if before_image is None:
                 return None
-            found.append(undone)
-        return found
+            pages.append(before_image)
+        return pages
 
     # ------------------------------------------------------------ requests
 
-    def request_chunks(self, kind: FrameKind, numbers: list[int]) -> list[FetchRequest]:
-        """Makes requests for these chunks, each answered by at most one frame."""
+    def request_chunks(self, kind: FrameKind, chunk_numbers: list[int]) -> list[FetchRequest]:
+        """Builds requests for these chunks, such that each response fits in one frame."""
         start, sizes = len(self.wanted_chunks), self.manifest.chunks["raw_bytes"]
-        self.wanted_chunks += numbers
-        asks = []
+        self.wanted_chunks += chunk_numbers
+        requests = []
         while start < len(self.wanted_chunks):
-            at, nbytes = start, 0
-            while at < len(self.wanted_chunks) and at - start < CHUNKS_PER_REQUEST:
-                size = int(sizes[self.wanted_chunks[at]])
-                if at > start and nbytes + size > frames.FRAME_BYTES:
+            stop, nbytes = start, 0
+            while stop < len(self.wanted_chunks) and stop - start < CHUNKS_PER_REQUEST:
+                size = int(sizes[self.wanted_chunks[stop]])
+                if stop > start and nbytes + size > frames.FRAME_BYTES:
                     break
-                at, nbytes = at + 1, nbytes + size
-            asks.append(FetchRequest(kind, start, at, nbytes))
-            start = at
-        return asks
+                stop, nbytes = stop + 1, nbytes + size
+            requests.append(FetchRequest(kind, start, stop, nbytes))
+            start = stop
+        return requests
 
-    def chunk_rows(self, ask: FetchRequest) -> np.ndarray:
-        """Rows of the manifest for the chunks of a request."""
-        return self.manifest.chunks[self.wanted_chunks[ask.start : ask.stop]]
+    def chunk_rows(self, request: FetchRequest) -> np.ndarray:
+        """Returns the manifest rows of a request's chunks."""
+        return self.manifest.chunks[self.wanted_chunks[request.start : request.stop]]
 
     def request_leaves(self, leaves: list[WantedLeaf]) -> list[FetchRequest]:
-        """Makes requests for these leaves, each answered by one frame."""
-        first = len(self.wanted_leaves)
+        """Builds requests for these leaves, such that each response fits in one frame."""
+        first_position = len(self.wanted_leaves)
         self.wanted_leaves += leaves
-        asks = []
-        for at in range(first, len(self.wanted_leaves), LEAVES_PER_REQUEST):
-            stop = min(at + LEAVES_PER_REQUEST, len(self.wanted_leaves))
-            pages = self.manifest.leaves["pages"][[wanted.leaf_id for wanted in self.wanted_leaves[at:stop]]]
-            nbytes = len(pages) * LEAF_HEAD.size + int(pages.sum()) * ENTRY_BYTES
-            asks.append(FetchRequest(FrameKind.GET_LEAVES, at, stop, nbytes))
-        return asks
+        requests = []
+        for start in range(first_position, len(self.wanted_leaves), LEAVES_PER_REQUEST):
+            stop = min(start + LEAVES_PER_REQUEST, len(self.wanted_leaves))
+            page_counts = self.manifest.leaves["pages"][[leaf.leaf_id for leaf in self.wanted_leaves[start:stop]]]
+            nbytes = len(page_counts) * LEAF_HEADER.size + int(page_counts.sum()) * ENTRY_BYTES
+            requests.append(FetchRequest(FrameKind.GET_LEAVES, start, stop, nbytes))
+        return requests
 
     def request_pages(self, pool: SlotPool, ordinals: np.ndarray) -> list[FetchRequest]:
-        """Makes requests for these pages of a pool."""
-        first = self.pages[-1][0] + len(self.pages[-1][2]) if self.pages else 0
-        self.pages.append((first, pool, ordinals))
-        size = pool.heap.page_size
-        step, end = max(1, self._frame_bytes // size), first + len(ordinals)
-        asks = []
-        for at in range(first, end, step):
-            stop = min(at + step, end)
-            asks.append(FetchRequest(FrameKind.GET_PAGES, at, stop, (stop - at) * size))
-        return asks
+        """Builds requests for these pages of a pool, such that each response fits in one frame."""
+        first_position = self.wanted_pages[-1][0] + len(self.wanted_pages[-1][2]) if self.wanted_pages else 0
+        self.wanted_pages.append((first_position, pool, ordinals))
+        page_size = pool.heap.page_size
+        pages_per_request, end = max(1, self._frame_bytes // page_size), first_position + len(ordinals)
+        requests = []
+        for start in range(first_position, end, pages_per_request):
+            stop = min(start + pages_per_request, end)
+            requests.append(FetchRequest(FrameKind.GET_PAGES, start, stop, (stop - start) * page_size))
+        return requests
 
-    def pages_of(self, ask: FetchRequest) -> tuple[SlotPool, np.ndarray]:
-        """Pool and ordinals of the pages of a request."""
-        first, pool, ordinals = self.pages[bisect_right(self.pages, ask.start, key=itemgetter(0)) - 1]
-        return pool, ordinals[ask.start - first : ask.stop - first]
+    def pages_of(self, request: FetchRequest) -> tuple[SlotPool, np.ndarray]:
+        """Returns the pool and the ordinals of a request's pages."""
+        first, pool, ordinals = self.wanted_pages[bisect_right(self.wanted_pages, request.start, key=itemgetter(0)) - 1]
+        return pool, ordinals[request.start - first : request.stop - first]
 
-    def body_of(self, ask: FetchRequest) -> bytes:
-        """Encodes a request for the sender."""
-        if ask.kind is FrameKind.GET_LEAVES:
-            rows = np.array(self.wanted_leaves[ask.start : ask.stop], np.uint64).reshape(-1, 2)
-            return frames.encode_leaf_asks(rows[:, 0], rows[:, 1])
-        if ask.kind in (FrameKind.GET_CHUNKS, FrameKind.GET_REFS):
-            return frames.encode_chunk_asks(np.array(self.wanted_chunks[ask.start : ask.stop]))
-        pool, ordinals = self.pages_of(ask)
-        return frames.encode_page_asks(pool.heap.page_size, pool.digests[ordinals])
+    def encode_request(self, request: FetchRequest) -> bytes:
+        """Encodes the body of a request's frame."""
+        if request.kind is FrameKind.GET_LEAVES:
+            rows = np.array(self.wanted_leaves[request.start : request.stop], np.uint64).reshape(-1, 2)
+            return frames.encode_leaf_requests(rows[:, 0], rows[:, 1])
+        if request.kind in (FrameKind.GET_CHUNKS, FrameKind.GET_REFS):
+            return frames.encode_chunk_requests(np.array(self.wanted_chunks[request.start : request.stop]))
+        pool, ordinals = self.pages_of(request)
+        return frames.encode_page_requests(pool.heap.page_size, pool.digests[ordinals])

@@ -1,5 +1,8 @@
-"""Sends checkpoints to nodes that lack them, and single pages to nodes that repair theirs. Uses blocking sockets in
-threads beside the event loop.
+"""The listener on the bulk port, which sends checkpoints to lagging nodes and single pages to nodes that repair theirs.
+
+Each connection has a thread with a blocking socket. A connection first completes the TLS handshake, then sends its
+hello, and is then served by a `ServingSession`. The numbers of handshakes and of connections are limited. At either
+limit, clients that are slow to identify themselves are disconnected, so that they cannot lock out the members.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT
 from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, chunk_digest, encode_leaf, encode_manifest
-from lastgood_server.cluster.transfer.pins import PinnedTransfer, Pins
+from lastgood_server.cluster.transfer.pins import CheckpointPins, PinnedTransfer
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import (
@@ -27,7 +30,7 @@ from lastgood_server.cluster.transfer.wire import (
     OnLoop,
     Sockets,
     TransferSocket,
-    spare_the_link,
+    prefer_bbr,
 )
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -43,73 +46,74 @@ from lastgood_server.wal.checks import Corrupt, invariant
 # Each returned page has the requested digest, so it does not matter where it was found. Even an unused slot will do.
 
 log = get_log("cluster.transfer")
-SLOTS_A_STEP: Final = 1 << 20  # whose digests are compared at once
+SLOTS_PER_STEP: Final = 1 << 20  # the number of digests that one array operation compares
 
 
 class PageFinder:
-    """Finds pages in one node's heaps and state. Any thread."""
+    """Finds pages in this node's heaps and history. Any thread may use it."""
 
     def __init__(self, *, machine: StateMachine, heaps: HeapSet, on_loop: OnLoop) -> None:
         self._machine = machine
         self._heaps = heaps
         self._on_loop = on_loop
 
-    def find(self, page_size: int, wants: np.ndarray) -> list[bytes | None]:
-        """Returns the pages of `wants` (rows of frames.WANT), None for those that are not here."""
+    def find(self, page_size: int, requests: np.ndarray) -> list[bytes | None]:
+        """Returns the page for each row of `frames.WANT`, or None where this node lacks it."""
         heap = self._heaps.heaps.get(page_size)
         if heap is None:
-            return [None] * len(wants)
-        stored = _find_stored(heap, wants["digest"])
-        return [stored.get(row["digest"].tobytes()) or self._from_state(row) for row in wants]
+            return [None] * len(requests)
+        page_by_digest = _find_in_heap(heap, requests["digest"])
+        return [
+            page_by_digest.get(request["digest"].tobytes()) or self._find_by_version(request) for request in requests
+        ]
 
-    def _from_state(self, want: np.ndarray) -> bytes | None:
-        """Looks for the page at the requested version: in the live state, where it may have no digest yet, and in older
-        states."""
+    def _find_by_version(self, request: np.ndarray) -> bytes | None:
+        """Searches the live state, where a page may not be hashed yet, and older states for the requested version."""
         registry = self._machine.registry
-        steps = page_at_version(registry, int(want["uid"]), int(want["page"]), int(want["version"]))
+        candidates = page_at_version(registry, int(request["uid"]), int(request["page"]), int(request["version"]))
         try:
             while True:
-                more, page = self._on_loop(lambda: _next(steps))
-                if page is not None and page_digest(page) == want["digest"].tobytes():
-                    found: bytes = page
-                    return found
-                if not more:
+                has_more, page = self._on_loop(lambda: _next_candidate(candidates))
+                if page is not None and page_digest(page) == request["digest"].tobytes():
+                    verified_page: bytes = page
+                    return verified_page
+                if not has_more:
                     return None
         except (Corrupt, LocalCorruption) as error:
-            log.warning("repair.past_unreadable", uid=int(want["uid"]), page=int(want["page"]), reason=str(error))
+            log.warning("repair.past_unreadable", uid=int(request["uid"]), page=int(request["page"]), reason=str(error))
             return None
 
 
-def _find_stored(heap: Heap, digests: np.ndarray) -> dict[bytes, bytes]:
-    """Finds pages in slots by digest. Reads and verifies them.
+def _find_in_heap(heap: Heap, digests: np.ndarray) -> dict[bytes, bytes]:
+    """Returns the verified pages that the heap has for these digests.
 
-    Searches the heap's digests once for all of them: with one pass for each, the caller would hang up before the last.
+    The heap's digests are scanned once for all pages, because the peer would time out during one scan per page.
     """
-    columns = np.ascontiguousarray(digests).view(np.uint64)
-    missing: dict[int, set[bytes]] = {}  # by the first half of the digest
-    for half, digest in zip(columns[:, 0].tolist(), digests, strict=True):
-        missing.setdefault(half, set()).add(digest.tobytes())
-    halves = np.array(sorted(missing), np.uint64)
-    found: dict[bytes, bytes] = {}
-    for start in range(0, heap.slots, SLOTS_A_STEP):
-        column = heap.digests[start : min(start + SLOTS_A_STEP, heap.slots)].view(np.uint64)[:, 0]
-        near = np.minimum(np.searchsorted(halves, column), len(halves) - 1)
-        hits = np.flatnonzero(halves[near] == column)
-        for half in np.unique(column[hits]).tolist():
-            for slot in (hits[column[hits] == half] + start).tolist():
-                if not missing[half]:
+    digest_halves = np.ascontiguousarray(digests).view(np.uint64)
+    missing_by_half: dict[int, set[bytes]] = {}  # by the first half of the digest
+    for half, digest in zip(digest_halves[:, 0].tolist(), digests, strict=True):
+        missing_by_half.setdefault(half, set()).add(digest.tobytes())
+    wanted_halves = np.array(sorted(missing_by_half), np.uint64)
+    page_by_digest: dict[bytes, bytes] = {}
+    for start in range(0, heap.slots, SLOTS_PER_STEP):
+        heap_halves = heap.digests[start : min(start + SLOTS_PER_STEP, heap.slots)].view(np.uint64)[:, 0]
+        nearest = np.minimum(np.searchsorted(wanted_halves, heap_halves), len(wanted_halves) - 1)
+        hits = np.flatnonzero(wanted_halves[nearest] == heap_halves)
+        for half in np.unique(heap_halves[hits]).tolist():
+            for slot in (hits[heap_halves[hits] == half] + start).tolist():
+                if not missing_by_half[half]:
                     break
                 digest = heap.digests[slot].tobytes()
-                page = heap.stored(slot) if digest in missing[half] else b""
+                page = heap.stored(slot) if digest in missing_by_half[half] else b""
                 if page and page_digest(page) == digest:
-                    found[digest] = page
-                    missing[half].remove(digest)
-    return found
+                    page_by_digest[digest] = page
+                    missing_by_half[half].remove(digest)
+    return page_by_digest
 
 
-def _next(steps: Iterator[bytes | None]) -> tuple[bool, bytes | None]:
-    """Returns (whether there may be more, the next page)."""
-    for page in steps:
+def _next_candidate(candidates: Iterator[bytes | None]) -> tuple[bool, bytes | None]:
+    """Returns whether the search may yield more, and the next candidate page if this step found one."""
+    for page in candidates:
         return True, page
     return False, None
 
@@ -120,258 +124,277 @@ def _next(steps: Iterator[bytes | None]) -> tuple[bool, bytes | None]:
 # The sender only remembers which checkpoint a transfer uses (pins.py). All progress is kept by the receiver, so if a
 # sender dies, another one can continue.
 
-LEAVES_MAX: Final = 64  # in one request: their entries fit into one frame
-CHUNKS_MAX: Final = 256  # in one request, answered by one frame
+REQUEST_LEAVES_MAX: Final = 64  # The entries of this many leaves fit in one frame.
+REQUEST_CHUNKS_MAX: Final = 256
 REASON_CHARS_MAX: Final = 500
-WAIT_EVERY_S: Final = 0.1  # interval of WAIT frames while an answer is being made
+WAIT_INTERVAL_S: Final = 0.1  # the time between WAIT frames while a response is being prepared
 
 
 class ServingSession:
-    """Connection of one receiver."""
+    """Responds to the requests on one receiver's connection."""
 
-    def __init__(self, server: TransferServer, wire: TransferSocket) -> None:
+    def __init__(self, server: TransferServer, connection: TransferSocket) -> None:
         self._server = server
-        self._wire = wire
+        self._connection = connection
         self._hello: frames.TransferHello | None = None
-        self.kept: PinnedTransfer | None = None  # None before the receiver has asked for a manifest
-        self._open = True
-        self._spaces = bytearray()  # digests of the receiver's spaces, until it asks for a manifest
-        self._stops_for = ""  # why the receiver can't go on, as it has told
-        self._counted = 0  # sent bytes that are counted in the metrics
+        self.transfer: PinnedTransfer | None = None  # None until a checkpoint is pinned
+        self._is_open = True
+        self._space_digests = bytearray()  # collected from HAVE_SPACES frames for the next manifest request
+        self._stop_reason = ""  # the receiver's reason for not continuing
+        self._counted_sent_bytes = 0  # already added to the metrics
 
     def run(self) -> None:
-        """Answers requests until the receiver ends the connection or breaks the protocol. Raises OSError or Damaged."""
-        while self._open:
-            header = self._wire.receive_header()
-            self.answer(header, bytes(self._wire.receive_body(header)))
+        """Serves requests until the receiver sends BYE. Raises OSError or Damaged if the session ends otherwise."""
+        while self._is_open:
+            header = self._connection.receive_header()
+            self.handle_frame(header, bytes(self._connection.receive_body(header)))
 
-    def answer(self, header: Header, body: bytes) -> None:
+    def handle_frame(self, header: Header, body: bytes) -> None:
         """Answers one frame. Raises Damaged for a kind that a receiver never sends or may not send yet, and OSError."""
-        kind, answer = header.kind, _ANSWERS.get(header.kind)
-        if answer is None or (kind is FrameKind.HELLO) != (self._hello is None):
+        kind, handle_frame = header.kind, _HANDLERS.get(header.kind)
+        if handle_frame is None or (kind is FrameKind.HELLO) != (self._hello is None):
             raise Damaged(f"{kind.name} {'before' if self._hello is None else 'after'} a hello")
-        decode = partial(frames.decode_control, kind) if kind in frames.CONTROL else _DECODE.get(kind)
-        answer(self, header, decode(body) if decode is not None else None)
+        decode = partial(frames.decode_control, kind) if kind in frames.CONTROL else _DECODERS.get(kind)
+        handle_frame(self, header, decode(body) if decode is not None else None)
 
-    def leave(self, reason: str) -> None:
-        """Notes that the connection has ended."""
-        if self.kept is not None:
-            self._server.pins.leave(self.kept, self._wire, reason)
+    def disconnect(self, reason: str) -> None:
+        """Records that the connection has ended."""
+        if self.transfer is not None:
+            self._server.pins.disconnect(self.transfer, self._connection, reason)
 
-    def _greet(self, _: Header, hello: frames.TransferHello) -> None:
-        server, names, refusal = self._server, self._wire.certificate_names(), None
+    def _handle_hello(self, _: Header, hello: frames.TransferHello) -> None:
+        server, certificate_names, refusal = self._server, self._connection.certificate_names(), None
         if hello.cluster_id != server.cluster_id:
             refusal = frames.RefusedBody(
                 "wrong_cluster", f"cluster {hello.cluster_id!r}, this is {server.cluster_id!r}"
             )
-        elif names is not None and hello.node not in names:
-            shown = ", ".join(sorted(names)) or "nobody"
-            refusal = frames.RefusedBody("wrong_certificate", f"the certificate names {shown}, not {hello.node}")
+        elif certificate_names is not None and hello.node not in certificate_names:
+            name_list = ", ".join(sorted(certificate_names)) or "nobody"
+            refusal = frames.RefusedBody("wrong_certificate", f"the certificate names {name_list}, not {hello.node}")
         if refusal is not None:
-            self._wire.send(frames.encode_control(FrameKind.REFUSED, refusal))
+            self._connection.send(frames.encode_control(FrameKind.REFUSED, refusal))
             raise Damaged(refusal.detail)
         self._hello = hello
         welcome = frames.Welcome(server.node, tuple(frames.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True)
-        self._wire.send(frames.encode_control(FrameKind.WELCOME, welcome))
-        server.greeted(self._wire)
+        self._connection.send(frames.encode_control(FrameKind.WELCOME, welcome))
+        server.record_hello(self._connection)
 
-    def _pong(self, header: Header, _: None) -> None:
-        if self.kept is not None:
-            self.kept.pinged_at = self._server.pins.now()
-        self._wire.send(frames.encode_frame(FrameKind.WAIT, header.request))
+    def _handle_ping(self, header: Header, _: None) -> None:
+        if self.transfer is not None:
+            self.transfer.pinged_at = self._server.pins.now()
+        self._connection.send(frames.encode_frame(FrameKind.WAIT, header.request))
 
-    def _finish(self, _: Header, __: None) -> None:
-        """Ends the session, because the receiver has everything durably, or has told why it stops."""
-        self._open = False
-        if self.kept is not None and self._stops_for:
-            self._server.pins.release(self.kept, f"{self.kept.tracked.row.peer} stops: {self._stops_for}")
-        elif self.kept is not None:
-            self._server.pins.finish(self.kept)
+    def _handle_bye(self, _: Header, __: None) -> None:
+        """Ends the session, because all data is durable on the receiver or it has reported a reason to stop."""
+        self._is_open = False
+        if self.transfer is not None and self._stop_reason:
+            self._server.pins.release(self.transfer, f"{self.transfer.tracked.row.peer} stops: {self._stop_reason}")
+        elif self.transfer is not None:
+            self._server.pins.finish(self.transfer)
 
-    def _set_total(self, _: Header, told: frames.Tell) -> None:
-        kept, self._stops_for = self._serving(), told.reason[:REASON_CHARS_MAX]
-        if not told.reason:
-            kept.tracked.update(total_bytes=told.total_bytes)
-            self._server.pins.got_chunks(kept)
+    def _handle_progress(self, _: Header, progress: frames.ReceiverProgress) -> None:
+        """Records a TELL frame. Without a reason to stop, it means that the receiver has all leaves and chunks."""
+        transfer, self._stop_reason = self._require_transfer(), progress.reason[:REASON_CHARS_MAX]
+        if not progress.reason:
+            transfer.tracked.update(total_bytes=progress.total_bytes)
+            self._server.pins.record_chunks_received(transfer)
 
-    def _while_waiting(self, request: int, work: Callable[[], Any], *, name: str) -> Any:
-        """Calls `work` in another thread, `name`, and returns its result. Sends WAIT frames meanwhile: to encode a
-        large state or read a long undo log takes time, and the receiver would take the sender for lost."""
+    def _run_with_keepalive(self, request_id: int, work: Callable[[], Any], *, name: str) -> Any:
+        """Runs `work` on a new thread called `name`, sends WAIT frames meanwhile, and returns the result.
+
+        Without these frames, the receiver would time out while a large state is encoded or a long undo log is read.
+        """
         threads = self._server.threads
         return done_elsewhere(
             threads,
             partial(threads.spawn, name=name),
             work,
-            WAIT_EVERY_S,
-            lambda: self._wire.send(frames.encode_wait(request, self._server.source.steps)),
+            WAIT_INTERVAL_S,
+            lambda: self._connection.send(frames.encode_wait(request_id, self._server.source.steps)),
         )
 
-    def _find_pages(self, header: Header, asked: tuple[int, np.ndarray]) -> None:
-        find = partial(self._server.find_pages, *asked)
-        pages: list[bytes | None] = self._while_waiting(header.request, find, name="transfer-find")
-        self._wire.send(frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found(pages)))
+    def _handle_find_pages(self, header: Header, request: tuple[int, np.ndarray]) -> None:
+        find = partial(self._server.find_pages, *request)
+        pages: list[bytes | None] = self._run_with_keepalive(header.request, find, name="transfer-find")
+        self._connection.send(frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found(pages)))
 
-    def _note_spaces(self, header: Header, digests: bytes) -> None:
-        if len(self._spaces) + len(digests) > frames.SPACES_BYTES_MAX:
+    def _handle_have_spaces(self, header: Header, digests: bytes) -> None:
+        if len(self._space_digests) + len(digests) > frames.SPACES_BYTES_MAX:
             raise Damaged(f"more than {frames.SPACES_BYTES_MAX} bytes of digests of spaces")
-        self._spaces += digests
-        self._wire.send(frames.encode_wait(header.request, len(self._spaces)))
+        self._space_digests += digests
+        self._connection.send(frames.encode_wait(header.request, len(self._space_digests)))
 
-    def _choose(self, header: Header, asked: frames.GetManifest) -> None:
-        checkpoint = self._pin(header.request, asked)
+    def _handle_get_manifest(self, header: Header, request: frames.GetManifest) -> None:
+        checkpoint = self._pin(header.request, request)
         if checkpoint is not None:
-            self._send_manifest(header.request, checkpoint.manifest, unchanged=asked.have == checkpoint.manifest.digest)
+            self._send_manifest(
+                header.request, checkpoint.manifest, unchanged=request.have == checkpoint.manifest.digest
+            )
 
-    def _choose_pages(self, header: Header, asked: frames.GetHoldings) -> None:
-        """Answers a node of release 0.3, which copies from several peers at once."""
-        checkpoint = self._pin(header.request, frames.GetManifest(asked.index, asked.have))
+    def _handle_get_holdings(self, header: Header, request: frames.GetHoldings) -> None:
+        """Responds to a node of release 0.3, which fetches pages from several peers concurrently."""
+        checkpoint = self._pin(header.request, frames.GetManifest(request.index, request.have))
         if checkpoint is not None:
-            self._wire.send(frames.encode_control(FrameKind.HOLDINGS, frames.Holdings(checkpoint.manifest.index)))
+            self._connection.send(frames.encode_control(FrameKind.HOLDINGS, frames.Holdings(checkpoint.manifest.index)))
 
-    def _pin(self, request: int, asked: frames.GetManifest) -> PinnedCheckpoint | None:
-        """Chooses the checkpoint that this transfer gets, and keeps it. Refuses the request if there is none."""
+    def _pin(self, request_id: int, request: frames.GetManifest) -> PinnedCheckpoint | None:
+        """Chooses and pins the checkpoint for this transfer. If there is none, sends a refusal and returns None."""
         hello, pins = self._hello, self._server.pins
         if hello is None:
             raise Damaged("request before a hello")
-        spaces, self._spaces = bytes(self._spaces), bytearray()
-        checkpoint = pins.known_to(asked)
-        if checkpoint is None and asked.without != (spaces and chunk_digest(spaces)):
+        space_digests, self._space_digests = bytes(self._space_digests), bytearray()
+        checkpoint = pins.find_known_checkpoint(request)
+        if checkpoint is None and request.without != (space_digests and chunk_digest(space_digests)):
             self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
             return None
         try:
-            choose = partial(pins.choose, hello.node, asked.index_min, spaces, in_blocks=asked.takes_blocks)
+            choose = partial(
+                pins.choose, hello.node, request.index_min, space_digests, in_blocks=request.accepts_blocks
+            )
             checkpoint = checkpoint or cast(
-                "PinnedCheckpoint", self._while_waiting(request, choose, name="transfer-choose")
+                "PinnedCheckpoint", self._run_with_keepalive(request_id, choose, name="transfer-choose")
             )
         except Unavailable as error:
             self._refuse("not_yet", str(error))
             return None
-        self.kept = pins.keep(hello, self._wire, checkpoint, asked.have != b"")
-        if not checkpoint.pages.prepared:  # during the transfer of leaves
+        self.transfer = pins.pin(hello, self._connection, checkpoint, request.have != b"")
+        if not checkpoint.pages.is_prepared:  # The digest index is built while the leaves are being sent.
             self._server.threads.spawn(checkpoint.pages.prepare, name="transfer-index")
         return checkpoint
 
     def _refuse(self, code: str, detail: str) -> None:
-        self._wire.send(frames.encode_control(FrameKind.REFUSED, frames.RefusedBody(code, detail)))
+        self._connection.send(frames.encode_control(FrameKind.REFUSED, frames.RefusedBody(code, detail)))
 
-    def _send_manifest(self, request: int, manifest: Manifest, *, unchanged: bool) -> None:
+    def _send_manifest(self, request_id: int, manifest: Manifest, *, unchanged: bool) -> None:
         if unchanged:
-            self._wire.send(frames.encode_frame(FrameKind.MANIFEST, request, frames.encode_manifest_part(0, 0, b"")))
+            self._connection.send(
+                frames.encode_frame(FrameKind.MANIFEST, request_id, frames.encode_manifest_part(0, 0, b""))
+            )
             return
         raw = encode_manifest(manifest)
-        for at in range(0, len(raw), frames.FRAME_BYTES):
-            part = frames.encode_manifest_part(len(raw), at, raw[at : at + frames.FRAME_BYTES])
-            self._wire.send(frames.encode_frame(FrameKind.MANIFEST, request, part))
-            self._serving().moved_at = self._server.pins.now()
-        self._count(0)
+        for offset in range(0, len(raw), frames.FRAME_BYTES):
+            part = frames.encode_manifest_part(len(raw), offset, raw[offset : offset + frames.FRAME_BYTES])
+            self._connection.send(frames.encode_frame(FrameKind.MANIFEST, request_id, part))
+            self._require_transfer().progressed_at = self._server.pins.now()
+        self._count_response(0)
 
-    def _send_leaves(self, header: Header, asks: np.ndarray) -> None:
+    def _send_leaves(self, header: Header, requests: np.ndarray) -> None:
         checkpoint = self._checkpoint_for(header)
         leaf_count = len(checkpoint.manifest.leaves)
-        if len(asks) > LEAVES_MAX or not (asks["leaf"] < leaf_count).all():
-            raise Damaged(f"request for {len(asks)} items (at most {LEAVES_MAX}) of {leaf_count} leaves")
+        if len(requests) > REQUEST_LEAVES_MAX or not (requests["leaf"] < leaf_count).all():
+            raise Damaged(f"request for {len(requests)} items (at most {REQUEST_LEAVES_MAX}) of {leaf_count} leaves")
         body = b"".join(
-            encode_leaf(leaf_id, checkpoint.entries(leaf_id), since=since) for leaf_id, since in asks.tolist()
+            encode_leaf(leaf_id, checkpoint.entries(leaf_id), since=since) for leaf_id, since in requests.tolist()
         )
-        self._wire.send(frames.encode_frame(FrameKind.LEAVES, header.request, body))
-        self._count(0)
+        self._connection.send(frames.encode_frame(FrameKind.LEAVES, header.request, body))
+        self._count_response(0)
 
-    def _send_chunks(self, header: Header, numbers: np.ndarray) -> None:
-        """Sends chunks; with digests in place of whole pages if requested so. Compresses them even if RAW was
-        requested."""
-        checkpoint, refs = self._checkpoint_for(header), header.kind is FrameKind.GET_REFS
+    def _send_chunks(self, header: Header, chunk_numbers: np.ndarray) -> None:
+        """Sends chunks, with digests in place of whole pages for GET_REFS. LZ4 is used if RAW was requested."""
+        checkpoint, as_refs = self._checkpoint_for(header), header.kind is FrameKind.GET_REFS
         rows = checkpoint.manifest.chunks
-        if len(numbers) > CHUNKS_MAX or not (numbers < len(rows)).all():
-            raise Damaged(f"request for {len(numbers)} chunks (at most {CHUNKS_MAX}) of {len(rows)}")
-        if (nbytes := int(rows["raw_bytes"][numbers].sum())) > frames.FRAME_BYTES:
+        if len(chunk_numbers) > REQUEST_CHUNKS_MAX or not (chunk_numbers < len(rows)).all():
+            raise Damaged(f"request for {len(chunk_numbers)} chunks (at most {REQUEST_CHUNKS_MAX}) of {len(rows)}")
+        if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.FRAME_BYTES:
             raise Damaged(f"request for chunks of {nbytes} bytes together, at most {frames.FRAME_BYTES}")
         try:
-            raw = b"".join(checkpoint.chunks.read(numbers.tolist(), refs=refs))
+            raw = b"".join(checkpoint.chunks.read(chunk_numbers.tolist(), refs=as_refs))
         except Unavailable as error:
-            self._server.pins.release(self._serving(), str(error))
+            self._server.pins.release(self._require_transfer(), str(error))
             raise ConnectionAbortedError(str(error)) from None
         codec, body = frames.pack(raw, PageCodec.LZ4 if header.codec is PageCodec.RAW else header.codec)
-        if refs:
+        if as_refs:
             body = frames.encode_refs_body(len(raw), body)
-        self._wire.send(
-            frames.encode_frame(FrameKind.REFS if refs else FrameKind.CHUNKS, header.request, bytes(body), codec)
+        self._connection.send(
+            frames.encode_frame(FrameKind.REFS if as_refs else FrameKind.CHUNKS, header.request, bytes(body), codec)
         )
-        undo = rows["purpose"][numbers[0]] == UNDO
-        self._count(len(raw) if undo else 0)
+        is_undo = rows["purpose"][chunk_numbers[0]] == UNDO
+        self._count_response(len(raw) if is_undo else 0)
 
-    def _send_pages(self, header: Header, asked: tuple[int, np.ndarray]) -> None:
-        kept, (size, digests) = self._serving(), asked
+    def _send_pages(self, header: Header, request: tuple[int, np.ndarray]) -> None:
+        transfer, (page_size, digests) = self._require_transfer(), request
         pages = self._checkpoint_for(header).pages
-        if not pages.prepared:
-            self._while_waiting(header.request, pages.prepare, name="transfer-index")
-        found = pages.slots(size, digests)
-        again = _mark_sent(kept, pages.heaps[size], found) if found.any() else 0
-        here = found != NO_SLOT
-        slots, marks = found[here], frames.encode_marks(here)
-        views = pages.views(size, slots)
-        raw_bytes = len(slots) * size
+        if not pages.is_prepared:
+            self._run_with_keepalive(header.request, pages.prepare, name="transfer-index")
+        requested_slots = pages.slots(page_size, digests)
+        resent_count = _mark_sent(transfer, pages.heaps[page_size], requested_slots) if requested_slots.any() else 0
+        is_included = requested_slots != NO_SLOT
+        slots, bitmap = requested_slots[is_included], frames.encode_bitmap(is_included)
+        views = pages.views(page_size, slots)
+        raw_bytes = len(slots) * page_size
         codec: PageCodec = PageCodec.RAW
         if header.codec is not PageCodec.RAW:
-            codec, packed = frames.pack(b"".join(views), header.codec)
-            views = views if codec is PageCodec.RAW else [memoryview(packed)]
-        body_bytes = sum(map(len, views)) + len(marks)
-        # Before sending, which may fail: these pages are marked, so they will count as sent again.
-        kept.tracked.update(done_bytes=kept.tracked.row.done_bytes + raw_bytes - again * size)
-        self._wire.send(frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, marks)
-        self._count(0, again * size, codec)
+            codec, compressed = frames.pack(b"".join(views), header.codec)
+            views = views if codec is PageCodec.RAW else [memoryview(compressed)]
+        body_bytes = sum(map(len, views)) + len(bitmap)
+        # The pages are already marked as sent, so a retry counts as a resend. They must count as done even if this send
+        # fails.
+        transfer.tracked.update(done_bytes=transfer.tracked.row.done_bytes + raw_bytes - resent_count * page_size)
+        self._connection.send(
+            frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, bitmap
+        )
+        self._count_response(0, resent_count * page_size, codec)
 
     def _checkpoint_for(self, header: Header) -> PinnedCheckpoint:
-        """The checkpoint that a request is about. A request that was not made before counts as progress. Raises OSError
-        if the checkpoint was released."""
-        kept = self._serving()
-        checkpoint = kept.checkpoint
+        """Returns the checkpoint for a request, and records progress unless the request is a retry.
+
+        Raises OSError if the checkpoint has been released.
+        """
+        transfer = self._require_transfer()
+        checkpoint = transfer.checkpoint
         if checkpoint is None:
             raise ConnectionAbortedError("its state was released")
-        if (header.kind, header.body_crc) not in kept.asked:
-            kept.asked.add((header.kind, header.body_crc))
-            kept.moved_at = self._server.pins.now()
+        if (header.kind, header.body_crc) not in transfer.seen_requests:
+            transfer.seen_requests.add((header.kind, header.body_crc))
+            transfer.progressed_at = self._server.pins.now()
         return checkpoint
 
-    def _serving(self) -> PinnedTransfer:
-        """The transfer of this connection. Raises Damaged if the receiver has not asked for a manifest first."""
-        kept = self.kept
-        if kept is None:
+    def _require_transfer(self) -> PinnedTransfer:
+        """Returns this connection's transfer. Raises Damaged if the receiver has not requested a manifest yet."""
+        transfer = self.transfer
+        if transfer is None:
             raise Damaged("request before a manifest was chosen")
-        return kept
+        return transfer
 
-    def _count(self, done_bytes: int, again: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
-        """Counts an answer. `again`: bytes of pages that were sent before."""
-        kept = self._serving()
-        sent, self._counted = self._wire.sent_bytes - self._counted, self._wire.sent_bytes
-        row = kept.tracked.row
-        kept.tracked.update(
-            done_bytes=row.done_bytes + done_bytes,
-            resent_bytes=row.resent_bytes + again,
-            codec=codec.name.lower(),
-            wire_bytes=row.wire_bytes + sent,
+    def _count_response(self, done_bytes: int, resent_bytes: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
+        """Adds a response to the transfer's list entry and to the node's counters."""
+        transfer = self._require_transfer()
+        sent_bytes, self._counted_sent_bytes = (
+            self._connection.sent_bytes - self._counted_sent_bytes,
+            self._connection.sent_bytes,
         )
-        self._server.registry.count(sent_bytes=sent, resent_bytes=again)
+        row = transfer.tracked.row
+        transfer.tracked.update(
+            done_bytes=row.done_bytes + done_bytes,
+            resent_bytes=row.resent_bytes + resent_bytes,
+            codec=codec.name.lower(),
+            wire_bytes=row.wire_bytes + sent_bytes,
+        )
+        self._server.registry.count(sent_bytes=sent_bytes, resent_bytes=resent_bytes)
 
 
-def _mark_sent(kept: PinnedTransfer, heap: Heap, slots: U32) -> int:
-    """Notes that the pages in `slots` are sent. Returns how many were sent before.
+def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32) -> int:
+    """Records that the pages in `slots` are being sent. Returns how many of them are resent.
 
-    These are verified first, and rotten ones become NO_SLOT: the receiver may ask again because the bytes were wrong.
+    The receiver may be retrying because the bytes were wrong. Such pages are therefore verified first, and the entries
+    of corrupt ones in `slots` are replaced with NO_SLOT.
     """
-    sent = kept.sent.get(heap.page_size, np.empty(0, np.uint32))
-    if len(sent) < heap.slots:
-        sent = kept.sent[heap.page_size] = np.concatenate((sent, np.zeros(heap.slots - len(sent), np.uint32)))
-    tags = heap.digests[slots].view(np.uint32)[:, 0] | 1
-    again = np.flatnonzero((sent[slots] == tags) & (slots != NO_SLOT))
-    sent[slots] = tags
-    if len(again):
-        for row in again[~sound(heap, slots[again])].tolist():
+    sent_tags = transfer.sent_tags.get(heap.page_size, np.empty(0, np.uint32))
+    if len(sent_tags) < heap.slots:
+        sent_tags = transfer.sent_tags[heap.page_size] = np.concatenate(
+            (sent_tags, np.zeros(heap.slots - len(sent_tags), np.uint32))
+        )
+    tags = heap.digests[slots].view(np.uint32)[:, 0] | 1  # A tag is never 0, which means that nothing was sent.
+    resent_rows = np.flatnonzero((sent_tags[slots] == tags) & (slots != NO_SLOT))
+    sent_tags[slots] = tags
+    if len(resent_rows):
+        for row in resent_rows[~sound(heap, slots[resent_rows])].tolist():
             if not heap.reread(int(slots[row])):
                 slots[row] = NO_SLOT
-    return int(np.count_nonzero(slots[again]))
+    return int(np.count_nonzero(slots[resent_rows]))
 
 
-_DECODE: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
+_DECODERS: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
     FrameKind.GET_PAGES: frames.decode_page_asks,
     FrameKind.GET_LEAVES: frames.decode_leaf_asks,
     FrameKind.GET_CHUNKS: frames.decode_chunk_asks,
@@ -379,19 +402,19 @@ _DECODE: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
     FrameKind.FIND_PAGES: frames.decode_wants,
     FrameKind.HAVE_SPACES: bytes,
 }
-_ANSWERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] = {
-    FrameKind.HELLO: ServingSession._greet,
-    FrameKind.HAVE_SPACES: ServingSession._note_spaces,
-    FrameKind.GET_MANIFEST: ServingSession._choose,
-    FrameKind.GET_HOLDINGS: ServingSession._choose_pages,
+_HANDLERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] = {
+    FrameKind.HELLO: ServingSession._handle_hello,
+    FrameKind.HAVE_SPACES: ServingSession._handle_have_spaces,
+    FrameKind.GET_MANIFEST: ServingSession._handle_get_manifest,
+    FrameKind.GET_HOLDINGS: ServingSession._handle_get_holdings,
     FrameKind.GET_LEAVES: ServingSession._send_leaves,
     FrameKind.GET_CHUNKS: ServingSession._send_chunks,
     FrameKind.GET_REFS: ServingSession._send_chunks,
     FrameKind.GET_PAGES: ServingSession._send_pages,
-    FrameKind.FIND_PAGES: ServingSession._find_pages,
-    FrameKind.TELL: ServingSession._set_total,
-    FrameKind.PING: ServingSession._pong,
-    FrameKind.BYE: ServingSession._finish,
+    FrameKind.FIND_PAGES: ServingSession._handle_find_pages,
+    FrameKind.TELL: ServingSession._handle_progress,
+    FrameKind.PING: ServingSession._handle_ping,
+    FrameKind.BYE: ServingSession._handle_bye,
 }
 
 
@@ -399,19 +422,20 @@ _ANSWERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] 
 # The listener.
 
 SWEEP_S: Final = 1.0
-IDLE_MS: Final = 30_000  # a silent receiver counts as lost: a waiting one sends PING every five seconds
+# A receiver is disconnected after this much silence. An idle one sends PING every five seconds.
+IDLE_MS: Final = 30_000
 HANDSHAKE_MS: Final = 5_000
 CONNECTIONS_MAX: Final = 32
-GREETING_MAX: Final = 64  # connections in their TLS handshake
+HANDSHAKES_MAX: Final = 64  # concurrent TLS handshakes
 ACCEPT_RETRY_S: Final = 0.1
-HELLO_S: Final = 1.0  # time for a hello while other connections wait
+HELLO_S: Final = 1.0  # the time allowed for a handshake or a hello once a limit is reached
 
 
-FindPages = Callable[[int, np.ndarray], list[bytes | None]]  # page size, rows of frames.WANT
+FindPages = Callable[[int, np.ndarray], list[bytes | None]]  # see `PageFinder.find`
 
 
 class TransferServer:
-    """Listens on `listen` (host, port; port 0 = any) and sends checkpoints from `source`. `now`: monotonic seconds."""
+    """Accepts connections on the address `listen`, and sends checkpoints from `source`. Port 0 selects a free port."""
 
     def __init__(
         self,
@@ -425,13 +449,14 @@ class TransferServer:
         tls: ssl.SSLContext | None = None,
         threads: Threads = REAL_THREADS,
         sockets: Sockets = REAL_SOCKETS,
-        find_pages: FindPages = lambda page_size, wants: [None] * len(wants),
+        find_pages: FindPages = lambda page_size, requests: [None] * len(requests),
         on_handshake_failed: Callable[[ssl.SSLError], None] = lambda error: None,
-        is_in_the_way: Callable[[PinnedCheckpoint], bool] = lambda checkpoint: False,
+        occupies_needed_space: Callable[[PinnedCheckpoint], bool] = lambda checkpoint: False,
     ) -> None:
-        """`find_pages` finds pages that a peer has lost. `is_in_the_way`: see `Pins`. Any thread may call these and
-        `on_handshake_failed`."""
-        self._listen = listen
+        """`now` returns monotonic seconds, and `find_pages` serves repairs. `CheckpointPins` describes
+        `occupies_needed_space`. The callbacks may be called on any thread.
+        """
+        self._listen_address = listen
         self._on_handshake_failed = on_handshake_failed
         self.source = source
         self.find_pages = find_pages
@@ -442,47 +467,47 @@ class TransferServer:
         self.threads = threads
         self._sockets = sockets
         self._lock = threads.lock()
-        self.pins = Pins(source, registry, now, threads, is_in_the_way)
-        self._ended = threads.event()
-        self._wires: dict[TransferSocket, float | None] = {}  # connection -> when it was accepted, None after its hello
-        self._greeting: dict[Any, float] = {}  # connections in the TLS handshake, and since when
+        self.pins = CheckpointPins(source, registry, now, threads, occupies_needed_space)
+        self._stopped = threads.event()
+        # For each connection, the time when it was established, or None once it has sent its hello.
+        self._connections: dict[TransferSocket, float | None] = {}
+        self._handshakes: dict[Any, float] = {}  # for each socket in the TLS handshake, the start time
         self._closed = False
-        self._socket: Any = None
+        self._listener: Any = None
         self.address: tuple[str, int] = listen
 
     def start(self) -> None:
-        self._socket = self._sockets.listen(self._listen)
-        self.address = self._socket.getsockname()[:2]
-        self.threads.spawn(self._accept, name="transfer-accept")
-        self.threads.spawn(self._sweep, name="transfer-sweep")
+        self._listener = self._sockets.listen(self._listen_address)
+        self.address = self._listener.getsockname()[:2]
+        self.threads.spawn(self._accept_loop, name="transfer-accept")
+        self.threads.spawn(self._sweep_loop, name="transfer-sweep")
 
     def stop(self) -> None:
-        """Closes listener and connections. Their threads then end."""
+        """Closes the listener and all connections, which ends their threads."""
         with self._lock:
             self._closed = True
-            wires = list(self._wires)
+            connections = list(self._connections)
         self.pins.clear("this node stops")
-        self._ended.set()
-        if self._socket is not None:
+        self._stopped.set()
+        if self._listener is not None:
             try:
-                self._socket.shutdown(socket.SHUT_RDWR)
+                self._listener.shutdown(socket.SHUT_RDWR)
             except OSError:
                 pass
-            self._socket.close()
-        for wire in wires:
-            wire.close()
+            self._listener.close()
+        for connection in connections:
+            connection.close()
 
     def drop_all(self) -> None:
-        """Stops all outgoing transfers, because this node's state must not be used any more. Receivers dial again and
-        are refused."""
+        """Ends all outgoing transfers, because this node's state is invalid. Receivers that reconnect are refused."""
         with self._lock:
-            wires = list(self._wires)
+            connections = list(self._connections)
         self.pins.clear("this node has no valid state any more")
-        for wire in wires:
-            wire.close()
+        for connection in connections:
+            connection.close()
 
-    def _accept(self) -> None:
-        listener = self._socket
+    def _accept_loop(self) -> None:
+        listener = self._listener
         invariant(listener is not None, "the listener is bound")
         while not self._closed and listener is not None:
             try:
@@ -490,91 +515,96 @@ class TransferServer:
             except OSError:
                 if self._closed:
                     return
-                # For example without free descriptors: trying at once would take a whole processor.
-                self._ended.wait(ACCEPT_RETRY_S)
+                # The process may be out of file descriptors. Retrying immediately would occupy a whole CPU core.
+                self._stopped.wait(ACCEPT_RETRY_S)
                 continue
-            full = len(self._wires) >= CONNECTIONS_MAX and not self._end_silent()
+            full = len(self._connections) >= CONNECTIONS_MAX and not self._close_silent_connections()
             with self._lock:
-                full = full or (len(self._greeting) >= GREETING_MAX and not self._end_slow())
+                full = full or (len(self._handshakes) >= HANDSHAKES_MAX and not self._abort_slow_handshakes())
                 if not full:
-                    self._greeting[sock] = self._now()
+                    self._handshakes[sock] = self._now()
             if full:
                 sock.close()
                 continue
             try:
                 self.threads.spawn(partial(self._serve, sock, address), name="transfer-send")
-            except RuntimeError as error:  # no more threads now; without this handler the listener would end for good
+            except RuntimeError as error:  # No thread can be started now. The listener must survive that.
                 log.warning("transfer.refused", reason=str(error))
                 with self._lock:
-                    self._greeting.pop(sock, None)
+                    self._handshakes.pop(sock, None)
                 sock.close()
 
-    def _end_silent(self) -> bool:
-        """Closes connections that had time for a hello and sent none, because there are too many. Returns False if
-        there are none."""
+    def _close_silent_connections(self) -> bool:
+        """Closes the connections whose hello is overdue. Returns whether there were any."""
         now = self._now()
         with self._lock:
-            silent = [wire for wire, began in self._wires.items() if began is not None and now - began > HELLO_S]
-        for wire in silent:
-            wire.close()
-        return bool(silent)
+            silent_connections = [
+                connection
+                for connection, started_at in self._connections.items()
+                if started_at is not None and now - started_at > HELLO_S
+            ]
+        for connection in silent_connections:
+            connection.close()
+        return bool(silent_connections)
 
-    def _end_slow(self) -> bool:
-        """Closes connections that take too long for the TLS handshake, because there are too many. Returns False if
-        there are none. Called under the lock."""
+    def _abort_slow_handshakes(self) -> bool:
+        """Aborts the TLS handshakes that are overdue, and returns whether there were any. The caller holds the lock."""
         now = self._now()
-        slow = [
-            sock for sock, began in self._greeting.items() if now - began > HELLO_S and isinstance(sock, ssl.SSLSocket)
+        slow_sockets = [
+            sock
+            for sock, started_at in self._handshakes.items()
+            if now - started_at > HELLO_S and isinstance(sock, ssl.SSLSocket)
         ]
-        for sock in slow:
-            del self._greeting[sock]
+        for sock in slow_sockets:
+            del self._handshakes[sock]
             with suppress(OSError):
-                # SSLSocket.shutdown can't be used: its thread is in the handshake.
+                # `SSLSocket.shutdown` is unsafe while another thread is in the handshake.
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
-        return bool(slow)
+        return bool(slow_sockets)
 
-    def greeted(self, wire: TransferSocket) -> None:
+    def record_hello(self, connection: TransferSocket) -> None:
         """Records that a connection has sent its hello."""
         with self._lock:
-            if wire in self._wires:
-                self._wires[wire] = None
+            if connection in self._connections:
+                self._connections[connection] = None
 
     def _handshake(self, sock: socket.socket) -> TransferSocket | None:
-        """Returns the connection after its TLS handshake, which may take HANDSHAKE_MS in all; None if that fails."""
+        """Sets up a connection, including its TLS handshake. Returns None if that fails or times out."""
         try:
-            spare_the_link(sock)
+            prefer_bbr(sock)
             if self._tls is not None:
                 sock.settimeout(HANDSHAKE_MS / 1000)
-                plain, sock = sock, self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+                plain_sock, sock = sock, self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
                 with self._lock:
-                    self._greeting[sock] = self._greeting.pop(plain, self._now())
+                    self._handshakes[sock] = self._handshakes.pop(plain_sock, self._now())
                 sock.do_handshake()
             return TransferSocket(sock, silence_ms=IDLE_MS, send_ms=IDLE_MS)
         except (OSError, ValueError) as error:
             if isinstance(error, ssl.SSLError):
                 self._on_handshake_failed(error)
-            # Only at debug level, because any stranger can cause any number of them.
+            # This is a debug message, because an unauthenticated client can cause any number of them.
             log.debug("transfer.refused", reason=str(error))
             sock.close()
             return None
         finally:
             with self._lock:
-                self._greeting.pop(sock, None)
+                self._handshakes.pop(sock, None)
 
     def _serve(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        wire = self._handshake(sock)
-        if wire is None:
+        connection = self._handshake(sock)
+        if connection is None:
             return
         with self._lock:
-            self._wires[wire] = self._now()
-            closed = self._closed
-        connection, reason = ServingSession(self, wire), "closed"
+            self._connections[connection] = self._now()
+            is_stopped = self._closed
+        session, reason = ServingSession(self, connection), "closed"
         try:
-            if not closed:
-                connection.run()
+            if not is_stopped:
+                session.run()
         except (OSError, Damaged) as error:
             reason = str(error)
-            if self._wires.get(wire) is None:  # without a hello it was another node that tried this address
+            # A connection without a hello was only another node probing this address.
+            if self._connections.get(connection) is None:
                 log.info("transfer.connection_ended", address=str(address), reason=reason)
         except Exception as error:
             # An error while sending must not end this node: the receiver sees a closed connection and asks another
@@ -583,11 +613,13 @@ class TransferServer:
             log.error("transfer.serving_failed", address=str(address), error=error)
         finally:
             with self._lock:
-                self._wires.pop(wire, None)
-            connection.leave(reason)
-            wire.release()
+                self._connections.pop(connection, None)
+            session.disconnect(reason)
+            connection.release()
 
-    def _sweep(self) -> None:
-        """Releases checkpoints, in a thread of its own: freeing a large one takes too long for the loop."""
-        while not self._ended.wait(SWEEP_S):
+    def _sweep_loop(self) -> None:
+        """Releases expired checkpoints. It has its own thread, because freeing a large one would block the
+        event loop.
+        """
+        while not self._stopped.wait(SWEEP_S):
             self.pins.sweep()

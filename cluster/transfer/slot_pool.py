@@ -1,4 +1,9 @@
-"""Slots for received pages of one page size: their digests, which of them are verified, and which are durable."""
+"""The heap slots into which a snapshot transfer receives its pages.
+
+An expected page is first *planned*, which gives it a slot. It is *verified* once bytes that match its digest have been
+written to that slot, and *durable* once they are synced and recorded in the progress file. A page that is no longer
+needed keeps its row, with NO_SLOT, so that the numbers of the other rows stay valid.
+"""
 
 from __future__ import annotations
 
@@ -18,24 +23,25 @@ from lastgood_server.node.pages.slot_verification import sound
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
 
-SEARCH_BYTES: Final = 8 << 20  # the search after a kill ends when so many bytes in a row held no page that was wanted
-TAKE_BATCH: Final = 65_536  # slots taken in one tick of the loop: a millisecond or two
+# The search for pages after a crash ends after this many consecutive bytes without a match.
+SEARCH_GAP_BYTES_MAX: Final = 8 << 20
+SLOTS_PER_TICK: Final = 65_536  # This many slots occupy the event loop for a millisecond or two.
 
 
 class SlotPool:
-    """Table of the expected pages of one size: digest, slot of the heap, verified, durable. The number of a row is the
-    page's ordinal.
+    """A table of the expected pages of one size. A page's row number is called its *ordinal*.
 
-    The transfer keeps a reference to each slot until `release`. The loop thread calls `retain` and `release`; verifying
-    threads call the rest, each for its own ordinals.
+    The pool holds a reference to each slot until `release`. `retain` and `release` run on the event loop. Threads that
+    call the other methods concurrently must use different ordinals.
     """
 
-    def __init__(self, heap: Heap, hashing: Lock) -> None:
-        """`hashing`: lock that all pools of a transfer share. Hashing releases the GIL for every page, and two threads
-        that hash at once wait for one another twice as long as they hash."""
+    def __init__(self, heap: Heap, hash_lock: Lock) -> None:
+        """All pools of a transfer share `hash_lock`. Hashing releases the GIL for every page, so two threads that hash
+        concurrently would spend twice as long waiting for each other as hashing.
+        """
         self.heap = heap
-        self._hashing = hashing
-        self._file: File = heap.disk.open(heap.path)  # the heap's file, opened once more
+        self._hash_lock = hash_lock
+        self._file: File = heap.disk.open(heap.path)  # a second handle of the heap's file
         self.slots: U32 = np.empty(0, np.uint32)
         self.digests: U8 = np.empty((0, 16), np.uint8)
         self.verified: np.ndarray = np.empty(0, bool)
@@ -45,46 +51,50 @@ class SlotPool:
         return len(self.slots)
 
     def add(self, slots: U32, digests: U8) -> int:
-        """Appends rows for pages that will be received into `slots`, which the caller has taken. Returns the first new
-        ordinal."""
-        first = len(self.slots)
+        """Appends rows for pages whose `slots` the caller has allocated. Returns the first new ordinal."""
+        first_ordinal = len(self.slots)
         self.slots = np.concatenate((self.slots, slots))
         self.digests = np.concatenate((self.digests, digests))
         self.verified = np.concatenate((self.verified, np.zeros(len(slots), bool)))
         self.durable = np.concatenate((self.durable, np.zeros(len(slots), bool)))
-        return first
+        return first_ordinal
 
-    def require_own(self) -> None:
-        """Checks the loaded plan after a restart, before `retain`. Raises Damaged if a slot is listed twice, or is in
-        use by anything but this install.
+    def check_slots_unused(self) -> None:
+        """Raises Damaged if a loaded plan lists a slot twice, or one that holds other data. It precedes `retain`.
 
-        A progress file from a backup would give such a slot another digest: right pages would count as rotten, and a
-        repair would overwrite them with what that digest names.
+        A progress file that was restored from a backup could otherwise assign a wrong digest to a slot in use. The
+        intact page would then count as corrupt, and a repair would overwrite it.
         """
         slots = self.slots[(self.slots != NO_SLOT) & (self.slots < self.heap.slots)]
         if len(np.unique(slots)) != len(slots):
             raise Damaged(f"{self.heap.path}: a slot is planned twice")
-        inside = np.where(self.slots < self.heap.slots, self.slots, NO_SLOT)
-        used = (inside != NO_SLOT) & (self.heap.refs[inside] > 0)
-        same = (self.heap.flags[inside] & HASHED != 0) & (self.heap.digests[inside] == self.digests).all(axis=1)
-        taken = self.slots[used & ~(same & self.durable)]  # a committed install refers to what was durable
-        if len(taken):
-            raise Damaged(f"{self.heap.path}: {len(taken)} slots, the first {taken[0]}, are in use for other pages")
+        valid_slots = np.where(self.slots < self.heap.slots, self.slots, NO_SLOT)
+        is_in_use = (valid_slots != NO_SLOT) & (self.heap.refs[valid_slots] > 0)
+        has_same_digest = (self.heap.flags[valid_slots] & HASHED != 0) & (
+            self.heap.digests[valid_slots] == self.digests
+        ).all(axis=1)
+        # If the install was committed just before the restart, the state legitimately uses the durable pages.
+        conflicts = self.slots[is_in_use & ~(has_same_digest & self.durable)]
+        if len(conflicts):
+            raise Damaged(
+                f"{self.heap.path}: {len(conflicts)} slots, the first {conflicts[0]}, are in use for other pages"
+            )
 
     def retain(self) -> None:
-        """Takes a reference to every slot after a restart, before the heap hands any out. Slots past the end of the
-        heap become NO_SLOT."""
+        """Takes a reference to every slot after a restart, before the heap allocates any.
+
+        Slots beyond the end of the heap become NO_SLOT.
+        """
         self.slots[self.slots >= self.heap.slots] = NO_SLOT
         self.durable &= self.slots != NO_SLOT
         self.verified &= self.slots != NO_SLOT
-        used = self.slots != NO_SLOT
-        self.heap.retain(self.slots[used])
-        done = used & self.durable
-        self.heap.adopt(self.slots[done], self.digests[done])
+        has_slot = self.slots != NO_SLOT
+        self.heap.retain(self.slots[has_slot])
+        is_durable = has_slot & self.durable
+        self.heap.adopt(self.slots[is_durable], self.digests[is_durable])
 
     def release(self, count: int) -> bool:
-        """Releases this pool's references to up to `count` slots. Slots that a leaf refers to stay in use. Returns True
-        if there are more."""
+        """Releases up to `count` slots, and returns whether any remain. Slots that a leaf references stay in use."""
         slots = self.slots[:count]
         self.heap.release(slots[slots != NO_SLOT])
         self.slots = self.slots[count:]
@@ -96,27 +106,26 @@ class SlotPool:
         """Closes the pool's own handle of the heap file."""
         self._file.close()
 
-    def write(self, ordinals: np.ndarray, received: memoryview) -> None:
-        """Verifies received pages by their digests and writes them to their slots. Raises Damaged and writes nothing if
-        one differs.
+    def write(self, ordinals: np.ndarray, pages: memoryview) -> None:
+        """Verifies received pages and writes them to their slots. Raises Damaged, and writes nothing, on a mismatch.
 
-        Pages are hashed while they are still in the processor's cache, and written by `pwrite`: a page fault for each
-        of them would cost more.
+        The pages are hashed while they are still in the CPU cache. They are written with `pwrite`, because writing to
+        the memory map would cost a page fault each.
         """
-        if not len(ordinals) and not len(received):
-            return  # the sender lacks all pages of this request
-        size = self.heap.page_size
-        with self._hashing:
-            found = page_digests(received, size)
-        wanted = self.digests[ordinals]
-        if len(found) != wanted.size or found != wanted.tobytes():
+        if not len(ordinals) and not len(pages):
+            return  # The sender lacks all pages of this request.
+        page_size = self.heap.page_size
+        with self._hash_lock:
+            actual_digests = page_digests(pages, page_size)
+        expected_digests = self.digests[ordinals]
+        if len(actual_digests) != expected_digests.size or actual_digests != expected_digests.tobytes():
             raise Damaged(f"some of {len(ordinals)} pages do not match their digests")
         slots = self.slots[ordinals]
         invariant((slots != NO_SLOT).all(), "a received page has a slot (invariant 7)")
-        at = 0
-        for first, count in runs_of(slots):
-            self._file.pwrite(received[at : at + count * size], first * size)
-            at += count * size
+        offset = 0
+        for first_slot, count in runs_of(slots):
+            self._file.pwrite(pages[offset : offset + count * page_size], first_slot * page_size)
+            offset += count * page_size
         self._mark_verified(ordinals)
 
     def _mark_verified(self, ordinals: np.ndarray) -> None:
@@ -126,95 +135,102 @@ class SlotPool:
         self.verified[ordinals] = True
 
     def clear(self, ordinals: np.ndarray) -> U32:
-        """Clears these rows. Returns their slots, to which the transfer still has references."""
+        """Clears these rows and returns their slots, whose references it does not release."""
         slots = self.slots[ordinals]
-        used: U32 = slots[slots != NO_SLOT]
+        cleared_slots: U32 = slots[slots != NO_SLOT]
         self.slots[ordinals] = NO_SLOT
         self.verified[ordinals] = self.durable[ordinals] = False
-        return used
+        return cleared_slots
 
     def find_written(self) -> np.ndarray:
-        """Finds pages that were written after the last durable record, when the process was killed. Returns their
-        ordinals.
+        """Finds the pages that a crashed process wrote but did not record, and returns their ordinals.
 
-        Pages arrive roughly in order, so the search ends after `SEARCH_BYTES` without a match.
+        Pages arrive roughly in order, so the search ends after a long stretch without a match.
         """
-        missing = np.flatnonzero(~self.verified & (self.slots != NO_SLOT))
-        step = max(1, (1 << 20) // self.heap.page_size)
-        found, idle_bytes = [], 0
-        for at in range(0, len(missing), step):
-            part = missing[at : at + step]
-            hits = part[self._are_written(part)]
+        unverified_ordinals = np.flatnonzero(~self.verified & (self.slots != NO_SLOT))
+        batch_pages = max(1, (1 << 20) // self.heap.page_size)
+        hits_by_batch, gap_bytes = [], 0
+        for start in range(0, len(unverified_ordinals), batch_pages):
+            batch = unverified_ordinals[start : start + batch_pages]
+            hits = batch[self._are_written(batch)]
             if len(hits):
                 self._rewrite(hits)
                 self._mark_verified(hits)
-                found.append(hits)
-                idle_bytes = 0
+                hits_by_batch.append(hits)
+                gap_bytes = 0
             else:
-                idle_bytes += len(part) * self.heap.page_size
-                if idle_bytes >= SEARCH_BYTES:
+                gap_bytes += len(batch) * self.heap.page_size
+                if gap_bytes >= SEARCH_GAP_BYTES_MAX:
                     break
-        return np.concatenate(found) if found else np.empty(0, np.int64)
+        return np.concatenate(hits_by_batch) if hits_by_batch else np.empty(0, np.int64)
 
     def _rewrite(self, ordinals: np.ndarray) -> None:
-        """Writes these pages once more, so that the next sync covers them.
+        """Writes these pages again, so that the next sync covers them.
 
-        They may be in the page cache only: the system reports a failed write once, to an earlier process, and then
-        treats the pages as written."""
-        size = self.heap.page_size
-        for first, count in runs_of(self.slots[ordinals]):
-            self._file.pwrite(self._file.pread(count * size, first * size), first * size)
+        They may exist only in the page cache: the kernel reports a failed write once, perhaps to an earlier process,
+        and then treats the pages as clean.
+        """
+        page_size = self.heap.page_size
+        for first_slot, count in runs_of(self.slots[ordinals]):
+            self._file.pwrite(self._file.pread(count * page_size, first_slot * page_size), first_slot * page_size)
 
     def _are_written(self, ordinals: np.ndarray) -> np.ndarray:
-        """True for each ordinal whose page is already in the file."""
+        """Returns for each ordinal whether its slot already contains the expected page."""
         slots = self.slots[ordinals]
         self.heap.adopt(slots, self.digests[ordinals])
-        hits = sound(self.heap, slots)
-        self.heap.flags[slots[~hits]] = VERIFIED  # no match: bytes without meaning, as in a fresh slot
-        return hits
+        matches = sound(self.heap, slots)
+        self.heap.flags[slots[~matches]] = VERIFIED  # The other slots lose their digests again, as if newly allocated.
+        return matches
 
 
-def outdated_rows(pools: Mapping[int, SlotPool], wanted: Mapping[int, np.ndarray]) -> dict[int, np.ndarray]:
-    """Rows of each pool that have a slot, but whose page is not among the `wanted` digests, by page size."""
-    found = {}
+def find_outdated_pages(
+    pools: Mapping[int, SlotPool], wanted_digests: Mapping[int, np.ndarray]
+) -> dict[int, np.ndarray]:
+    """Returns, by page size, the ordinals of the pages that have a slot but are not among `wanted_digests`."""
+    ordinals_by_page_size = {}
     for page_size, pool in pools.items():
-        rows = np.flatnonzero(pool.slots != NO_SLOT)
-        digests = wanted.get(page_size, np.empty((0, DIGEST_BYTES), np.uint8))
-        named = DigestIndex(digests, np.ones(len(digests), np.uint32)).find(pool.digests[rows])
-        if not named.all():
-            found[page_size] = rows[named == 0]
-    return found
+        ordinals = np.flatnonzero(pool.slots != NO_SLOT)
+        digests = wanted_digests.get(page_size, np.empty((0, DIGEST_BYTES), np.uint8))
+        is_wanted = DigestIndex(digests, np.ones(len(digests), np.uint32)).find(pool.digests[ordinals])
+        if not is_wanted.all():
+            ordinals_by_page_size[page_size] = ordinals[is_wanted == 0]
+    return ordinals_by_page_size
 
 
 def release_slots(on_loop: OnLoop, heap: Heap, slots: U32) -> None:
     """Releases one reference to each of these slots, a batch in each tick of the loop."""
-    for start in range(0, len(slots), TAKE_BATCH):
-        on_loop(partial(heap.release, slots[start : start + TAKE_BATCH]))
+    for start in range(0, len(slots), SLOTS_PER_TICK):
+        on_loop(partial(heap.release, slots[start : start + SLOTS_PER_TICK]))
 
 
-def _free_some(heap: Heap, wanted: int) -> bool:
-    """Frees slots of leaves that are no longer used, for a millisecond or so: a replaced state leaves a hundred
-    thousand. Returns True if there are more, and fewer than `wanted` slots are free."""
-    if heap.free_slots >= wanted or not heap.released:
+def _reclaim_some_slots(heap: Heap, needed_slots: int) -> bool:
+    """Frees the slots of some unused leaves, unless enough slots are free. Returns whether it did any work.
+
+    A replaced state can leave a hundred thousand such leaves, so each call works for only about a millisecond.
+    """
+    if heap.free_slots >= needed_slots or not heap.released:
         return False
     heap.collect_some()
     return True
 
 
-def take_slots(on_loop: OnLoop, heap: Heap, count: int, check_room: Callable[[int], None]) -> U32:
-    """Takes `count` slots, in ascending order. Raises HeapFull before it takes any, and what `check_room` raises for
-    the bytes by which the heap has to grow."""
-    while on_loop(partial(_free_some, heap, count)):
+def allocate_slots(on_loop: OnLoop, heap: Heap, count: int, check_disk_space: Callable[[int], None]) -> U32:
+    """Allocates `count` slots, and returns them in ascending order.
+
+    `check_disk_space` is first called with the bytes by which the heap must grow. If it raises, or if the heap raises
+    HeapFull, no slot is allocated.
+    """
+    while on_loop(partial(_reclaim_some_slots, heap, count)):
         pass
-    check_room(max(0, count - heap.free_slots) * heap.page_size)
+    check_disk_space(max(0, count - heap.free_slots) * heap.page_size)
     on_loop(partial(heap.ensure, count))
-    parts, left = [], count
+    batches, remaining = [], count
     try:
-        while left > 0:
-            parts.append(on_loop(partial(heap.take, min(TAKE_BATCH, left))))
-            left -= len(parts[-1])
+        while remaining > 0:
+            batches.append(on_loop(partial(heap.take, min(SLOTS_PER_TICK, remaining))))
+            remaining -= len(batches[-1])
     except Exception:
-        for part in parts:
-            on_loop(partial(heap.release, part))
+        for batch in batches:
+            on_loop(partial(heap.release, batch))
         raise
-    return np.sort(np.concatenate(parts))
+    return np.sort(np.concatenate(batches))

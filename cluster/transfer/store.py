@@ -1,10 +1,15 @@
-"""Stores what an incoming state transfer receives, and finds out what is still missing.
+"""Stores the data of an incoming snapshot transfer, and determines what is still missing.
 
-`TransferStore` compares the sender's manifest with this node's data, and makes the requests for the rest. Received
-pages go into free slots of the heaps, everything else into a progress file, so a restart continues the transfer.
-Leaves, chunks and pages are identified by digest and stay usable when the sending node or the checkpoint changes.
+Received pages go into free heap slots, and everything else into the progress file, so the transfer can resume after a
+restart. All data is identified by digest, and stays usable when the sender or the checkpoint changes.
 
-Threads of the transfer call it. Only changes to the free slots of heaps run on the event loop, through `on_loop`.
+For each manifest, `compare` yields the requests for leaves and chunks. Once those have arrived, `plan` yields the
+requests for pages. After the final `sync`, `leaves` and `chunks` supply the new state.
+
+- Data is stored only after it has been verified.
+- A planned slot is released only after the progress file has durably stopped claiming it.
+- `done_bytes` never decreases during a transfer.
+- Slots are allocated and released on the event loop, through `on_loop`. The other work runs on the transfer's threads.
 """
 
 from __future__ import annotations
@@ -20,10 +25,10 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, PageCodec
-from lastgood_server.cluster.transfer.fresh_pages import FreshPages, joined_by_pool
-from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex, FrozenLocal, first_of_each
+from lastgood_server.cluster.transfer.fresh_pages import FreshPages, group_by_pool
+from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex, FrozenLocal, first_occurrences
 from lastgood_server.cluster.transfer.manifest import (
-    ENTRIES,
+    ENTRIES_PER_LEAF,
     UNDO,
     LeafEntries,
     Manifest,
@@ -45,8 +50,8 @@ from lastgood_server.cluster.transfer.progress_file import (
     ProgressRecord,
     SlotPlan,
     decode_plan,
-    encode_durable,
     encode_plan,
+    encode_spans,
 )
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.round import (
@@ -56,9 +61,9 @@ from lastgood_server.cluster.transfer.round import (
 )
 from lastgood_server.cluster.transfer.slot_pool import (
     SlotPool,
-    outdated_rows,
+    allocate_slots,
+    find_outdated_pages,
     release_slots,
-    take_slots,
 )
 from lastgood_server.cluster.transfer.undo_chunks import decode_refs
 from lastgood_server.cluster.transfer.wire import OnLoop
@@ -72,15 +77,14 @@ from lastgood_server.node.pages.heap import (
 from lastgood_server.wal.checks import invariant
 
 log = get_log("cluster.transfer")
-RELEASE_BATCH: Final = 65_536  # slots
-# Data that the newest manifest no longer names may take this much space. With more, the progress file is rewritten
+SLOTS_PER_RELEASE: Final = 65_536
+# The limit on received data that the newest manifest no longer lists. Above it, the progress file is rewritten
 # without such chunks, and the slots of such pages are freed.
 STALE_BYTES_MAX: Final = 32 << 20
 
 
 class TransferStore:
-    """Everything that one transfer has received. It outlives connections, senders, manifests and, by its file, the
-    process."""
+    """Holds everything that one transfer has received, across connections, senders, manifests and restarts."""
 
     def __init__(
         self,
@@ -90,12 +94,14 @@ class TransferStore:
         on_loop: OnLoop,
         threads: Threads = REAL_THREADS,
         frame_bytes: int = frames.PAGES_BYTES_MAX,
-        check_room: Callable[[Manifest, int], None] = lambda manifest, nbytes: None,
+        check_disk_space: Callable[[Manifest, int], None] = lambda manifest, nbytes: None,
     ) -> None:
-        """`frame_bytes`: upper bound for the pages of one request. `check_room` raises NoRoom if the install of a
-        manifest would not fit on the disk after so many further bytes. It is asked first, because a heap never gives
-        back what it has taken."""
-        self._check_room = check_room
+        """`frame_bytes` limits the pages of one request.
+
+        `check_disk_space(manifest, nbytes)` raises NoRoom if the install would not fit on the disk after `nbytes` more
+        have been stored. It is called before a heap grows, because heaps never shrink.
+        """
+        self._check_disk_space = check_disk_space
         self._stale_bytes_max = STALE_BYTES_MAX
         self._heaps = heaps
         self._frame_bytes = frame_bytes
@@ -103,31 +109,30 @@ class TransferStore:
         self._on_loop = on_loop
         self._lock = threads.lock()
         self._sync_lock = threads.lock()
-        self._hashing = threads.lock()
-        self._pools: dict[int, SlotPool] = {}
-        self._leaves: dict[bytes, bytes] = {}  # received: digest + metadata digest -> entries as they came
-        self._chunks: dict[bytes, tuple[int, int]] = {}  # received: digest -> offset and length in the progress file
-        self.fresh = FreshPages(progress, self._lock, self._sync_lock)
-        self._searched = True  # for pages that an earlier process has written and not recorded
+        self._hash_lock = threads.lock()
+        self._pools: dict[int, SlotPool] = {}  # by page size
+        self._leaves: dict[bytes, bytes] = {}  # leaf key (digest + metadata digest) -> encoded entries
+        self._chunks: dict[bytes, tuple[int, int]] = {}  # digest -> offset and length in the progress file
+        self.unsynced_pages = FreshPages(progress, self._lock, self._sync_lock)
+        self._has_searched_slots = True  # False while slots may hold pages that an earlier process did not record
         self._round: Round | None = None
-        # By page size: index of durable pages, dropped when more become durable.
-        self._received: dict[int, DigestIndex] = {}
-        self._lost: dict[int, np.ndarray] = {}  # page size -> ordinals of pages that no peer has
-        self.held: Manifest | None = None  # the newest manifest
-        self._stored = b""  # digest of the last manifest in the progress file
-        self.transfer: str | None = None  # name; None if nothing was begun
-        self.done_bytes = 0  # received pages and undo records, counted as they came over the wire
-        self._undo_done = 0  # part of these that are undo records
-        self._undo_left = 0
-        self._pages_left = 0
+        # A cache by page size. An index is dropped when more of its pages become durable.
+        self._durable_indexes: dict[int, DigestIndex] = {}
+        self._lost_ordinals: dict[int, np.ndarray] = {}  # the pages that no peer has, by page size
+        self.stored_manifest: Manifest | None = None  # the newest manifest
+        self._recorded_manifest_digest = b""  # identifies the last manifest in the progress file
+        self.transfer: str | None = None  # the transfer's ID, or None if no transfer has begun
+        self.done_bytes = 0  # received pages and undo records, without the pages that were filled in locally
+        self._undo_done_bytes = 0  # the part of `done_bytes` that consists of undo records
+        self._undo_missing_bytes = 0
+        self._pages_missing_bytes = 0
 
     # ------------------------------------------------------------ across restarts
 
     def open(self) -> bool:
-        """Loads the progress file and takes references to its slots. Runs after recovery, before the heap hands out any
-        slot.
+        """Loads the progress file and takes references to its slots. Returns whether there is a transfer to resume.
 
-        Returns True if an earlier process left anything useful. Loop thread.
+        It must run on the event loop, after recovery and before the heap allocates any slot.
         """
         records = self._progress.open()
         try:
@@ -139,14 +144,15 @@ class TransferStore:
         for pool in self._pools.values():
             pool.retain()
             pool.heap.rebuild()
-        self._searched = not self._pools
-        return bool(self._pools or self.held)
+        self._has_searched_slots = not self._pools
+        return bool(self._pools or self.stored_manifest)
 
     def _load(self, records: Sequence[LoadedRecord]) -> None:
         """Loads the records of an earlier process, before any slot is referenced.
 
-        Raises Damaged for records of another version, and if a slot is in use for other bytes: then the file comes from
-        a backup or from another node. The caller drops the whole file, which only saves requests.
+        Raises Damaged if a record has an unknown format. It also does so if a slot holds other data, which means that
+        the file comes from a backup or another node. Discarding the file is safe, because its data can be requested
+        again.
         """
         for record in records:
             try:
@@ -154,18 +160,18 @@ class TransferStore:
             except (ValueError, LookupError) as error:
                 raise Damaged(f"a {record.kind.name} record at {record.offset}: {error}") from error
         for pool in self._pools.values():
-            pool.require_own()
+            pool.check_slots_unused()
 
     def _load_record(self, record: LoadedRecord) -> None:
         payload = record.payload
         if record.kind is ProgressRecord.NAME:
             self.transfer = str(payload, "utf-8")
         elif record.kind is ProgressRecord.MANIFEST:
-            self.held = decode_manifest(bytes(payload))
-            self._stored = self.held.digest
+            self.stored_manifest = decode_manifest(bytes(payload))
+            self._recorded_manifest_digest = self.stored_manifest.digest
         elif record.kind is ProgressRecord.LEAF:
             self._leaves[bytes(payload[:KEY_BYTES])] = body = bytes(payload[KEY_BYTES:])
-            decode_leaf(body)
+            decode_leaf(body)  # validates the entries
         elif record.kind is ProgressRecord.CHUNK:
             nbytes = record.nbytes - DIGEST_BYTES
             if nbytes < 0:
@@ -195,7 +201,7 @@ class TransferStore:
     def _pool(self, page_size: int) -> SlotPool:
         pool = self._pools.get(page_size)
         if pool is None:
-            pool = self._pools[page_size] = SlotPool(self._heaps.get(page_size), self._hashing)
+            pool = self._pools[page_size] = SlotPool(self._heaps.get(page_size), self._hash_lock)
         return pool
 
     @property
@@ -206,17 +212,17 @@ class TransferStore:
     def is_open(self) -> bool:
         return self._progress.is_open
 
-    def name(self, transfer: str) -> None:
-        """Stores the name of the transfer, which it keeps across connections and restarts."""
-        self._progress.append(ProgressRecord.NAME, transfer.encode())
-        self.transfer = transfer
+    def set_transfer_id(self, transfer_id: str) -> None:
+        """Stores the transfer's ID, which stays the same across connections and restarts."""
+        self._progress.append(ProgressRecord.NAME, transfer_id.encode())
+        self.transfer = transfer_id
 
     def remove_file(self) -> None:
-        """Deletes the progress file durably. The slots stay referenced. Any thread."""
+        """Durably deletes the progress file, but keeps the references to its slots. Any thread may call this."""
         self._progress.remove()
 
     def release_some(self, count: int) -> bool:
-        """Releases up to `count` slots, after `remove_file`. Returns True if there are more. Loop thread."""
+        """Releases a batch of slots after `remove_file`, and returns whether any remain. Runs on the event loop."""
         invariant(not self._progress.exists, "the progress file goes before its slots")
         for page_size, pool in list(self._pools.items()):
             if pool.release(count):
@@ -228,38 +234,37 @@ class TransferStore:
         """Resets everything in memory, after the last slot was released."""
         self._leaves.clear()
         self._chunks.clear()
-        self.fresh.forget()
-        self._received.clear()
-        self._round = self.held = self.transfer = None
-        self._lost, self._stored = {}, b""
-        self._searched = True
-        self.done_bytes = self._undo_done = self._undo_left = self._pages_left = 0
+        self.unsynced_pages.clear()
+        self._durable_indexes.clear()
+        self._round = self.stored_manifest = self.transfer = None
+        self._lost_ordinals, self._recorded_manifest_digest = {}, b""
+        self._has_searched_slots = True
+        self.done_bytes = self._undo_done_bytes = self._undo_missing_bytes = self._pages_missing_bytes = 0
 
     @property
     def total_bytes(self) -> int:
-        """Bytes of pages and undo records: those received, and those known to be missing."""
-        return self.done_bytes + self._undo_left + self._pages_left
+        """The size of the pages and undo records that have been received or are known to be missing."""
+        return self.done_bytes + self._undo_missing_bytes + self._pages_missing_bytes
 
     @property
     def stale_bytes(self) -> int:
-        """Bytes of chunks in the progress file that the newest manifest does not name."""
-        if self.held is None:
+        """The size of the chunks in the progress file that the newest manifest does not list."""
+        if self.stored_manifest is None:
             return 0
-        named = {digest.tobytes() for digest in self.held.chunks["digest"]}
-        return sum(nbytes for digest, (_, nbytes) in self._chunks.items() if digest not in named)
+        listed_digests = {digest.tobytes() for digest in self.stored_manifest.chunks["digest"]}
+        return sum(nbytes for digest, (_, nbytes) in self._chunks.items() if digest not in listed_digests)
 
     def compact(self, manifest: Manifest, *, with_chunks: bool = True) -> None:
-        """Rewrites the progress file without leaves and chunks that `manifest` does not name; without all chunks if
-        `with_chunks` is False.
+        """Rewrites the progress file without the leaves and chunks that `manifest` does not list.
 
-        Raises NoRoom, and keeps the old file.
+        If `with_chunks` is False, all chunks are dropped. Raises NoRoom, which leaves the old file intact.
         """
-        named = {digest.tobytes() for digest in manifest.chunks["digest"]}
-        keys = {row["digest"].tobytes() + row["meta"].tobytes() for row in manifest.leaves}
+        listed_digests = {digest.tobytes() for digest in manifest.chunks["digest"]}
+        listed_leaf_keys = {row["digest"].tobytes() + row["meta"].tobytes() for row in manifest.leaves}
         with self._sync_lock, self._lock:
-            before = self._progress.nbytes
-            chunks = [digest for digest in self._chunks if with_chunks and digest in named]
-            self._leaves = {key: body for key, body in self._leaves.items() if key in keys}
+            bytes_before = self._progress.nbytes
+            retained_digests = [digest for digest in self._chunks if with_chunks and digest in listed_digests]
+            self._leaves = {key: body for key, body in self._leaves.items() if key in listed_leaf_keys}
 
             def records() -> Iterator[tuple[ProgressRecord, tuple[bytes, ...]]]:
                 yield ProgressRecord.NAME, ((self.transfer or "").encode(),)
@@ -268,198 +273,224 @@ class TransferStore:
                     yield ProgressRecord.LEAF, (key, body)
                 for page_size, pool in self._pools.items():
                     yield ProgressRecord.PLAN, (encode_plan(SlotPlan(page_size, pool.slots, pool.digests)),)
-                    yield ProgressRecord.DURABLE, encode_durable(page_size, np.flatnonzero(pool.durable))
-                for digest in chunks:
+                    yield ProgressRecord.DURABLE, encode_spans(page_size, np.flatnonzero(pool.durable))
+                for digest in retained_digests:
                     yield ProgressRecord.CHUNK, (digest, self._progress.read(*self._chunks[digest]))
 
             offsets = self._progress.rewrite(records())
-            self._stored = manifest.digest
+            self._recorded_manifest_digest = manifest.digest
             self._chunks = {
                 digest: (offset + DIGEST_BYTES, self._chunks[digest][1])
-                for digest, offset in zip(chunks, offsets[len(offsets) - len(chunks) :], strict=True)
+                for digest, offset in zip(
+                    retained_digests, offsets[len(offsets) - len(retained_digests) :], strict=True
+                )
             }
-        log.info("transfer.progress_compacted", before_bytes=before, bytes=self._progress.nbytes)
+        log.info("transfer.progress_compacted", before_bytes=bytes_before, bytes=self._progress.nbytes)
 
     def discard(self) -> None:
-        """Drops the whole transfer at once: deletes the file durably, then releases its slots. Loop thread."""
+        """Discards the whole transfer: durably deletes the file, and then releases its slots. Runs on the
+        event loop.
+        """
         self.remove_file()
-        while self.release_some(RELEASE_BATCH):
+        while self.release_some(SLOTS_PER_RELEASE):
             pass
         self.forget()
 
     # ------------------------------------------------------------ what is missing
 
     def compare(self, manifest: Manifest, local: FrozenLocal) -> tuple[FetchRequest, ...]:
-        """Returns requests for the leaves and chunks of `manifest` that this node lacks. Worker thread. Raises
-        NoRoom."""
-        # After a kill: finds pages written after the last durable record, instead of requesting them.
-        if not self._searched:
-            self._searched = True
+        """Starts a round, and returns requests for the leaves and chunks that this node lacks. Raises NoRoom."""
+        # After a crash, pages that were written but not yet recorded need not be requested again.
+        if not self._has_searched_slots:
+            self._has_searched_slots = True
             for pool in self._pools.values():
-                self.fresh.add(pool, pool.find_written())
-        local.open_for(manifest)
-        self.held = manifest  # also without room: what it does not name may have to go then
+                self.unsynced_pages.add(pool, pool.find_written())
+        local.index_for(manifest)
+        # This precedes the disk space check, so that stale chunks can be dropped if that fails.
+        self.stored_manifest = manifest
         if self.stale_bytes > self._stale_bytes_max:
             self.compact(manifest)
         with self._lock:
             self._round = Round(manifest, local, self._leaves, self._frame_bytes)
-            asks = self._round.compare(self._chunks)
-            chunks = manifest.chunks[self._round.wanted_chunks]
-            self._undo_left, self._pages_left = int(chunks["raw_bytes"][chunks["purpose"] == UNDO].sum()), 0
-        self._check_room(manifest, int(chunks["raw_bytes"].sum()))
+            requests = self._round.compare(self._chunks)
+            missing_chunks = manifest.chunks[self._round.wanted_chunks]
+            self._undo_missing_bytes, self._pages_missing_bytes = (
+                int(missing_chunks["raw_bytes"][missing_chunks["purpose"] == UNDO].sum()),
+                0,
+            )
+        self._check_disk_space(manifest, int(missing_chunks["raw_bytes"].sum()))
         with self._lock:
-            if self._stored != manifest.digest:
+            if self._recorded_manifest_digest != manifest.digest:
                 self._progress.append(ProgressRecord.MANIFEST, encode_manifest(manifest))
-                self._stored = manifest.digest
-        return tuple(asks)
+                self._recorded_manifest_digest = manifest.digest
+        return tuple(requests)
 
     def plan(self) -> tuple[FetchRequest, ...]:
-        """Takes slots for missing pages, writes this plan to the file, and returns requests for the pages. Worker
-        thread.
+        """Allocates slots for the missing pages, records them in the file, and returns the requests for the pages.
 
-        Raises HeapFull or NoRoom if the pages don't fit.
+        Raises HeapFull or NoRoom if the pages do not fit.
         """
-        wanted = self._current_round().wanted()
-        self._free_outdated(wanted, self._stale_bytes_max)
+        wanted_digests = self._current_round().page_digests()
+        self._free_outdated(wanted_digests, self._stale_bytes_max)
         try:
-            return self._plan(wanted)
+            return self._plan(wanted_digests)
         except (HeapFull, NoRoom):
-            if not self._free_outdated(wanted, 0):
+            if not self._free_outdated(wanted_digests, 0):
                 raise
-            return self._plan(wanted)
+            return self._plan(wanted_digests)
 
-    def _free_outdated(self, wanted: dict[int, np.ndarray], kept_bytes: int) -> bool:
-        """Frees slots of pages that are no longer wanted, if they take more than `kept_bytes`. Returns True if it freed
-        any.
+    def _free_outdated(self, wanted_digests: dict[int, np.ndarray], tolerated_bytes: int) -> bool:
+        """Frees the slots of unneeded pages if they exceed `tolerated_bytes`. Returns whether it freed any.
 
-        Without this, each newer checkpoint would take room for all that has changed, until the disk is full. No request
-        for these pages is under way now.
+        Otherwise, each newer checkpoint would need disk space for all of its changes, until the disk is full. No
+        request for these pages is in flight during planning.
         """
-        found = outdated_rows(self._pools, wanted)
-        if sum(len(rows) * page_size for page_size, rows in found.items()) <= kept_bytes:
+        outdated_ordinals = find_outdated_pages(self._pools, wanted_digests)
+        if sum(len(ordinals) * page_size for page_size, ordinals in outdated_ordinals.items()) <= tolerated_bytes:
             return False
         self.sync()
-        for page_size, rows in found.items():
+        for page_size, ordinals in outdated_ordinals.items():
             with self._lock:
-                self._progress.append(ProgressRecord.GIVEN_BACK, *encode_durable(page_size, rows))
-            self._progress.sync()  # before any of them can be written
-            release_slots(self._on_loop, self._pools[page_size].heap, self._pools[page_size].clear(rows))
+                self._progress.append(ProgressRecord.GIVEN_BACK, *encode_spans(page_size, ordinals))
+            self._progress.sync()  # The record must be durable before any of these slots can be reused.
+            release_slots(self._on_loop, self._pools[page_size].heap, self._pools[page_size].clear(ordinals))
         return True
 
-    def _plan(self, wanted: dict[int, np.ndarray]) -> tuple[FetchRequest, ...]:
-        current = self._current_round()
-        current.pages, self._lost = [], {}
-        self._received.clear()
-        asks: list[FetchRequest] = []
-        total = missing = 0
-        for page_size, digests in sorted(wanted.items()):
+    def _plan(self, wanted_digests: dict[int, np.ndarray]) -> tuple[FetchRequest, ...]:
+        current_round = self._current_round()
+        current_round.wanted_pages, self._lost_ordinals = [], {}
+        self._durable_indexes.clear()
+        requests: list[FetchRequest] = []
+        needed_bytes = missing_bytes = 0
+        for page_size, digests in sorted(wanted_digests.items()):
             pool = self._pools.get(page_size) or self._on_loop(partial(self._pool, page_size))
-            distinct = first_of_each(digests)
-            rows = distinct[current.local.slots(page_size, digests[distinct]) == NO_SLOT]
-            total += len(rows) * page_size
-            ordinals = self._ordinals(pool, digests[rows])
+            distinct_rows = first_occurrences(digests)
+            needed_rows = distinct_rows[current_round.local.slots(page_size, digests[distinct_rows]) == NO_SLOT]
+            needed_bytes += len(needed_rows) * page_size
+            ordinals = self._assign_ordinals(pool, digests[needed_rows])
             ordinals = ordinals[~pool.verified[ordinals]]
-            missing += len(ordinals) * page_size
-            asks += current.request_pages(pool, ordinals)
+            missing_bytes += len(ordinals) * page_size
+            requests += current_round.request_pages(pool, ordinals)
         with self._lock:
-            # The progress shown to users never goes back, even if a newer manifest does not name all that was received.
-            self.done_bytes = max(self.done_bytes, self._undo_done + total - missing)
-            self._pages_left = missing
-        return tuple(asks)
+            # The reported progress never decreases, even if a newer manifest no longer lists some of the received data.
+            self.done_bytes = max(self.done_bytes, self._undo_done_bytes + needed_bytes - missing_bytes)
+            self._pages_missing_bytes = missing_bytes
+        return tuple(requests)
 
     def _current_round(self) -> Round:
-        current = self._round
-        if current is None:
+        current_round = self._round
+        if current_round is None:
             raise LookupError("nothing has been compared yet")
-        return current
+        return current_round
 
     def _check_growth(self, nbytes: int) -> None:
-        if self.held is not None:
-            self._check_room(self.held, nbytes)
+        if self.stored_manifest is not None:
+            self._check_disk_space(self.stored_manifest, nbytes)
 
-    def _ordinals(self, pool: SlotPool, digests: np.ndarray) -> np.ndarray:
-        """Finds the ordinal of each digest in the pool: one of an earlier plan, or a new one with a slot of its own."""
-        usable = np.flatnonzero(pool.slots != NO_SLOT)
-        known = DigestIndex(pool.digests[usable], (usable + 1).astype(np.uint32)).find(digests).astype(np.int64) - 1
-        new = np.flatnonzero(known < 0)
-        if len(new):
-            slots = take_slots(self._on_loop, pool.heap, len(new), self._check_growth)
-            plan = SlotPlan(pool.heap.page_size, slots, digests[new])
+    def _assign_ordinals(self, pool: SlotPool, digests: np.ndarray) -> np.ndarray:
+        """Returns the ordinal of each digest in the pool. Pages that no earlier plan contains get new rows
+        and slots.
+        """
+        planned_ordinals = np.flatnonzero(pool.slots != NO_SLOT)
+        ordinals = (
+            DigestIndex(pool.digests[planned_ordinals], (planned_ordinals + 1).astype(np.uint32))
+            .find(digests)
+            .astype(np.int64)
+            - 1
+        )
+        new_rows = np.flatnonzero(ordinals < 0)
+        if len(new_rows):
+            slots = allocate_slots(self._on_loop, pool.heap, len(new_rows), self._check_growth)
+            plan = SlotPlan(pool.heap.page_size, slots, digests[new_rows])
             try:
                 with self._lock:
                     self._progress.append(ProgressRecord.PLAN, encode_plan(plan))
-                    first = pool.add(slots, plan.digests)
+                    first_ordinal = pool.add(slots, plan.digests)
             except NoRoom:
                 self._on_loop(partial(pool.heap.release, slots))
                 raise
-            known[new] = np.arange(first, first + len(new))
-        return known
+            ordinals[new_rows] = np.arange(first_ordinal, first_ordinal + len(new_rows))
+        return ordinals
 
-    # ------------------------------------------------------------ asking and taking
+    # ------------------------------------------------------------ requests and responses
 
-    def body_of(self, ask: FetchRequest) -> bytes:
-        return self._current_round().body_of(ask)
+    def encode_request(self, request: FetchRequest) -> bytes:
+        return self._current_round().encode_request(request)
 
-    def take_leaves(self, ask: FetchRequest, body: bytes) -> tuple[FetchRequest, ...]:
-        """Verifies and keeps leaf entries. Returns new requests for leaves that the node must get whole. Raises
-        Damaged."""
-        current = self._current_round()
-        decoded = decode_leaves(body)
-        asked = current.wanted_leaves[ask.start : ask.stop]
-        if [leaf_id for leaf_id, _, _, _ in decoded] != [wanted.leaf_id for wanted in asked]:
+    def take_leaves(self, request: FetchRequest, body: bytes) -> tuple[FetchRequest, ...]:
+        """Verifies and stores leaves. Raises Damaged.
+
+        If merging newer entries into a local leaf does not produce the expected digests, it returns a request for the
+        whole leaf.
+        """
+        current_round = self._current_round()
+        received_leaves = decode_leaves(body)
+        requested_leaves = current_round.wanted_leaves[request.start : request.stop]
+        if [leaf_id for leaf_id, _, _, _ in received_leaves] != [leaf.leaf_id for leaf in requested_leaves]:
             raise Damaged("leaves that were not asked for")
-        whole, kept = list[WantedLeaf](), dict[bytes, bytes]()
-        for (leaf_id, at, entries, sent), (_, since) in zip(decoded, asked, strict=True):
-            complete = merge(current.older[leaf_id], at, entries) if since else entries
-            key = current.key(leaf_id)
-            if leaf_digest(complete.page_digests(current.page_size(leaf_id))) + complete.meta_digest() != key:
+        leaves_to_refetch, verified_leaves = list[WantedLeaf](), dict[bytes, bytes]()
+        for (leaf_id, positions, entries, encoded_entries), (_, since) in zip(
+            received_leaves, requested_leaves, strict=True
+        ):
+            all_entries = merge(current_round.older_entries[leaf_id], positions, entries) if since else entries
+            key = current_round.key(leaf_id)
+            if (
+                leaf_digest(all_entries.page_digests(current_round.page_size(leaf_id))) + all_entries.meta_digest()
+                != key
+            ):
                 if not since:
                     raise Damaged(f"leaf {leaf_id} does not match its digests")
-                whole.append(WantedLeaf(leaf_id, 0))
+                leaves_to_refetch.append(WantedLeaf(leaf_id, 0))
                 continue
-            kept[key] = encode_leaf(leaf_id, complete) if since else sent
+            verified_leaves[key] = encode_leaf(leaf_id, all_entries) if since else encoded_entries
         with self._lock:
-            self._progress.append_all(ProgressRecord.LEAF, map(b"".join, kept.items()))
-            self._leaves |= kept
-            return tuple(current.request_leaves(whole))
+            self._progress.append_all(ProgressRecord.LEAF, map(b"".join, verified_leaves.items()))
+            self._leaves |= verified_leaves
+            return tuple(current_round.request_leaves(leaves_to_refetch))
 
-    def take_chunks(self, ask: FetchRequest, body: bytes, codec: PageCodec) -> None:
-        """Verifies and keeps chunks. Raises Damaged."""
-        rows = self._current_round().chunk_rows(ask)
-        raw, stops = frames.unpack(body, codec, ask.nbytes), rows["raw_bytes"].cumsum().tolist()
-        if self._keep_chunks(rows, [raw[start:stop] for start, stop in pairwise([0, *stops])], 1.0):
+    def take_chunks(self, request: FetchRequest, body: bytes, codec: PageCodec) -> None:
+        """Verifies and stores chunks. Raises Damaged."""
+        rows = self._current_round().chunk_rows(request)
+        raw, stops = frames.unpack(body, codec, request.nbytes), rows["raw_bytes"].cumsum().tolist()
+        if self._store_valid_chunks(rows, [raw[start:stop] for start, stop in pairwise([0, *stops])], 1.0):
             raise Damaged("a chunk does not match its digest")
 
-    def take_refs(self, ask: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
-        """Verifies and keeps chunks, whose pages it fills in from local data. Returns requests for chunks with pages
-        that are not here. Raises Damaged."""
-        current = self._current_round()
-        raw_bytes, packed = frames.decode_refs_body(body)
-        rows, raw = current.chunk_rows(ask), frames.unpack(packed, codec, raw_bytes)
-        chunks = decode_refs(memoryview(raw), rows["raw_bytes"].tolist(), self._find_pages)
-        left = self._keep_chunks(rows, chunks, len(raw) / max(ask.nbytes, 1))
-        whole = [current.wanted_chunks[ask.start + at] for at in left]
-        with self._lock:
-            return tuple(current.request_chunks(FrameKind.GET_CHUNKS, whole))
+    def take_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
+        """Completes the chunks of a REFS response with local pages, and verifies and stores them. Raises Damaged.
 
-    def _keep_chunks(self, rows: np.ndarray, chunks: Iterable[bytes | None], came_share: float) -> list[int]:
-        """Keeps the chunks that have the digests of their rows, and returns the positions of the others. `came_share`:
-        of their bytes came over the wire."""
-        kept, left, undo_bytes = dict[bytes, bytes](), [], 0
-        for at, ((digest, _, purpose), chunk) in enumerate(zip(chunk_rows(rows), chunks, strict=True)):
+        Returns requests for the full form of the chunks that could not be completed.
+        """
+        current_round = self._current_round()
+        raw_bytes, compressed = frames.decode_refs_body(body)
+        rows, raw = current_round.chunk_rows(request), frames.unpack(compressed, codec, raw_bytes)
+        chunks = decode_refs(memoryview(raw), rows["raw_bytes"].tolist(), self._find_pages)
+        invalid_positions = self._store_valid_chunks(rows, chunks, len(raw) / max(request.nbytes, 1))
+        chunks_to_refetch = [current_round.wanted_chunks[request.start + position] for position in invalid_positions]
+        with self._lock:
+            return tuple(current_round.request_chunks(FrameKind.GET_CHUNKS, chunks_to_refetch))
+
+    def _store_valid_chunks(
+        self, rows: np.ndarray, chunks: Iterable[bytes | None], transferred_fraction: float
+    ) -> list[int]:
+        """Stores the chunks that match the digests of their manifest rows, and returns the positions of the others.
+
+        `transferred_fraction` is the share of their bytes that came from the sender, and thus counts as progress.
+        """
+        valid_chunks, invalid_positions, undo_bytes = dict[bytes, bytes](), [], 0
+        for position, ((digest, _, purpose), chunk) in enumerate(zip(chunk_rows(rows), chunks, strict=True)):
             if chunk is None or chunk_digest(chunk) != digest:
-                left.append(at)
+                invalid_positions.append(position)
             else:
-                kept[digest] = chunk
+                valid_chunks[digest] = chunk
                 undo_bytes += len(chunk) * (purpose == UNDO)
         with self._lock:
-            offsets = self._progress.append_all(ProgressRecord.CHUNK, map(b"".join, kept.items()))
-            for (digest, chunk), offset in zip(kept.items(), offsets, strict=True):
+            offsets = self._progress.append_all(ProgressRecord.CHUNK, map(b"".join, valid_chunks.items()))
+            for (digest, chunk), offset in zip(valid_chunks.items(), offsets, strict=True):
                 self._chunks[digest] = offset + DIGEST_BYTES, len(chunk)
-            self._undo_left -= undo_bytes
-            self._undo_done += int(undo_bytes * came_share)
-            self.done_bytes += int(undo_bytes * came_share)
-        return left
+            self._undo_missing_bytes -= undo_bytes
+            self._undo_done_bytes += int(undo_bytes * transferred_fraction)
+            self.done_bytes += int(undo_bytes * transferred_fraction)
+        return invalid_positions
 
     def _find_pages(self, page_size: int, digests: np.ndarray) -> list[memoryview] | None:
         heap = self._heaps.heaps.get(page_size)
@@ -467,107 +498,131 @@ class TransferStore:
             return None
         return self._current_round().find_pages(heap, digests)
 
-    def take_pages(self, ask: FetchRequest, body: memoryview, codec: PageCodec) -> tuple[int, tuple[FetchRequest, ...]]:
+    def take_pages(
+        self, request: FetchRequest, body: memoryview, codec: PageCodec
+    ) -> tuple[int, tuple[FetchRequest, ...]]:
         """Verifies received pages and writes them to their slots. Returns their size in bytes, and requests for the
         pages that the sender lacks. Raises Damaged."""
-        current = self._current_round()
-        pool, ordinals = current.pages_of(ask)
-        here, packed = frames.split_pages(body, len(ordinals))
-        came = ordinals[here]
-        nbytes = len(came) * pool.heap.page_size
-        pool.write(came, packed if codec is PageCodec.RAW else memoryview(frames.unpack(packed, codec, nbytes)))
-        self.fresh.add(pool, came)
+        current_round = self._current_round()
+        pool, ordinals = current_round.pages_of(request)
+        is_included, payload = frames.split_pages(body, len(ordinals))
+        received_ordinals = ordinals[is_included]
+        nbytes = len(received_ordinals) * pool.heap.page_size
+        pool.write(
+            received_ordinals, payload if codec is PageCodec.RAW else memoryview(frames.unpack(payload, codec, nbytes))
+        )
+        self.unsynced_pages.add(pool, received_ordinals)
         with self._lock:
             self.done_bytes += nbytes
-            self._pages_left -= nbytes
-            absent = () if here.all() else tuple(current.request_pages(pool, ordinals[~here]))
-        return nbytes, absent
+            self._pages_missing_bytes -= nbytes
+            missing_at_peer = (
+                () if is_included.all() else tuple(current_round.request_pages(pool, ordinals[~is_included]))
+            )
+        return nbytes, missing_at_peer
 
     def sync(self) -> None:
         """Makes all verified pages durable. After an OSError the transfer has to stop."""
-        for page_size in self.fresh.sync():
-            self._received.pop(page_size, None)
+        for page_size in self.unsynced_pages.sync():
+            self._durable_indexes.pop(page_size, None)
 
-    # ------------------------------------------------------------ the end
+    # ------------------------------------------------------------ reading the result
 
     @property
     def local(self) -> FrozenLocal:
-        """This node's own data, as it was compared."""
+        """This node's own state, with which the manifest was compared."""
         return self._current_round().local
 
-    def lose(self, asks: Sequence[FetchRequest]) -> None:
-        """Stores the pages of these requests as lost: their slots get the digests, but count as not verified. So every
-        read compares them and fails, until a repair finds the bytes (invariant 7)."""
-        for pool, ordinals in joined_by_pool([self._current_round().pages_of(ask) for ask in asks]).items():
+    def mark_lost(self, requests: Sequence[FetchRequest]) -> None:
+        """Marks the pages of these requests as lost.
+
+        Their slots get the expected digests, but remain unverified. Every read therefore checks them and fails, until a
+        repair supplies the bytes (invariant 7).
+        """
+        for pool, ordinals in group_by_pool([self._current_round().pages_of(request) for request in requests]).items():
             pool.heap.adopt(pool.slots[ordinals], pool.digests[ordinals])
-            self._lost[pool.heap.page_size] = ordinals
-            self._received.pop(pool.heap.page_size, None)
+            self._lost_ordinals[pool.heap.page_size] = ordinals
+            self._durable_indexes.pop(pool.heap.page_size, None)
 
     def report_lost(self) -> int:
-        """Reports the lost pages to their heaps as rotten, once page tables refer to them. Returns their number."""
-        pools = [(self._pools[page_size], ordinals) for page_size, ordinals in self._lost.items()]
+        """Rereads the lost pages, so that the heaps report them as corrupt, and returns their number.
+
+        It is called once page tables refer to them.
+        """
+        pools = [(self._pools[page_size], ordinals) for page_size, ordinals in self._lost_ordinals.items()]
         return sum(not pool.heap.reread(slot) for pool, ordinals in pools for slot in pool.slots[ordinals].tolist())
 
     def leaves(self, leaf_ids: Sequence[int]) -> list[object | tuple[LeafEntries, U32]]:
-        """Leaves of these ids: local ones by reference, received ones as entries with the 256 slots that hold their
-        pages.
+        """Returns each of these leaves, either as a local `Leaf` or as its received entries and their 256 slots.
 
         Raises Damaged as `_slots_of` does.
         """
-        current = self._current_round()
-        found: list[Any] = [current.local_leaves.get(leaf_id) for leaf_id in leaf_ids]
-        received: dict[int, list[int]] = {}
-        for at, leaf_id in enumerate(leaf_ids):
-            if found[at] is None:
-                received.setdefault(current.page_size(leaf_id), []).append(at)
-        for page_size, places in received.items():
-            entries = [decode_leaf(self._leaves[current.key(leaf_ids[at])]) for at in places]
-            for at, leaf, slots in zip(places, entries, self._slots_of(page_size, entries), strict=True):
-                found[at] = leaf, slots
-        return found
+        current_round = self._current_round()
+        leaves: list[Any] = [current_round.local_leaves.get(leaf_id) for leaf_id in leaf_ids]
+        positions_by_page_size: dict[int, list[int]] = {}
+        for position, leaf_id in enumerate(leaf_ids):
+            if leaves[position] is None:
+                positions_by_page_size.setdefault(current_round.page_size(leaf_id), []).append(position)
+        for page_size, positions in positions_by_page_size.items():
+            entries = [decode_leaf(self._leaves[current_round.key(leaf_ids[position])]) for position in positions]
+            for position, leaf_entries, slots in zip(
+                positions, entries, self._slots_of(page_size, entries), strict=True
+            ):
+                leaves[position] = leaf_entries, slots
+        return leaves
 
     def _slots_of(self, page_size: int, leaves: Sequence[LeafEntries]) -> U32:
-        """Slots of the pages of each leaf, a row of 256 for each. Raises Damaged if a page has rotted since the plan:
-        it is requested again then.
+        """Returns a row of 256 slots for each leaf.
 
-        No page table refers to an unverified byte as if it were data (invariant 7).
+        A page table must not refer to unverified bytes as data (invariant 7). This therefore raises Damaged if a local
+        page has become corrupt since planning. The next attempt requests that page.
         """
-        present = np.frombuffer(b"".join(entries.present.ljust(ENTRIES, b"\0") for entries in leaves), bool)
+        is_present = np.frombuffer(b"".join(entries.present.ljust(ENTRIES_PER_LEAF, b"\0") for entries in leaves), bool)
         digests = digest_rows(entries.present_digests() for entries in leaves)
-        found = self._received_index(page_size).find(digests)
-        rest = found == NO_SLOT
-        if rest.any():
-            found[rest] = self._current_round().local.slots(page_size, digests[rest])
-        lost = np.count_nonzero(found == NO_SLOT)
-        if lost:
-            raise Damaged(f"{lost} pages that were here when the transfer was planned can't be read any more")
-        slots = np.zeros((len(leaves), ENTRIES), np.uint32)
-        slots[present.reshape(-1, ENTRIES)] = found
+        page_slots = self._durable_index(page_size).find(digests)
+        is_local = page_slots == NO_SLOT
+        if is_local.any():
+            page_slots[is_local] = self._current_round().local.slots(page_size, digests[is_local])
+        unreadable_count = np.count_nonzero(page_slots == NO_SLOT)
+        if unreadable_count:
+            raise Damaged(
+                f"{unreadable_count} pages that were here when the transfer was planned can't be read any more"
+            )
+        slots = np.zeros((len(leaves), ENTRIES_PER_LEAF), np.uint32)
+        slots[is_present.reshape(-1, ENTRIES_PER_LEAF)] = page_slots
         return slots
 
-    def _received_index(self, page_size: int) -> DigestIndex:
-        index = self._received.get(page_size)
+    def _durable_index(self, page_size: int) -> DigestIndex:
+        """Returns an index of the received pages that are durable, and of those that are marked as lost."""
+        index = self._durable_indexes.get(page_size)
         if index is None:
             pool = self._pools[page_size]
-            rows = np.concatenate((np.flatnonzero(pool.durable), self._lost.get(page_size, np.empty(0, np.intp))))
-            index = self._received[page_size] = DigestIndex(pool.digests[rows], pool.slots[rows])
+            ordinals = np.concatenate(
+                (np.flatnonzero(pool.durable), self._lost_ordinals.get(page_size, np.empty(0, np.intp)))
+            )
+            index = self._durable_indexes[page_size] = DigestIndex(pool.digests[ordinals], pool.slots[ordinals])
         return index
 
     def chunks(self, purpose: int) -> Iterator[bytes]:
-        """Reads back the manifest's chunks of that purpose, from the progress file or this node's undo log. Raises
-        Damaged; the chunk is requested again then."""
-        current = self._current_round()
-        rows = current.manifest.chunks[current.manifest.chunks["purpose"] == purpose]
+        """Yields the manifest's chunks with this purpose, from the progress file or this node's undo log.
+
+        Raises Damaged if a chunk is corrupt. The next attempt requests it again.
+        """
+        current_round = self._current_round()
+        rows = current_round.manifest.chunks[current_round.manifest.chunks["purpose"] == purpose]
         mebibyte = np.cumsum(rows["raw_bytes"], dtype=np.int64) >> 20
-        for some in np.split(rows["digest"], np.flatnonzero(np.diff(mebibyte)) + 1):
-            digests = [digest.tobytes() for digest in some]
-            own = [digest for digest in digests if digest not in self._chunks]
-            local = dict(zip(own, current.local.undo(own), strict=True)) if own else {}
+        for batch in np.split(rows["digest"], np.flatnonzero(np.diff(mebibyte)) + 1):
+            digests = [digest.tobytes() for digest in batch]
+            local_digests = [digest for digest in digests if digest not in self._chunks]
+            local_chunks = (
+                dict(zip(local_digests, current_round.local.read_undo_chunks(local_digests), strict=True))
+                if local_digests
+                else {}
+            )
             for digest in digests:
-                raw = local[digest] if digest in local else self._progress.read(*self._chunks[digest])
+                raw = local_chunks[digest] if digest in local_chunks else self._progress.read(*self._chunks[digest])
                 if chunk_digest(raw) != digest:
                     with self._lock:
                         self._chunks.pop(digest, None)  # so that it is requested again
-                    place = "the undo log" if digest in local else self._progress.path
-                    raise Damaged(f"a chunk does not read back from {place} as it was written")
+                    origin = "the undo log" if digest in local_chunks else self._progress.path
+                    raise Damaged(f"a chunk does not read back from {origin} as it was written")
                 yield raw

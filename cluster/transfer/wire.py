@@ -1,7 +1,8 @@
-"""Blocking sockets of state transfers: send whole frames, receive exact byte counts, and treat silence as an error.
+"""The blocking sockets of snapshot transfers, which send whole frames, receive exact byte counts and time out on
+silence.
 
-Calls are large on purpose: one `sendmsg` or `recvmsg_into` moves up to 256 KiB without the GIL, so that the event loop
-of the same process keeps sending heartbeats.
+System calls are deliberately large. Without TLS, one call can move a whole frame without holding the GIL, so the
+process's event loop can keep sending heartbeats.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from lastgood_server.cluster.transfer.frames import HEADER, PAGES_BYTES_MAX, Hea
 # Offsets in `struct tcp_info` of linux/tcp.h, which only grows at its end.
 TCP_INFO_BYTES: Final = 232
 ACKNOWLEDGED_BYTES: Final = Layout("=120xQ")
-LEAST_RTT_US: Final = Layout("=148xI")
+MIN_RTT_US: Final = Layout("=148xI")
 NO_RTT: Final = 0xFFFFFFFF  # value before the first measurement
 
 
 def is_loopback(sock: Any) -> bool:
-    """True if the other end is known to be on this machine."""
+    """Returns whether the peer is known to be on this machine."""
     try:
         host = str(sock.getpeername()[0])
     except (OSError, AttributeError, IndexError):
@@ -45,34 +46,38 @@ def is_loopback(sock: Any) -> bool:
     return host == "::1" or host.startswith(("127.", "::ffff:127."))
 
 
-def _tcp_info(sock: Any, place: Layout) -> int | None:
+def _tcp_info(sock: Any, field_layout: Layout) -> int | None:
     """Reads one field of `tcp_info`. Returns None if the system does not have it, or the connection is closed."""
     try:
-        found: int = place.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_INFO, TCP_INFO_BYTES))[0]
+        value: int = field_layout.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_INFO, TCP_INFO_BYTES))[0]
     except (OSError, struct.error):
         return None
-    return found
+    return value
 
 
 def acknowledged_bytes(sock: Any) -> int | None:
-    """Bytes that the peer's kernel has acknowledged on this connection. None if the system does not know, as gVisor,
-    which always has 0."""
+    """Returns the number of bytes that the peer's kernel has acknowledged, or None if that is unknown.
+
+    Zero counts as unknown, because gVisor always reports it.
+    """
     return _tcp_info(sock, ACKNOWLEDGED_BYTES) or None
 
 
-def delay_ms(sock: Any) -> float:
-    """Shortest round trip that the kernel has measured. 0 if unknown, and on loopback, where packets wait only for the
-    processor."""
-    least_us = None if is_loopback(sock) else _tcp_info(sock, LEAST_RTT_US)
-    return 0.0 if least_us in (None, NO_RTT) else least_us / 1000
+def rtt_ms(sock: Any) -> float:
+    """Returns the shortest round-trip time that the kernel has measured.
+
+    It is 0 if unknown, and on loopback, where packets wait only for the CPU.
+    """
+    min_rtt_us = None if is_loopback(sock) else _tcp_info(sock, MIN_RTT_US)
+    return 0.0 if min_rtt_us in (None, NO_RTT) else min_rtt_us / 1000
 
 
-def spare_the_link(sock: Any) -> None:
-    """Selects BBR as congestion control, if the kernel has it and permits it.
+def prefer_bbr(sock: Any) -> None:
+    """Selects BBR congestion control, if the kernel supports and permits it.
 
-    The usual CUBIC sends until a queue in the network is full, which delays heartbeats too. It also takes every lost
-    packet for congestion: on a link that loses 5 % it carries a tenth of what BBR does. On loopback CUBIC is faster, so
-    it stays.
+    The default, CUBIC, sends until a queue in the network is full, which also delays heartbeats. It treats every lost
+    packet as congestion, and achieves a tenth of BBR's throughput at 5% loss. Loopback connections keep CUBIC, which is
+    faster there.
     """
     if not is_loopback(sock):
         with suppress(OSError):
@@ -84,23 +89,28 @@ def spare_the_link(sock: Any) -> None:
 
 
 class Sockets:
+    """Creates the TCP sockets of snapshot transfers. The simulation replaces it with its own network."""
+
     def connect(self, address: Address, *, timeout_s: float) -> socket.socket:
         """Connects within `timeout_s`. Raises OSError.
 
-        Neither side sets the size of a buffer: that would switch off the kernel's tuning, which fills long links."""
-        places = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)  # may take longer than a connection
-        until_s, failure = monotonic() + timeout_s, OSError(f"no address is known for {address[0]}")
-        for family, kind, protocol, _, place in places:
+        Neither side sets a buffer size, because that would disable the kernel's autotuning, which high-latency links
+        need.
+        """
+        # Name resolution can be slow, so it does not count towards the timeout.
+        candidates = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        deadline, last_error = monotonic() + timeout_s, OSError(f"no address is known for {address[0]}")
+        for family, kind, protocol, _, socket_address in candidates:
             sock = socket.socket(family, kind, protocol)
             try:
-                sock.settimeout(max(0.001, until_s - monotonic()))
-                sock.connect(place)
+                sock.settimeout(max(0.001, deadline - monotonic()))
+                sock.connect(socket_address)
             except OSError as error:
                 sock.close()
-                failure = error
+                last_error = error
             else:
                 return sock
-        raise failure
+        raise last_error
 
     def listen(self, address: Address) -> socket.socket:
         return listening(address, backlog=16)
@@ -111,12 +121,12 @@ REAL_SOCKETS = Sockets()
 
 TIMEVAL: Final = Layout("@ll")
 IOV_MAX: Final = 512
-SILENT_ROUND_TRIPS: Final = 4  # one for an answer, three for a lost packet
-TLS_SEND_BYTES: Final = 64 * 1024  # in one call, so that the reading thread gets the lock in between
+SILENT_ROUND_TRIPS: Final = 4  # added to the silence timeout: one for the response, and three for a lost packet
+TLS_SEND_BYTES: Final = 64 * 1024  # Each send is limited, so that the reading thread gets the lock in between.
 
 
-class Silent(OSError):
-    """Raised if no byte came for as long as silence is allowed."""
+class PeerSilent(OSError):
+    """Raised if the peer has not sent or accepted any data within the timeout."""
 
 
 def _timeval(milliseconds: int) -> bytes:
@@ -124,10 +134,13 @@ def _timeval(milliseconds: int) -> bytes:
 
 
 class TransferSocket:
-    """One connection. One thread reads, and one thread at a time sends. Every failure is an OSError."""
+    """Sends and receives frames on one connection. Every network failure raises an OSError.
+
+    One thread may read while one other thread sends.
+    """
 
     def __init__(self, sock: socket.socket, *, silence_ms: int, send_ms: int) -> None:
-        """`silence_ms`: longest wait for a further byte. `send_ms`: longest wait for space to send a further byte."""
+        """`silence_ms` is the timeout for receiving the next byte, and `send_ms` for sending it."""
         self.sock = sock
         self._tls = sock if isinstance(sock, ssl.SSLSocket) else None
         self._silence_ms, self._send_ms = silence_ms, send_ms
@@ -135,72 +148,75 @@ class TransferSocket:
         self.sent_bytes = 0
         self.received_bytes = 0
         if self._tls is not None:
-            # OpenSSL does not allow two threads in one connection: calls are short and under a lock, and waiting is
-            # outside of it.
+            # OpenSSL does not allow concurrent calls on one connection. Calls are therefore nonblocking and hold a
+            # lock,
+            # which is released while waiting.
             self._lock = threading.Lock()
             sock.setblocking(False)
         else:
-            # Timeouts of the kernel, not of Python: with these MSG_WAITALL works, so that a frame is one call.
+            # Unlike Python's timeouts, the kernel's work with MSG_WAITALL, which receives a frame in one call.
             sock.settimeout(None)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(silence_ms))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(send_ms))
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def certificate_names(self) -> frozenset[str] | None:
-        """Node ids in the peer's certificate; None without TLS."""
+        """Returns the node IDs in the peer's certificate, or None without TLS."""
         return None if self._tls is None else node_names(self._tls.getpeercert() or {})
 
     def send(self, *parts: bytes | memoryview) -> None:
         """Sends all bytes of all parts. Raises OSError."""
-        waiting = [memoryview(part).cast("B") for part in parts if len(part)]
-        while waiting:
+        remaining_views = [memoryview(part).cast("B") for part in parts if len(part)]
+        while remaining_views:
             try:
                 if self._tls is None:
-                    sent = self.sock.sendmsg(waiting[:IOV_MAX])
+                    nbytes = self.sock.sendmsg(remaining_views[:IOV_MAX])
                 else:
-                    piece = waiting[0][:TLS_SEND_BYTES]
-                    sent = self._patiently(self._tls.send, piece, select.POLLOUT, self._send_ms)
+                    piece = remaining_views[0][:TLS_SEND_BYTES]
+                    nbytes = self._call_when_ready(self._tls.send, piece, select.POLLOUT, self._send_ms)
             except BlockingIOError as error:
-                raise Silent("the peer is not accepting data") from error
-            self.sent_bytes += sent
-            waiting = _advance(waiting, sent)
+                raise PeerSilent("the peer is not accepting data") from error
+            self.sent_bytes += nbytes
+            remaining_views = _skip_bytes(remaining_views, nbytes)
 
     def receive_into(self, views: Sequence[memoryview]) -> None:
-        """Fills all of `views`. Raises OSError; Silent if nothing came in time."""
-        waiting = [view for view in views if len(view)]
-        while waiting:
+        """Fills all of `views`. Raises PeerSilent on a timeout, or another OSError."""
+        remaining_views = [view for view in views if len(view)]
+        while remaining_views:
             try:
-                got = self._receive_some(waiting)
+                nbytes = self._receive_some(remaining_views)
             except BlockingIOError as error:
-                raise Silent("the peer is silent") from error
-            if got == 0:
+                raise PeerSilent("the peer is silent") from error
+            if nbytes == 0:
                 raise ConnectionResetError("the peer has closed the connection")
-            self.received_bytes += got
-            waiting = _advance(waiting, got)
+            self.received_bytes += nbytes
+            remaining_views = _skip_bytes(remaining_views, nbytes)
 
-    def _receive_some(self, waiting: list[memoryview]) -> int:
+    def _receive_some(self, remaining_views: list[memoryview]) -> int:
         if self._tls is not None:
-            return self._patiently(self._tls.recv_into, waiting[0], select.POLLIN, self._silence_ms)
-        if len(waiting) == 1:
-            return self.sock.recv_into(waiting[0], 0, socket.MSG_WAITALL)
-        return self.sock.recvmsg_into(waiting[:IOV_MAX], 0, socket.MSG_WAITALL)[0]
+            return self._call_when_ready(self._tls.recv_into, remaining_views[0], select.POLLIN, self._silence_ms)
+        if len(remaining_views) == 1:
+            return self.sock.recv_into(remaining_views[0], 0, socket.MSG_WAITALL)
+        return self.sock.recvmsg_into(remaining_views[:IOV_MAX], 0, socket.MSG_WAITALL)[0]
 
-    def _patiently(self, call: Callable[[memoryview], int], view: memoryview, wanted: int, wait_ms: int) -> int:
+    def _call_when_ready(
+        self, call: Callable[[memoryview], int], view: memoryview, default_event: int, wait_ms: int
+    ) -> int:
         """Calls `call(view)` on the TLS socket, as soon as it is ready. Raises BlockingIOError after `wait_ms`."""
         poll = select.poll()
         while True:
-            need = wanted
+            event = default_event
             with self._lock:
                 if self.closed:
                     raise ConnectionAbortedError("closed")
                 try:
                     return call(view)
                 except ssl.SSLWantReadError:
-                    need = select.POLLIN
+                    event = select.POLLIN
                 except ssl.SSLWantWriteError:
-                    need = select.POLLOUT
+                    event = select.POLLOUT
             try:
-                poll.register(self.sock, need)
+                poll.register(self.sock, event)
             except ValueError:
                 raise ConnectionAbortedError("closed") from None
             if not poll.poll(wait_ms):
@@ -221,7 +237,7 @@ class TransferSocket:
         return body
 
     def close(self) -> None:
-        """Ends both directions. A thread that waits in a call gets an OSError. Any thread, also twice."""
+        """Shuts down the connection, so that a blocked call raises OSError. It is thread-safe and idempotent."""
         self.closed = True
         try:
             if self._tls is None:
@@ -234,16 +250,16 @@ class TransferSocket:
             pass
 
     def release(self) -> None:
-        """Closes the file descriptor. Called by the thread that reads."""
+        """Closes the file descriptor. Only the reading thread may call this."""
         self.close()
         self.sock.close()
 
 
-def _advance(waiting: list[memoryview], nbytes: int) -> list[memoryview]:
-    """Returns the rest of the views after `nbytes` of them are done."""
-    for at, view in enumerate(waiting):
+def _skip_bytes(views: list[memoryview], nbytes: int) -> list[memoryview]:
+    """Returns what remains of the views after their first `nbytes`."""
+    for index, view in enumerate(views):
         if nbytes < len(view):
-            return [view[nbytes:], *waiting[at + 1 :]]
+            return [view[nbytes:], *views[index + 1 :]]
         nbytes -= len(view)
     return []
 
@@ -258,34 +274,33 @@ def dial(
     tls: ssl.SSLContext | None,
     sockets: Sockets = REAL_SOCKETS,
 ) -> TransferSocket:
-    """Connects to the transfer listener of node `peer` within `connect_ms`. `silence_ms`: longest wait for a byte,
-    besides the time that the link itself needs.
+    """Connects to the bulk port of `peer` within `connect_ms`. A few round trips are added to `silence_ms`.
 
-    Raises OSError; Silent if the peer was reached but said nothing; ConnectionRefusedError if its TLS certificate does
-    not name that node.
+    Raises OSError, in particular PeerSilent if the TLS handshake times out, and ConnectionRefusedError if the
+    certificate is not that of `peer`.
     """
     sock = sockets.connect((host, port), timeout_s=connect_ms / 1000)
     try:
-        silence_ms += int(SILENT_ROUND_TRIPS * delay_ms(sock))
+        silence_ms += int(SILENT_ROUND_TRIPS * rtt_ms(sock))
         if tls is not None:
-            sock = _greeted(sock, tls, silence_ms)
-        wire = TransferSocket(sock, silence_ms=silence_ms, send_ms=silence_ms)
-        names = wire.certificate_names()
-        if names is not None and peer not in names:
-            shown = ", ".join(sorted(names)) or "nobody"
-            raise ConnectionRefusedError(f"the certificate names {shown}, not {peer}")
+            sock = _start_tls(sock, tls, silence_ms)
+        connection = TransferSocket(sock, silence_ms=silence_ms, send_ms=silence_ms)
+        certificate_names = connection.certificate_names()
+        if certificate_names is not None and peer not in certificate_names:
+            name_list = ", ".join(sorted(certificate_names)) or "nobody"
+            raise ConnectionRefusedError(f"the certificate names {name_list}, not {peer}")
     except OSError:
         sock.close()
         raise
-    return wire
+    return connection
 
 
-def _greeted(sock: Any, tls: ssl.SSLContext, silence_ms: int) -> ssl.SSLSocket:
+def _start_tls(sock: Any, tls: ssl.SSLContext, silence_ms: int) -> ssl.SSLSocket:
     sock.settimeout(silence_ms / 1000)
     try:
         return tls.wrap_socket(sock)
     except TimeoutError as error:
-        raise Silent("no TLS handshake") from error
+        raise PeerSilent("no TLS handshake") from error
 
 
 # ------------------------------------------------------------------
@@ -293,65 +308,68 @@ def _greeted(sock: Any, tls: ssl.SSLContext, silence_ms: int) -> ssl.SSLSocket:
 
 
 class TokenBucket:
-    """Rate limit of `rate_bytes_per_s`; 0 = none. `now` returns seconds of a monotonic clock. Any thread."""
+    """Limits throughput to `rate_bytes_per_s`, where 0 means no limit. It is thread-safe.
+
+    `now` returns the seconds of a monotonic clock.
+    """
 
     def __init__(self, rate_bytes_per_s: int, now: Callable[[], float], threads: Threads = REAL_THREADS) -> None:
         self.rate_bytes_per_s = rate_bytes_per_s
         self._now = now
         self._lock = threads.lock()
-        self._paid_until = now()
+        self._available_at = now()  # the time at which the debt is repaid
 
     @property
-    def limited(self) -> bool:
+    def is_limited(self) -> bool:
         return self.rate_bytes_per_s > 0
 
     def spend(self, nbytes: int) -> None:
-        if self.limited:
+        if self.is_limited:
             with self._lock:
-                self._paid_until = max(self._paid_until, self._now()) + nbytes / self.rate_bytes_per_s
+                self._available_at = max(self._available_at, self._now()) + nbytes / self.rate_bytes_per_s
 
-    def correct(self, spent_bytes: int, came_bytes: int) -> None:
-        """Replaces the estimate that was spent for a request by the size of its answer."""
-        if self.limited:
+    def correct(self, estimated_bytes: int, actual_bytes: int) -> None:
+        """Replaces the estimate that was spent on a request with the actual size of its response."""
+        if self.is_limited:
             with self._lock:
-                self._paid_until += (came_bytes - spent_bytes) / self.rate_bytes_per_s
+                self._available_at += (actual_bytes - estimated_bytes) / self.rate_bytes_per_s
 
     def wait_s(self) -> float:
-        """Seconds until more may be requested; 0 = now."""
-        if not self.limited:
+        """Returns the seconds until the next request may be sent, or 0 if it may be sent now."""
+        if not self.is_limited:
             return 0.0
         with self._lock:
-            return max(0.0, self._paid_until - self._now())
+            return max(0.0, self._available_at - self._now())
 
 
 # ------------------------------------------------------------------
 # Calls from transfer threads to the thread that applies the log.
 
-CHECK_S: Final = 0.5
+CLOSED_CHECK_INTERVAL_S: Final = 0.5
 
 
-OnLoop = Callable[[Callable[[], Any]], Any]  # runs a function on the thread that applies the log, returns its result
+OnLoop = Callable[[Callable[[], Any]], Any]  # runs a function on the event loop, and returns its result
 
 
 class LoopGone(Exception):
-    """Raised if the event loop was closed because the node stops."""
+    """Raised if the event loop is closed because the node is stopping."""
 
 
 class LoopCalls:
-    """Implements `on_loop` with an asyncio loop: runs a function there and waits for its result."""
+    """Implements `OnLoop` for an asyncio loop: it runs a function there, and waits for the result."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads: Threads = REAL_THREADS) -> None:
         """Must be called on the loop's own thread."""
         self._loop = loop
         self._threads = threads
-        self._thread = threads.here()
+        self._loop_thread = threads.here()
         self._closed = threads.event()
 
     def __call__(self, work: Callable[[], Any]) -> Any:
-        """Returns or raises what `work` does. Raises LoopGone if the loop ends first."""
-        if self._threads.here() == self._thread:
+        """Returns the result of `work`, or raises its exception. Raises LoopGone if the loop is closed first."""
+        if self._threads.here() == self._loop_thread:
             return work()
-        return done_elsewhere(self._threads, self._post, work, CHECK_S, self._check)
+        return done_elsewhere(self._threads, self._post, work, CLOSED_CHECK_INTERVAL_S, self._raise_if_closed)
 
     def _post(self, work: Callable[[], object]) -> None:
         try:
@@ -359,41 +377,44 @@ class LoopCalls:
         except RuntimeError as error:
             raise LoopGone from error
 
-    def _check(self) -> None:
+    def _raise_if_closed(self) -> None:
         if self._closed.is_set():
             raise LoopGone
 
     def close(self) -> None:
-        """Tells waiting threads to give up, because the loop ends soon."""
+        """Makes waiting threads raise LoopGone, because the loop is about to stop."""
         self._closed.set()
 
 
 # ------------------------------------------------------------------
 # Settings of incoming transfers: times, sizes, peers.
 
-WINDOW_BYTES: Final = 1024 * 1024  # most bytes requested but not verified: the cost of one interruption
+# The initial limit on requested but unverified bytes, which an interruption may cause to be sent again.
+WINDOW_BYTES: Final = 1024 * 1024
 
 
 class TransferSettings(msgspec.Struct, frozen=True):
-    """Limits of an incoming transfer. Times in milliseconds, sizes in bytes."""
+    """The timeouts and limits of an incoming transfer."""
 
-    # Silence after which it drops the connection and dials again; also the first attempt to connect.
+    # The receiver reconnects after this much silence. It is also the initial connect timeout.
     silence_ms: int = 500
     window_bytes: int = WINDOW_BYTES
-    frame_bytes: int = PAGES_BYTES_MAX  # most page bytes per request
-    write_back_ms: int = 30  # verified pages begin to be written to disk after so long …
-    sync_bytes: int = 64 << 20  # … and are made durable when they are so many …
-    sync_ms: int = 250  # … or so old. This limits the data that is requested again after a power cut.
+    frame_bytes: int = PAGES_BYTES_MAX  # the maximum size of the pages of one request
+    write_back_ms: int = 30  # the delay before the write-back of verified pages starts
+    sync_bytes: int = 64 << 20
+    sync_ms: int = 250
 
 
 class PeerAddress(msgspec.Struct, frozen=True):
+    """A member's ID and the address of its bulk port."""
+
     id: str
     host: str
     port: int
 
 
 class TransferContext(msgspec.Struct, frozen=True):
-    """Parts that all incoming transfers of a node share. `now`: monotonic seconds."""
+    """The dependencies that all incoming transfers of a node share. `now` returns monotonic seconds."""
 
     cluster_id: str
     node: str

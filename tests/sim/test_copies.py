@@ -6,7 +6,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.copies import FAULTS, RULE, run_copy
 from lastgood_server.cluster.transfer.fetcher import Fetcher
-from lastgood_server.cluster.transfer.pins import Pins
+from lastgood_server.cluster.transfer.pins import CheckpointPins
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -17,7 +17,7 @@ def test_a_copy_makes_progress_or_says_why_not_and_holds_nothing(fault: str) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "owner", "method", "missed"),
-    [("lost_receiver", Pins, "sweep", "no state"), ("overtaking_log", Fetcher, "_check_needed", "given up")],
+    [("lost_receiver", CheckpointPins, "sweep", "no state"), ("overtaking_log", Fetcher, "_check_needed", "given up")],
 )
 def test_the_check_sees_a_broken_rule(monkeypatch, fault: str, owner: type, method: str, missed: str) -> None:
     monkeypatch.setattr("lastgood_server.chaos.sim.cluster.copies.LIMIT_S", 4.0)

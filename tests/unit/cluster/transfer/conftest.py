@@ -26,7 +26,7 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.server import TransferServer
 from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.store import TransferStore
-from lastgood_server.cluster.transfer.undo_chunks import Place, UndoChunk
+from lastgood_server.cluster.transfer.undo_chunks import ChunkLocation, UndoChunk
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,
     PeerAddress,
@@ -86,7 +86,7 @@ class Source:
         chunks.add_meta(meta)
         for at in range(0, len(undo), CHUNK_BYTES):
             raw = undo[at : at + CHUNK_BYTES]
-            chunks.add_undo(UndoChunk(raw, Place(1, 1, 2, at, len(raw)), PAGE, []))
+            chunks.add_undo(UndoChunk(raw, ChunkLocation(1, 1, 2, at, len(raw)), PAGE, []))
         manifest = build_manifest(
             index=index,
             term=3,
@@ -116,9 +116,9 @@ class LocalLeaves(PinnedPages):
             self.by_digest[hash_leaf(leaf.heap, leaf) + entries_of(leaf).meta_digest()] = leaf
         super().__init__(0, list(self.leaves.values()))
 
-    offered = b""
+    space_digests = b""
 
-    def open_for(self, manifest):
+    def index_for(self, manifest):
         pass
 
     def leaf(self, digest, meta):
@@ -160,13 +160,13 @@ class Node:
     def client(self, addresses, want, rate=0, settings=None, transfer="t1", now=time.monotonic):
         peers = [PeerAddress(f"n{at}", host, port) for at, (host, port) in enumerate(addresses, 1)]
         return TransferClient(
-            want=want,
+            target=want,
             transfer=transfer,
             peers=lambda: peers,
             store=self.store,
             local=self.local,
             registry=self.registry,
-            link=TransferContext("c", "me", TokenBucket(rate, time.monotonic), now, settings or PATIENT),
+            context=TransferContext("c", "me", TokenBucket(rate, time.monotonic), now, settings or PATIENT),
         )
 
     def image(self, manifest):

@@ -8,7 +8,7 @@ from lastgood_server.cluster.transfer.frames import (
     decode_chunk_asks,
     decode_leaf_asks,
     decode_page_asks,
-    encode_marks,
+    encode_bitmap,
 )
 from lastgood_server.cluster.transfer.manifest import encode_leaf
 from lastgood_server.cluster.transfer.progress_file import ProgressFile
@@ -37,7 +37,7 @@ class Receiver:
         waiting = list(store.compare(held.manifest, self.local))
         while waiting:
             ask = waiting.pop(0)
-            body = store.body_of(ask)
+            body = store.encode_request(ask)
             if ask.kind is FrameKind.GET_LEAVES:
                 rows = decode_leaf_asks(body).tolist()
                 sent = b"".join(encode_leaf(leaf_id, held.entries(leaf_id), since=since) for leaf_id, since in rows)
@@ -46,10 +46,10 @@ class Receiver:
                 raw = b"".join(held.chunks.read(decode_chunk_asks(body).tolist()))
                 store.take_chunks(ask, raw, PageCodec.RAW)
         for ask in store.plan():
-            size, digests = decode_page_asks(store.body_of(ask))
+            size, digests = decode_page_asks(store.encode_request(ask))
             self.asked += digests.tolist()
             slots = held.pages.slots(size, digests)
-            body = b"".join(held.pages.views(size, slots)) + encode_marks(slots != 0)
+            body = b"".join(held.pages.views(size, slots)) + encode_bitmap(slots != 0)
             assert store.take_pages(ask, memoryview(body), PageCodec.RAW) == (len(slots) * size, ())
             if chance is not None and chance.random() < 0.4:
                 store.sync()

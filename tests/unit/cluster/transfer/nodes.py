@@ -45,11 +45,11 @@ class Receiver:
             checkpointer=self.node.checkpointer,
             heaps=self.node.heaps,
             disk=self.node.disk,
-            folder=str(folder),
+            directory=str(folder),
             calls=calls,
             peers=lambda: self.peers,
             registry=self.registry,
-            link=TransferContext("c", "n2", TokenBucket(rate, time.monotonic), time.monotonic, PATIENT),
+            context=TransferContext("c", "n2", TokenBucket(rate, time.monotonic), time.monotonic, PATIENT),
             new_id=lambda: f"t{random.randrange(1 << 30)}",
         )
 

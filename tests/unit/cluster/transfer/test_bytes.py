@@ -15,12 +15,12 @@ from lastgood_server.cluster.transfer.frames import (
     FrameKind,
     GetManifest,
     PageCodec,
+    ReceiverProgress,
     RefusedBody,
-    Tell,
     TransferHello,
     Welcome,
 )
-from lastgood_server.cluster.transfer.local_pages import DigestIndex, first_of_each
+from lastgood_server.cluster.transfer.local_pages import DigestIndex, first_occurrences
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_ROW,
     LEAF_ROW,
@@ -64,7 +64,7 @@ def same(left: LeafEntries, right: LeafEntries) -> bool:
         (FrameKind.WELCOME, Welcome("n2")),
         (FrameKind.GET_MANIFEST, GetManifest(7, b"x" * 16)),
         (FrameKind.REFUSED, RefusedBody("gone", "…")),
-        (FrameKind.TELL, Tell(10, 3)),
+        (FrameKind.TELL, ReceiverProgress(10, 3)),
     ],
 )
 def test_control_frames_read_back_and_no_flipped_bit_passes(kind, body):
@@ -192,7 +192,7 @@ def test_the_index_finds_what_a_dict_finds(held, asked):
         twin.setdefault(number, slot)
     found = DigestIndex(digests(held), slots).find(digests(asked))
     assert found.tolist() == [twin.get(number, 0) for number in asked]
-    assert first_of_each(digests(held)).tolist() == [slot - 1 for slot in twin.values()]
+    assert first_occurrences(digests(held)).tolist() == [slot - 1 for slot in twin.values()]
 
 
 def header(kind, request=1, codec=PageCodec.RAW):
@@ -213,10 +213,10 @@ class Wire:
 
 
 def greet(cluster="c"):
-    server = SimpleNamespace(cluster_id="c", node="n", greeted=lambda wire: None, pins=SimpleNamespace(now=float))
+    server = SimpleNamespace(cluster_id="c", node="n", record_hello=lambda wire: None, pins=SimpleNamespace(now=float))
     session = ServingSession(server, Wire())
     hello = TransferHello(cluster, "n", "t", "p")
-    session.answer(header(FrameKind.HELLO), frames._encode(hello))
+    session.handle_frame(header(FrameKind.HELLO), frames._encode(hello))
     return session
 
 
@@ -224,7 +224,7 @@ def test_a_sender_answers_nothing_before_it_was_greeted():
     for kind in FrameKind:
         if kind is not FrameKind.HELLO:
             with pytest.raises(Damaged, match="before a hello"):
-                ServingSession(None, Wire()).answer(header(kind), b"")
+                ServingSession(None, Wire()).handle_frame(header(kind), b"")
     with pytest.raises(Damaged, match="cluster 'other', this is 'c'"):
         greet("other")
 
@@ -236,20 +236,20 @@ def serving(leaf_count=2):
         index=9, term=2, prev_index=8, prev_term=1, content=bytes(16), leaves=leaves, chunks=np.zeros(1, CHUNK_ROW)
     )
     session = greet()
-    session.kept = PinnedTransfer(None, SimpleNamespace(manifest=made))
+    session.transfer = PinnedTransfer(None, SimpleNamespace(manifest=made))
     return session
 
 
 @pytest.mark.parametrize(
     ("kind", "body"),
     [
-        (FrameKind.GET_PAGES, frames.encode_page_asks(2048, np.zeros((1, 16), np.uint8))),  # no such page size
-        (FrameKind.GET_PAGES, frames.encode_page_asks(4096, np.zeros((129, 16), np.uint8))),  # more than a frame
-        (FrameKind.GET_PAGES, frames.encode_page_asks(4096, np.zeros((2, 16), np.uint8))[:-1]),
-        (FrameKind.GET_PAGES, frames.encode_page_asks(4096, np.zeros((0, 16), np.uint8))),
+        (FrameKind.GET_PAGES, frames.encode_page_requests(2048, np.zeros((1, 16), np.uint8))),  # no such page size
+        (FrameKind.GET_PAGES, frames.encode_page_requests(4096, np.zeros((129, 16), np.uint8))),  # more than a frame
+        (FrameKind.GET_PAGES, frames.encode_page_requests(4096, np.zeros((2, 16), np.uint8))[:-1]),
+        (FrameKind.GET_PAGES, frames.encode_page_requests(4096, np.zeros((0, 16), np.uint8))),
         (FrameKind.GET_PAGES, b""),
-        (FrameKind.GET_LEAVES, frames.encode_leaf_asks(np.array([5]), np.array([0]))),
-        (FrameKind.GET_CHUNKS, frames.encode_chunk_asks(np.array([1]))),
+        (FrameKind.GET_LEAVES, frames.encode_leaf_requests(np.array([5]), np.array([0]))),
+        (FrameKind.GET_CHUNKS, frames.encode_chunk_requests(np.array([1]))),
         (FrameKind.GET_CHUNKS, b"123"),
         (FrameKind.HELLO, b""),
         (FrameKind.PAGES, b""),
@@ -258,12 +258,12 @@ def serving(leaf_count=2):
 )
 def test_a_sender_refuses_what_it_does_not_have(kind, body):
     with pytest.raises(Damaged):
-        serving().answer(header(kind), body)
+        serving().handle_frame(header(kind), body)
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=64), st.binary(max_size=40))
 def test_marks_say_which_pages_are_here(here, pages):
-    body = pages + frames.encode_marks(np.array(here))
+    body = pages + frames.encode_bitmap(np.array(here))
     found, rest = frames.split_pages(memoryview(body), len(here))
     assert (found.tolist(), bytes(rest)) == (here, pages)
 
@@ -277,7 +277,7 @@ def test_marks_of_pages_that_nobody_asked_for_are_damage():
 
 def test_nothing_is_sent_before_a_manifest_was_chosen():
     with pytest.raises(Damaged, match="before a manifest was chosen"):
-        greet().answer(header(FrameKind.GET_LEAVES), frames.encode_leaf_asks(np.array([0]), np.array([0])))
+        greet().handle_frame(header(FrameKind.GET_LEAVES), frames.encode_leaf_requests(np.array([0]), np.array([0])))
 
 
 def test_a_hello_that_is_thousands_of_arrays_deep_is_damage():

@@ -14,8 +14,8 @@ from lastgood_server.cluster.transfer.frames import (
     GetHoldings,
     GetManifest,
     Holdings,
+    ReceiverProgress,
     RefusedBody,
-    Tell,
     TransferHello,
     Welcome,
 )
@@ -49,15 +49,15 @@ def every_frame() -> bytes:
             frames.encode_control(FrameKind.WELCOME, Welcome("n1")),
             frames.encode_control(FrameKind.GET_MANIFEST, GetManifest(70_000, bytes(range(16)))),
             frames.encode_frame(FrameKind.MANIFEST, 0, frames.encode_manifest_part(100, 40, b"part")),
-            frames.encode_frame(FrameKind.GET_LEAVES, 1, frames.encode_leaf_asks(leaf_ids, np.array([0, 70_000]))),
+            frames.encode_frame(FrameKind.GET_LEAVES, 1, frames.encode_leaf_requests(leaf_ids, np.array([0, 70_000]))),
             frames.encode_frame(FrameKind.LEAVES, 1, b"entries"),
-            frames.encode_frame(FrameKind.GET_CHUNKS, 2, frames.encode_chunk_asks(np.array([5]))),
+            frames.encode_frame(FrameKind.GET_CHUNKS, 2, frames.encode_chunk_requests(np.array([5]))),
             frames.encode_frame(FrameKind.CHUNKS, 2, b"packed", frames.PageCodec.LZ4),
             frames.encode_frame(FrameKind.PING, 0),
             frames.encode_frame(FrameKind.WAIT, 0),
             frames.encode_frame(FrameKind.BYE, 0),
             frames.encode_control(FrameKind.REFUSED, RefusedBody("gone", "restarted"), 3),
-            frames.encode_control(FrameKind.TELL, Tell(1 << 30, 4096)),
+            frames.encode_control(FrameKind.TELL, ReceiverProgress(1 << 30, 4096)),
         )
     )
 
@@ -65,16 +65,18 @@ def every_frame() -> bytes:
 def page_frames() -> bytes:
     """What is said about pages: two asked for, the second one is here."""
     digests = np.arange(32, dtype=np.uint8).reshape(2, 16)
-    body = b"b" * 8192 + frames.encode_marks(np.array([False, True]))
+    body = b"b" * 8192 + frames.encode_bitmap(np.array([False, True]))
     raw = encode_refs(b"head" + bytes(4096) + b"tail", 4096, [4]) + encode_refs(b"small", 4096, [])
     refs = frames.encode_refs_body(len(raw), raw)
     return b"".join(
         (
             frames.encode_control(FrameKind.GET_HOLDINGS, GetHoldings(70_000, bytes(range(16)))),
             frames.encode_control(FrameKind.HOLDINGS, Holdings(69_990)),
-            frames.encode_frame(FrameKind.GET_PAGES, 3, frames.encode_page_asks(8192, digests), frames.PageCodec.LZ4),
+            frames.encode_frame(
+                FrameKind.GET_PAGES, 3, frames.encode_page_requests(8192, digests), frames.PageCodec.LZ4
+            ),
             frames.encode_frame(FrameKind.PAGES, 3, body),
-            frames.encode_frame(FrameKind.GET_REFS, 4, frames.encode_chunk_asks(np.array([5, 6]))),
+            frames.encode_frame(FrameKind.GET_REFS, 4, frames.encode_chunk_requests(np.array([5, 6]))),
             frames.encode_frame(FrameKind.REFS, 4, refs, frames.PageCodec.RAW),
         )
     )
@@ -90,12 +92,12 @@ def repair_frames() -> bytes:
 
 
 def codec_frames() -> bytes:
-    place = frames.encode_page_asks(4096, np.arange(16, dtype=np.uint8).reshape(1, 16))
+    place = frames.encode_page_requests(4096, np.arange(16, dtype=np.uint8).reshape(1, 16))
     return b"".join(
         (
             frames.encode_control(FrameKind.WELCOME, Welcome("n1", ("raw", "lz4", "zstd"))),
             frames.encode_frame(
-                FrameKind.GET_CHUNKS, 4, frames.encode_chunk_asks(np.array([5])), frames.PageCodec.ZSTD
+                FrameKind.GET_CHUNKS, 4, frames.encode_chunk_requests(np.array([5])), frames.PageCodec.ZSTD
             ),
             frames.encode_frame(FrameKind.GET_PAGES, 5, place, frames.PageCodec.ZSTD),
             frames.encode_frame(FrameKind.PAGES, 5, b"packed", frames.PageCodec.ZSTD),
@@ -158,7 +160,7 @@ def test_frames():
 
 def test_what_older_nodes_tell_is_understood():
     body = msgspec.msgpack.encode(OLDER_TELL)
-    assert frames.decode_control(FrameKind.TELL, body) == Tell(1 << 30, 4096)
+    assert frames.decode_control(FrameKind.TELL, body) == ReceiverProgress(1 << 30, 4096)
 
 
 def test_a_sender_that_names_no_codecs_knows_two():

@@ -350,7 +350,7 @@ async def until(holds):
 
 
 async def test_a_copy_without_room_holds_nothing_and_ends_with_a_newer_state(world, tmp_path, calls, monkeypatch):
-    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.NO_ROOM_RETRY_S", 0.05)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.DISK_FULL_RETRY_S", 0.05)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("large"), CreateSpaceOp("small"), now_ms=1)
     first.apply(Tx("large", [(0, memoryview(random.Random(1).randbytes(2 << 20)))]), Tx("small", [(0, b"x")]), now_ms=2)
@@ -369,7 +369,7 @@ async def test_a_copy_without_room_holds_nothing_and_ends_with_a_newer_state(wor
 
 
 async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_path, calls, monkeypatch):
-    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.NO_ROOM_RETRY_S", 0.01)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.DISK_FULL_RETRY_S", 0.01)
     first, sizes = DurableNode(str(tmp_path / "first"), []), []
     first.apply(CreateSpaceOp("s"), now_ms=1)
     for fill in b"abc":
@@ -381,7 +381,7 @@ async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_pat
             raise NoRoom("no space left")
 
     receiver = Receiver(tmp_path / "second", calls, fault=full_thrice)
-    receiver.fetcher._wait_for_room = lambda *_: None
+    receiver.fetcher._wait_for_disk_space = lambda *_: None
     await receiver.install(Sender(first, calls, world), 4)
     same(receiver.node, first)
     assert sizes[2] == sizes[1]
@@ -407,7 +407,7 @@ async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough
     play(RandomLog(12).start(), first, 40)
     receiver = Receiver(tmp_path / "second", calls)
     receiver.fetcher._store.open()
-    receiver.fetcher._store.name("t")
+    receiver.fetcher._store.set_transfer_id("t")
     receiver.node.close()
     again = Receiver(tmp_path / "second", calls, list(first.log))
     assert again.fetcher._store.exists

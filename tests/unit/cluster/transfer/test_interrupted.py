@@ -191,7 +191,7 @@ def test_progress_never_falls_over_cuts_and_a_newer_state(world):
 
     def sample():
         while not ended.is_set():
-            seen.append((client.tracked.shown().done_bytes, client.tracked.shown().total_bytes))
+            seen.append((client.tracked.status().done_bytes, client.tracked.status().total_bytes))
             time.sleep(0.001)
 
     watch = threading.Thread(target=sample)

@@ -8,7 +8,7 @@ from lastgood.answers import DiskStatus, Transfer
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.consensus.replica import PeerStatus
 from lastgood_server.cluster.consensus.seams import News
-from lastgood_server.cluster.transfer.kept_journal import PATIENCE_S, KeptJournal
+from lastgood_server.cluster.transfer.kept_journal import PATIENCE_S, JournalRetention
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 
 BYTES_MAX = 64 * 1024
@@ -18,7 +18,7 @@ class Leader:
     def __init__(self):
         self.disk, self.time, self.spare_bytes = SimDisk(seed=1), 0.0, 1 << 30
         self.journal = self.open()
-        self.kept = KeptJournal(self.journal)
+        self.kept = JournalRetention(self.journal)
         self.write()
 
     def open(self):

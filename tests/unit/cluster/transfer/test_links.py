@@ -11,11 +11,11 @@ import pytest
 from lastgood_server.cluster.transfer.frames import FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.receiver import WINDOW_BYTES_MAX, FetchRequest, LinkRate, PeerLink
 from lastgood_server.cluster.transfer.wire import (
-    LEAST_RTT_US,
+    MIN_RTT_US,
     WINDOW_BYTES,
     _tcp_info,
     acknowledged_bytes,
-    spare_the_link,
+    prefer_bbr,
 )
 
 FRAME = 256 * 1024
@@ -27,10 +27,10 @@ PIECE = FetchRequest(FrameKind.GET_PAGES, 0, 64, FRAME)
 def carry(link, frames, *, bytes_per_s, now=0.0, window=4):
     """A window of requests is out; they are answered one after the other at that rate on the wire."""
     for _ in range(frames):
-        while len(link.owed) < window:
-            link.send(next(REQUESTS), PIECE, now)
+        while len(link.in_flight) < window:
+            link.record_request(next(REQUESTS), PIECE, now)
         now += FRAME / bytes_per_s * 1000
-        link.answered(min(link.owed), now, wire_bytes=FRAME)
+        link.record_response(min(link.in_flight), now, wire_bytes=FRAME)
 
 
 @pytest.mark.parametrize(
@@ -38,10 +38,10 @@ def carry(link, frames, *, bytes_per_s, now=0.0, window=4):
 )
 def test_pages_are_packed_for_slow_links(bytes_per_s, expected):
     link = PeerLink("n1")
-    assert link.send(1, PIECE, 0.0) is PageCodec.RAW, "nothing is known of the link yet"
+    assert link.record_request(1, PIECE, 0.0) is PageCodec.RAW, "nothing is known of the link yet"
     link.reset()
     carry(link, 200, bytes_per_s=bytes_per_s)
-    assert link.send(1_000, PIECE, 0.0) is expected
+    assert link.record_request(1_000, PIECE, 0.0) is expected
 
 
 def test_long_links_get_a_wider_window_and_fast_ones_larger_requests():
@@ -49,28 +49,28 @@ def test_long_links_get_a_wider_window_and_fast_ones_larger_requests():
     link = PeerLink("n1")
     link.pages_bytes = PAGES_BYTES_MAX
     carry(link, 200, bytes_per_s=MB)
-    assert (link.window_bytes(WINDOW_BYTES), link.ask_bytes) == (WINDOW_BYTES, FRAME_BYTES)
+    assert (link.window_bytes(WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES, FRAME_BYTES)
     link.reset()
-    link.delay_ms = 100.0
+    link.rtt_ms = 100.0
     carry(link, 200, bytes_per_s=50 * MB)
     assert 5 * MB < link.window_bytes(WINDOW_BYTES) < 8 * MB
     link.reset()
     carry(link, 2_000, bytes_per_s=1000 * MB)
-    assert (link.window_bytes(WINDOW_BYTES), link.ask_bytes) == (WINDOW_BYTES_MAX, PAGES_BYTES_MAX)
+    assert (link.window_bytes(WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES_MAX, PAGES_BYTES_MAX)
 
 
 @pytest.mark.parametrize("window", [1, 4])
 def test_a_rate_does_not_count_idle_time(window):
     rate, now = LinkRate(), 0.0
     for _ in range(3):
-        rate.requested(now)
+        rate.record_request(now)
         for left in reversed(range(20)):
             now += 10
             more = window > 1 and left > 0
-            rate.answered(20_000, 10_000, now_ms=now, more=more)
+            rate.record_response(20_000, 10_000, now_ms=now, has_pending=more)
             if not more and left:
                 now += 500  # other links are asked meanwhile
-                rate.requested(now)
+                rate.record_request(now)
         now += 100_000
     assert rate.bytes_per_s == pytest.approx(MB, rel=0.01)
     assert rate.page_bytes_per_ms == pytest.approx(2 * MB / 1000, rel=0.01)
@@ -87,10 +87,10 @@ def test_the_kernel_is_asked_and_told():
         theirs.sendall(bytes(1 << 20))
         drain.join(60)
         assert acknowledged_bytes(theirs) >= 1 << 20
-        assert 0 < _tcp_info(theirs, LEAST_RTT_US) < 5_000_000
-        spare_the_link(theirs)
+        assert 0 < _tcp_info(theirs, MIN_RTT_US) < 5_000_000
+        prefer_bbr(theirs)
     finally:
         for sock in (ours, theirs, listener):
             sock.close()
     assert acknowledged_bytes(theirs) is None
-    spare_the_link(theirs)
+    prefer_bbr(theirs)

@@ -23,9 +23,9 @@ def server_of(**options) -> TransferServer:
 def test_a_transfer_whose_state_is_given_up_is_not_shown_as_running(world):
     held = world.source().fill(1).publish()
     server = server_of()
-    kept = server.pins.keep(TransferHello("c", "n2", "t", "install"), None, held, False)
+    kept = server.pins.pin(TransferHello("c", "n2", "t", "install"), None, held, False)
     server.drop_all()
-    server.pins.leave(kept, None, "closed")
+    server.pins.disconnect(kept, None, "closed")
     assert [row.state for row in server.registry.rows()] == ["failed"]
 
 
@@ -96,5 +96,5 @@ def test_without_a_thread_it_refuses_one_connection_and_no_more():
     threads.refuses = True
     assert answer(server) == b"" and not threads.refuses
     assert answer(server) != b""
-    assert not server._greeting, "64 that are not forgotten would keep everybody out"
+    assert not server._handshakes, "64 that are not forgotten would keep everybody out"
     server.stop()

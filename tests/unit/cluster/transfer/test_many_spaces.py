@@ -140,9 +140,9 @@ async def test_all_spaces_are_copied_if(world, tmp_path, calls, monkeypatch, why
     if "invalid" in why:
         receiver.fetcher._is_invalid = lambda: True
     else:
-        welcomed = TransferClient.welcomed
+        welcomed = TransferClient.handle_welcome
         monkeypatch.setattr(
-            TransferClient, "welcomed", lambda client, said: welcomed(client, frames.Welcome(said.node))
+            TransferClient, "handle_welcome", lambda client, said: welcomed(client, frames.Welcome(said.node))
         )
     await receiver.install(Sender(first, calls, world), 1)
     assert len(encoded) == SPACES + 1
@@ -164,10 +164,10 @@ class Waiting:
     def __init__(self, steps: list[int]) -> None:
         self._frames = [encode_wait(1, step) for step in steps]
 
-    def await_bytes(self, wire):
+    def wait_until_response_expected(self, wire):
         return bool(self._frames)
 
-    def peer_works(self, nbytes):
+    def record_peer_progress(self, nbytes):
         pass
 
     def receive_header(self):

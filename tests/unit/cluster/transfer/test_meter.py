@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.cluster.transfer.registry import SPAN_S, Meter
+from lastgood_server.cluster.transfer.registry import SPAN_S, RateMeter
 
 RATE = 1_000_000
 
@@ -32,7 +32,7 @@ def go(clock, meter, total, seconds, *, rate=RATE, every_s=0.1):
 @pytest.mark.parametrize("every_s", [0.01, 0.1, 0.7])
 def test_a_steady_rate_is_shown_as_it_is(every_s):
     clock = Clock()
-    meter = Meter(clock)
+    meter = RateMeter(clock)
     meter.add(0)
     _, shown = go(clock, meter, 0, 10, every_s=every_s)
     assert shown[-1] == pytest.approx(RATE, rel=0.03)
@@ -41,7 +41,7 @@ def test_a_steady_rate_is_shown_as_it_is(every_s):
 
 def test_a_pause_ends_without_a_leap():
     clock = Clock()
-    meter = Meter(clock)
+    meter = RateMeter(clock)
     meter.add(0)
     total, _ = go(clock, meter, 0, 5)
     total, shown = go(clock, meter, total, 20, rate=0)
@@ -53,7 +53,7 @@ def test_a_pause_ends_without_a_leap():
 
 def test_what_was_here_before_is_no_part_of_it():
     clock = Clock()
-    meter = Meter(clock)
+    meter = RateMeter(clock)
     meter.add(0)
     clock.at += 1
     meter.restart(500 * RATE)

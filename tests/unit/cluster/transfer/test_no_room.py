@@ -14,7 +14,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfer.slot_pool import take_slots
+from lastgood_server.cluster.transfer.slot_pool import allocate_slots
 from lastgood_server.cluster.transfer.wire import TokenBucket, TransferContext
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import page_digest
@@ -45,10 +45,10 @@ def fetcher_of(node, attempts):
     fetcher = Fetcher.__new__(Fetcher)
     fetcher._store, fetcher._on_loop, fetcher._stopping = node.store, node.on_loop, threading.Event()
     fetcher.tracked, fetcher._new_id = None, lambda: "t"
-    fetcher._link = TransferContext("c", "me", TokenBucket(0, float), float)
+    fetcher._context = TransferContext("c", "me", TokenBucket(0, float), float)
     fetcher._registry = TransferRegistry(now=float, wall_ms=lambda: 0, emit=lambda kind, facts: None)
     fetcher._receive = lambda want, source, avoid, name: next(attempts)()[0]
-    fetcher._check_needed = fetcher._wait_for_room = lambda *_: None
+    fetcher._check_needed = fetcher._wait_for_disk_space = lambda *_: None
     fetcher._install = lambda manifest: manifest.index
     return fetcher
 
@@ -75,13 +75,13 @@ def test_a_full_disk_costs_outdated_chunks_and_no_more_than_it_must(world, monke
     kept = []
 
     def full_and_look():
-        kept.append(node.store.held is not None)
+        kept.append(node.store.stored_manifest is not None)
         full()
 
     attempts = iter([full_and_look, lambda: receive(world, node, source, 11), full_and_look, full_and_look])
     fetcher = fetcher_of(node, attempts)
     assert fetcher._fetch(None, "") == 11
-    assert kept == [True] and node.store.held is not None  # nothing was outdated then: all of it stayed
+    assert kept == [True] and node.store.stored_manifest is not None  # nothing was outdated then: all of it stayed
 
     last = receive if refusals < 2 else reopened
     again = fetcher_of(node, iter([full_and_look, full_and_look, lambda: last(world, node, source, 12)]))
@@ -173,9 +173,9 @@ def test_pages_that_become_durable_beside_a_plan_are_marked(world, monkeypatch):
     node = world.node().open()
     store, pool = node.store, node.store._pool(4096)
     pages = [bytes([number]) * 4096 for number in range(1, 5)]
-    store._ordinals(pool, digests_of(pages))
+    store._assign_ordinals(pool, digests_of(pages))
     pool.write(np.arange(4), memoryview(b"".join(pages)))
-    store.fresh.add(pool, np.arange(4))
+    store.unsynced_pages.add(pool, np.arange(4))
     written, goes_on = threading.Event(), threading.Event()
     monkeypatch.setattr(node.progress, "sync", lambda: (written.set(), goes_on.wait()))
     syncing = threading.Thread(target=store.sync)
@@ -210,7 +210,7 @@ def test_slots_of_dead_leaves_are_freed_in_turns(world, monkeypatch):
         turns.append(len(heap.released))
         return found
 
-    assert len(take_slots(on_loop, heap, heap.free_slots + 19 * 256, lambda nbytes: None)) and heap.slots == slots
+    assert len(allocate_slots(on_loop, heap, heap.free_slots + 19 * 256, lambda nbytes: None)) and heap.slots == slots
     assert max(np.diff(turns) * -1) == 1 and turns[-1] == 1
 
 
@@ -231,6 +231,6 @@ def test_outdated_chunks_are_let_go_before_the_disk_is_full(world):
     node.heaps.close()
     node.progress.close()
     again = world.node().open()
-    assert again.store.held.index == 19
+    assert again.store.stored_manifest.index == 19
     manifest, _ = receive(world, again, source, 20)
     assert again.image(manifest) == world.image_of(source)

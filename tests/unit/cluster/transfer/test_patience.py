@@ -11,7 +11,7 @@ import pytest
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer import wire
 from lastgood_server.cluster.transfer.client import PING_S, TransferStopped
-from lastgood_server.cluster.transfer.wire import Silent
+from lastgood_server.cluster.transfer.wire import PeerSilent
 from lastgood_server.tools.probe import wait_until
 
 SILENCE_MS = 50
@@ -40,12 +40,20 @@ def dialled(world, monkeypatch, ends):
 
 
 def test_who_is_silent_and_can_be_reached_gets_twice_as_long(world, monkeypatch):
-    assert dialled(world, monkeypatch, [Silent()] * 7) == [1, 2, 4, 8, 16, 16, 16]
+    assert dialled(world, monkeypatch, [PeerSilent()] * 7) == [1, 2, 4, 8, 16, 16, 16]
 
 
 def test_who_cannot_be_reached_was_cut_off(world, monkeypatch):
     cut = ConnectionRefusedError()
-    assert dialled(world, monkeypatch, [Silent(), cut, Silent(), Silent(), cut, cut, cut]) == [1, 2, 1, 2, 4, 1, 1]
+    assert dialled(world, monkeypatch, [PeerSilent(), cut, PeerSilent(), PeerSilent(), cut, cut, cut]) == [
+        1,
+        2,
+        1,
+        2,
+        4,
+        1,
+        1,
+    ]
 
 
 def test_a_link_that_is_too_long_for_an_attempt_to_connect_gets_longer_ones(world, monkeypatch):
@@ -71,7 +79,7 @@ def test_the_kernel_sizes_the_buffers_and_a_long_link_may_be_silent_for_longer(w
     """A fixed size switches its tuning off: at 200 ms a twelfth of the rate was left."""
     options, set_option = [], socket.socket.setsockopt
     monkeypatch.setattr(socket.socket, "setsockopt", lambda *rest: options.append(rest[1:3]) or set_option(*rest))
-    monkeypatch.setattr(wire, "delay_ms", lambda sock: 600.0)
+    monkeypatch.setattr(wire, "rtt_ms", lambda sock: 600.0)
     source = world.source().fill(1)
     held, server, node = source.publish(), world.serve(source), world.node().open()
     node.client([server.address], world.base_of(held)).run()
@@ -90,11 +98,11 @@ def test_a_receiver_that_compares_for_long_says_so_to_its_sender_and_in_its_list
 
     def slowly(manifest):
         clock[0] += PING_S
-        (kept,) = server.pins._kept.values()
+        (kept,) = server.pins._transfers.values()
         assert wait_until(lambda: kept.pinged_at > 0, timeout_s=GIVE_UP_S)
         shown.extend(row.reason for row in node.registry.rows())
 
-    node.local.open_for = slowly
+    node.local.index_for = slowly
     client = node.client([server.address], world.base_of(held), now=lambda: clock[0])
     client.run()
     assert shown == ["this node compares its state with that of n1"] and client.core.resumes == 0

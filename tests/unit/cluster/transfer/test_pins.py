@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.cluster.threads import REAL_THREADS
 from lastgood_server.cluster.transfer.frames import TransferHello
-from lastgood_server.cluster.transfer.pins import LINGER_S, STALL_S, TIGHT_S, WORK_S, Pins
+from lastgood_server.cluster.transfer.pins import BUSY_STALL_S, DISK_FULL_HOLD_S, LINGER_S, STALL_S, CheckpointPins
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.unit.cluster.transfer.nodes import new_registry
@@ -32,12 +32,12 @@ class Sender:
         source = StateSource(
             machine=self.node.machine, on_loop=lambda work: work(), term_at=lambda index: 1, undo=self.node.storage.undo
         )
-        self.pins = Pins(
+        self.pins = CheckpointPins(
             source,
             new_registry(),
             lambda: self.time,
             REAL_THREADS,
-            lambda checkpoint: self.tight and checkpoint.changes != source.changes,
+            lambda checkpoint: self.tight and checkpoint.change_counters != source.change_counters,
         )
 
     def write(self):
@@ -45,7 +45,7 @@ class Sender:
 
     def connect(self, transfer="t"):
         checkpoint, wire = self.pins.choose("n2", 1, b""), Wire()
-        kept = self.pins.keep(TransferHello("c", "n2", transfer, "install"), wire, checkpoint, False)
+        kept = self.pins.pin(TransferHello("c", "n2", transfer, "install"), wire, checkpoint, False)
         return kept, wire, weakref.ref(checkpoint)
 
     def wait(self, seconds):
@@ -58,7 +58,7 @@ def sender(tmp_path):
     return Sender(tmp_path)
 
 
-@pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_S), (True, WORK_S)])
+@pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_S), (True, BUSY_STALL_S)])
 def test_without_progress_the_state_is_released(sender, pings, seconds):
     kept, wire, state = sender.connect()
     for _ in range(int(seconds)):
@@ -68,7 +68,7 @@ def test_without_progress_the_state_is_released(sender, pings, seconds):
     sender.wait(1)
     assert state() is None and wire.closed and not sender.node.storage.undo.held_segments
     assert (kept.tracked.row.state, kept.tracked.row.reason) == ("waiting", f"no progress for {seconds + 1:.0f} s")
-    sender.pins.leave(kept, wire, "closed")
+    sender.pins.disconnect(kept, wire, "closed")
     sender.wait(LINGER_S + 1)
     assert kept.tracked.row.state == "failed"
 
@@ -77,14 +77,14 @@ def test_a_tight_disk_takes_an_outdated_state_back_but_ever_later(sender):
     """So a copy ends even if the disk stays tight."""
     sender.tight = True
     _, _, state = sender.connect()
-    sender.wait(10 * TIGHT_S)
+    sender.wait(10 * DISK_FULL_HOLD_S)
     assert state() is not None  # nothing has changed, so it takes no room
     sender.write()
     sender.wait(0)
     assert state() is None
     _, _, state = sender.connect()
     sender.write()
-    sender.wait(2 * TIGHT_S)
+    sender.wait(2 * DISK_FULL_HOLD_S)
     assert state() is not None
     sender.wait(1)
     assert state() is None
@@ -100,9 +100,9 @@ def test_a_receiver_that_has_stopped_gets_a_newer_state_although_another_has_the
 
 def test_undo_records_are_let_go_when_all_receivers_have_them(sender):
     (first, _, _), (second, _, _) = sender.connect("a"), sender.connect("b")
-    sender.pins.got_chunks(first)
+    sender.pins.record_chunks_received(first)
     assert sender.node.storage.undo.held_segments
-    sender.pins.got_chunks(second)
+    sender.pins.record_chunks_received(second)
     assert not sender.node.storage.undo.held_segments
 
 

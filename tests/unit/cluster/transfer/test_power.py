@@ -197,7 +197,7 @@ def test_pages_whose_sync_failed_are_not_called_durable_by_the_next_sync(held, w
     with pytest.raises(OSError, match="error"):
         receiver.run(checkpoint)
     receiver.disk.fail_sync = None
-    receiver.store.fresh.write_back()
+    receiver.store.unsynced_pages.write_back()
     receiver.store.sync()
     assert not receiver.store._pools[4096].durable.any()
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.manifest import CHUNK_ROW, LEAF_ROW, build_manifest
-from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Receiver, Work
+from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Phase, Receiver
 from lastgood_server.cluster.transfer.wire import TokenBucket
 from lastgood_server.wal.checks import InvariantViolation
 
@@ -87,7 +87,7 @@ class Peer(Shell):
 
     @property
     def finished(self):
-        return self.core.work is Work.DONE
+        return self.core.phase is Phase.DONE
 
     def step(self):
         event, *arguments = self.todo.pop(0)
@@ -99,10 +99,10 @@ class Peer(Shell):
         self.on(event, *arguments)
         assert self.core.unverified_bytes <= 4 * FRAME
 
-    def say_hello(self):
+    def send_hello(self):
         self.todo.append((Receiver.welcomed, FRAME_BYTES))
 
-    def ask_manifest(self, index_min, have):
+    def request_manifest(self, index_min, have):
         current = self.manifests[-1]
         known = have == current.digest
         self.todo.append((Receiver.unchanged,) if known else (Receiver.got_manifest, current))
@@ -139,7 +139,7 @@ class Peer(Shell):
 
 def test_an_undisturbed_transfer_asks_for_everything_once():
     peer = Peer().run()
-    assert peer.finished and peer.core.work is Work.DONE
+    assert peer.finished and peer.core.phase is Phase.DONE
     assert peer.sent == [*peer.leaf_asks, *peer.page_asks]
     assert (peer.core.resent_bytes, peer.core.resumes) == (0, 0)
 
@@ -222,8 +222,8 @@ def test_an_older_checkpoint_is_not_taken():
 
 def test_a_manifest_kept_by_an_earlier_process_is_not_sent_again():
     kept = manifest()
-    shell = Shell(want(digest=kept.content), held=kept)
-    assert shell.connect() == [("ask_manifest", 10, kept.digest)]
+    shell = Shell(want(digest=kept.content), stored_manifest=kept)
+    assert shell.connect() == [("request_manifest", 10, kept.digest)]
     assert shell.on(Receiver.unchanged) == [("compare", 1, kept)]
 
 

@@ -34,7 +34,7 @@ def test_what_is_to_come_is_shown_when_it_is_known(world):
     plan, shown = node.store.plan, []
 
     def look():
-        client._report()
+        client._report_progress()
         shown.extend((row.done_bytes, row.total_bytes) for row in (client.tracked.row, *server.registry.rows()))
         return plan()
 

@@ -12,7 +12,7 @@ import pytest
 
 from lastgood_server.cluster.security.tls import contexts
 from lastgood_server.cluster.transfer.client import TransferClient, TransferStopped
-from lastgood_server.cluster.transfer.server import GREETING_MAX
+from lastgood_server.cluster.transfer.server import HANDSHAKES_MAX
 from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.tools import certs
 from tests.unit.cluster.transfer.conftest import PATIENT
@@ -41,13 +41,13 @@ def tls_of(pki, node_id, folder="pki"):
 
 def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
     return TransferClient(
-        want=world.base_of(held),
+        target=world.base_of(held),
         transfer="t",
         peers=lambda: [PeerAddress(peer, *server.address)],
         store=node.store,
         local=node.local,
         registry=node.registry,
-        link=TransferContext("c", name, TokenBucket(0, time.monotonic), time.monotonic, PATIENT, tls),
+        context=TransferContext("c", name, TokenBucket(0, time.monotonic), time.monotonic, PATIENT, tls),
     )
 
 
@@ -76,13 +76,13 @@ def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, serv
     reasons = []
     stranger = world.node("stranger").open()
     client = client_of(stranger, held, world, server, tls_of(pki, "me")[1], name=name, peer=peer)
-    count = client.interrupted
+    count = client.report_interruption
 
     def interrupted(peer, reason):
         reasons.append(reason)
         count(peer, reason)
 
-    client.interrupted = interrupted
+    client.report_interruption = interrupted
 
     def run_in_vain():
         with pytest.raises(TransferStopped):
@@ -106,7 +106,7 @@ def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatc
     monkeypatch.setattr("lastgood_server.cluster.transfer.server.HANDSHAKE_MS", 60_000)
     source, held, server = served
     with ExitStack() as silent:
-        for _ in range(GREETING_MAX):
+        for _ in range(HANDSHAKES_MAX):
             silent.enter_context(socket.create_connection(server.address))
         time.sleep(0.2)
         node = world.node().open()

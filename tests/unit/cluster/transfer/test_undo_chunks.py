@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, chunk_digest
 from lastgood_server.cluster.transfer.undo_chunks import (
-    BLOCK_RECORDS,
+    RECORDS_PER_GROUP,
     decode_refs,
     encode_refs,
     read_chunks,
@@ -58,14 +58,14 @@ def test_what_a_window_drops_and_gets_leaves_the_chunks_between(lengths, first_l
     def parts(wanted):
         return [records[lvc][start : start + nbytes] for lvc, start, nbytes in wanted]
 
-    assert read_chunks(frozen, parts, [chunk.place for chunk in chunks]) == [chunk.raw for chunk in chunks]
+    assert read_chunks(frozen, parts, [chunk.location for chunk in chunks]) == [chunk.raw for chunk in chunks]
     dropped = data.draw(st.integers(0, len(lengths) - 1))
     later, read_later, _ = window_of([*lengths[dropped:], 500, 500], first_lvc + dropped)
     held = {chunk_digest(chunk.raw) for chunk in chunks}
     for chunk in undo_chunks(later, [7], read_later):
-        place = chunk.place
-        touched = place.first_lvc % BLOCK_RECORDS or place.stop_lvc > first_lvc + len(lengths)
-        if not touched and place.stop_lvc % BLOCK_RECORDS == 0:
+        place = chunk.location
+        touched = place.first_lvc % RECORDS_PER_GROUP or place.stop_lvc > first_lvc + len(lengths)
+        if not touched and place.stop_lvc % RECORDS_PER_GROUP == 0:
             assert chunk_digest(chunk.raw) in held
 
 
@@ -87,7 +87,7 @@ def test_whole_pages_within_before_images_are_known(tmp_path):
             lambda wanted: {n: b"".join(log.read(at) for at, _ in pieces) for n, pieces in wanted},
         )
     )
-    found = [page_digest(memoryview(c.raw)[at : at + PAGE]) for c in chunks for at in c.pages]
+    found = [page_digest(memoryview(c.raw)[at : at + PAGE]) for c in chunks for at in c.page_offsets]
     whole = [3, 10, 11, 12, 20, 21, 22]
     assert found == [page_digest(before[number]) for number in whole]
 

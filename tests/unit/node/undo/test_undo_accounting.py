@@ -14,7 +14,7 @@ from functools import partial
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
+from lastgood_server.cluster.transfer.state_wire import LeafCatalog, build_frozen, decode_state, encode_state
 from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.levels import LEVEL, SPARSE_UNDO_BLOBS
@@ -37,7 +37,7 @@ class Image:
 
     def __init__(self, leader: DurableNode, node: DurableNode) -> None:
         frozen = leader.machine.freeze(whole=True)
-        book = LeafBook()
+        book = LeafCatalog()
         wire = decode_state(encode_state(frozen, book))
         made = [copy_leaf(leaf, node) for leaf in book.leaves]
         read = partial(read_blobs, leader)
