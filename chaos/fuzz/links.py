@@ -10,8 +10,9 @@ import msgspec
 from lastgood_server.cluster.consensus import frames as raft
 from lastgood_server.cluster.consensus.peer_session import PeerSession
 from lastgood_server.cluster.transfer import frames as transfer
-from lastgood_server.cluster.transfer.frames import unpack
-from lastgood_server.cluster.transfer.manifest import decode_leaves, decode_manifest, manifest_digest
+from lastgood_server.cluster.transfer.compression import unpack
+from lastgood_server.cluster.transfer.leaf_entries import decode_leaves
+from lastgood_server.cluster.transfer.manifest import decode_manifest, manifest_digest
 from lastgood_server.cluster.transfer.state_wire import decode_state
 from lastgood_server.wal.checks import invariant
 

@@ -30,7 +30,7 @@ from lastgood_server.cluster.history.sweep import Interrupted, Sweep
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.cluster.transfer.wire import TokenBucket
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.gaps import Kind, Summary
 from lastgood_server.node.machine import StateMachine

@@ -19,7 +19,8 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind
-from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext, dial
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
+from lastgood_server.cluster.transfer.wire import dial
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.digest import page_digest

@@ -21,7 +21,7 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Pool, Post, Threads, in_thread
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.host import NodeTransfers
-from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.scrub import ScrubReport, Steps, heap_steps, journal_steps, row_steps, undo_steps
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import Corrupt

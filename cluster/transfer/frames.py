@@ -12,16 +12,11 @@ import zlib
 from struct import Struct as Layout
 from typing import Final
 
-import lz4.block
 import msgspec
 import numpy as np
-import zstandard
 
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.wal.checks import invariant
-
-# ------------------------------------------------------------------
-# Headers, control bodies, and bodies of each kind.
 
 MAGIC: Final = b"LGBK"
 VERSION: Final = 1
@@ -277,14 +272,20 @@ def split_pages(body: memoryview, page_count: int) -> tuple[np.ndarray, memoryvi
     return bits[:page_count].astype(bool), body[: len(body) - bitmap_size]
 
 
-def _split_page_size(body: bytes | memoryview, row_bytes: int, bytes_max: int, name: str) -> tuple[int, memoryview]:
-    """Returns (page size, rows) of a body that begins with its page size. Raises Damaged if it requests more than
-    `bytes_max` bytes of pages."""
-    shift, rows = body[0] if len(body) else 0, memoryview(body)[PAGE_SHIFT_HEADER.size :]
-    count = len(rows) // row_bytes
-    if not 12 <= shift <= 16 or count == 0 or len(rows) % row_bytes or count << shift > bytes_max:
-        raise Damaged(f"{name} of {len(rows)} bytes for pages of {1 << min(shift, 63)} bytes")
-    return 1 << shift, rows
+def _split_page_size(
+    body: bytes | memoryview, row_bytes: int, bytes_max: int, kind_name: str
+) -> tuple[int, memoryview]:
+    """Splits a request for pages into its page size and its rows, of which there is one per page.
+
+    Raises Damaged if it is malformed, or requests more than `bytes_max` bytes of pages.
+    """
+    page_shift = body[0] if len(body) else 0
+    rows = memoryview(body)[PAGE_SHIFT_HEADER.size :]
+    page_count, extra_bytes = divmod(len(rows), row_bytes)
+    is_well_formed = 12 <= page_shift <= 16 and page_count > 0 and extra_bytes == 0
+    if not is_well_formed or page_count << page_shift > bytes_max:
+        raise Damaged(f"{kind_name} of {len(rows)} bytes for pages of {1 << min(page_shift, 63)} bytes")
+    return 1 << page_shift, rows
 
 
 def encode_wants(page_size: int, requests: np.ndarray) -> bytes:
@@ -305,8 +306,10 @@ def encode_found(pages: list[bytes | None]) -> bytes:
 
 def decode_found(body: bytes | bytearray | memoryview, count: int, page_size: int) -> list[bytes | None]:
     """Decodes a FOUND_PAGES body for `count` requested pages, with None for each missing one. Raises Damaged."""
-    flags, offset = bytes(body[:count]), count
-    if len(flags) != count or set(flags) - {0, 1} or len(body) != count + sum(flags) * page_size:
+    flags = bytes(body[:count])
+    offset = count
+    are_flags_valid = len(flags) == count and set(flags) <= {0, 1}
+    if not are_flags_valid or len(body) != count + sum(flags) * page_size:
         raise Damaged(f"FOUND_PAGES of {len(body)} bytes for {count} pages of {page_size}")
     pages: list[bytes | None] = []
     for is_found in flags:
@@ -357,52 +360,3 @@ def _decode_column(body: bytes | memoryview, dtype: np.dtype, kind_name: str) ->
     if len(body) == 0 or len(body) % dtype.itemsize:
         raise Damaged(f"body of {kind_name} has {len(body)} bytes, not a multiple of {dtype.itemsize}")
     return np.frombuffer(body, dtype)
-
-
-# ------------------------------------------------------------------
-# Compresses page and chunk bytes for the network, and unpacks them. Unpacked data never exceeds the size that the
-# receiver requested.
-#
-# Both libraries release the GIL, so packing runs beside the event loop.
-
-ZSTD_LEVEL: Final = 1  # Higher levels cost more time than they save. This one shrinks game state 6.3 times at 0.3 GB/s.
-ZSTD_WINDOW_BYTES_MAX: Final = 1 << 20  # This limits the decoder's memory. No frame body is larger.
-CODEC_NAMES: Final = {codec.name.lower(): codec for codec in PageCodec}
-
-
-def pack(raw: bytes | memoryview, codec: PageCodec) -> tuple[PageCodec, bytes | memoryview]:
-    """Compresses `raw` with `codec`, unless that would not make it smaller. Returns the codec used and the bytes."""
-    if codec is PageCodec.RAW:
-        return PageCodec.RAW, raw
-    if codec is PageCodec.LZ4:
-        compressed: bytes = lz4.block.compress(raw, store_size=False)
-    else:
-        compressed = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(raw)
-    return (codec, compressed) if len(compressed) < len(raw) else (PageCodec.RAW, raw)
-
-
-def unpack(body: bytes | bytearray | memoryview, codec: PageCodec, raw_bytes: int) -> bytes:
-    """Decompresses exactly `raw_bytes` bytes. Raises Damaged if the body is corrupt or has another size."""
-    if codec is PageCodec.RAW:
-        raw = bytes(body)
-    elif codec is PageCodec.LZ4:
-        try:
-            raw = lz4.block.decompress(body, uncompressed_size=raw_bytes)
-        except (lz4.block.LZ4BlockError, ValueError) as error:
-            raise Damaged(f"packed body: {error}") from error
-    else:
-        raw = _unpack_zstd(body, raw_bytes)
-    if len(raw) != raw_bytes:
-        raise Damaged(f"body of {len(raw)} bytes, expected {raw_bytes}")
-    return raw
-
-
-def _unpack_zstd(body: bytes | bytearray | memoryview, raw_bytes: int) -> bytes:
-    try:
-        # In this library a size in the frame itself overrides `max_output_size`, so it is checked first.
-        parameters = zstandard.get_frame_parameters(body)
-        if parameters.content_size != raw_bytes or parameters.window_size > ZSTD_WINDOW_BYTES_MAX:
-            raise Damaged(f"packed body says {parameters.content_size} bytes, expected {raw_bytes}")
-        return zstandard.ZstdDecompressor().decompress(body, max_output_size=raw_bytes, allow_extra_data=False)
-    except zstandard.ZstdError as error:
-        raise Damaged(f"packed body: {error}") from error

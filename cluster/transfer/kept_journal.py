@@ -44,21 +44,28 @@ class JournalRetention:
         self._needs = {
             peer_id: need for peer_id, need in needs.items() if need and now - need.progressed_at < PATIENCE_S
         }
-        if spare_bytes <= max(0, journal.bytes_allocated - journal.config.bytes_max):
+        excess_bytes = max(0, journal.bytes_allocated - journal.config.bytes_max)
+        if spare_bytes <= excess_bytes:
             self._needs = {}
         return min((need.first_index for need in self._needs.values()), default=None)
 
-    def _need_of(self, peer: PeerStatus, served: bool, now: float) -> FollowerNeed | None:
-        need, news = self._needs.get(peer.id), peer.news
-        if not peer.installing:  # it gets entries: kept until it has all that a checkpoint covers
-            match = peer.match_index or 0
-            if need is None or match >= self._journal.base:
+    def _need_of(self, peer: PeerStatus, is_receiver: bool, now: float) -> FollowerNeed | None:
+        """Returns a follower's updated need. Without progress, it returns the previous one, which will expire."""
+        previous = self._needs.get(peer.id)
+        if not peer.installing:
+            # The follower is receiving entries. They are retained until it has reached the leader's checkpoint.
+            match_index = peer.match_index or 0
+            if previous is None or match_index >= self._journal.base:
                 return None
-            return FollowerNeed(match, now) if match > need.first_index else need
-        copy = None if news is None else news.copy
-        if news is not None and copy is not None and news.copy_is_stuck:
-            return None if copy.state == "waiting" else need  # waiting for room takes long, a new connection may not
-        if copy is None and not served:  # nodes of 0.4 don't report their copies
-            return need
-        first_index = self._journal.first_index if need is None else need.first_index
-        return FollowerNeed(max(first_index, (copy and copy.index) or 0), now)
+            return FollowerNeed(match_index, now) if match_index > previous.first_index else previous
+
+        status = peer.news
+        transfer = None if status is None else status.copy
+        if status is not None and transfer is not None and status.copy_is_stuck:
+            # A wait for disk space is likely to be long, whereas reconnecting may succeed soon.
+            return None if transfer.state == "waiting" else previous
+        if transfer is None and not is_receiver:  # Receivers of release 0.4 do not report their transfers.
+            return previous
+        first_index = self._journal.first_index if previous is None else previous.first_index
+        transfer_index = (transfer and transfer.index) or 0
+        return FollowerNeed(max(first_index, transfer_index), now)

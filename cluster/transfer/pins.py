@@ -125,13 +125,17 @@ class CheckpointPins:
             transfer = self._transfers.setdefault(hello.transfer, PinnedTransfer(tracked))
             if transfer.checkpoint is not checkpoint:
                 self._unpin(transfer)
-                transfer.checkpoint, transfer.seen_requests, transfer.has_chunks = checkpoint, set(), False
+                transfer.checkpoint = checkpoint
+                transfer.seen_requests = set()
+                transfer.has_chunks = False
                 transfer.pinned_at = transfer.progressed_at = self.now()
             is_resumed = receiver_has_manifest or bool(transfer.connections) or tracked.row.done_bytes > 0
             if connection not in transfer.connections:
                 transfer.connections.append(connection)
-            if self._unclaimed is not None and self._unclaimed[0] is checkpoint:
-                self._unclaimed = None
+            if self._unclaimed is not None:
+                unclaimed_checkpoint, _ = self._unclaimed
+                if unclaimed_checkpoint is checkpoint:
+                    self._unclaimed = None
         tracked.activity = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
         tracked.update(state="running", reason=None, resumes=tracked.row.resumes + is_resumed)
         self._registry.emit_event("transfer.resumed" if is_resumed else "transfer.started", tracked)
@@ -140,10 +144,12 @@ class CheckpointPins:
     def record_chunks_received(self, transfer: PinnedTransfer) -> None:
         """Records that the receiver has all chunks, and releases the undo records if no other receiver needs them."""
         with self._lock:
-            transfer.has_chunks, checkpoint = True, transfer.checkpoint
+            transfer.has_chunks = True
+            checkpoint = transfer.checkpoint
             sharing_transfers = [other for other in self._transfers.values() if other.checkpoint is checkpoint]
             if checkpoint is not None and all(other.has_chunks for other in sharing_transfers):
-                checkpoint.is_shareable, checkpoint.undo_hold = False, None
+                checkpoint.is_shareable = False
+                checkpoint.undo_hold = None
 
     def disconnect(self, transfer: PinnedTransfer, connection: TransferSocket, reason: str) -> None:
         """Removes a connection from a transfer. The checkpoint stays pinned for the next connection."""
@@ -176,11 +182,13 @@ class CheckpointPins:
     def sweep(self) -> None:
         """Releases the checkpoints that have timed out, and fails the transfers whose receivers have not returned."""
         with self._lock:
-            now, unclaimed = self.now(), self._unclaimed
-            if unclaimed and now - unclaimed[1] > (
-                DISK_FULL_HOLD_S if self._occupies_needed_space(unclaimed[0]) else STALL_S
-            ):
-                unclaimed[0].is_shareable, self._unclaimed = False, None
+            now = self.now()
+            if self._unclaimed is not None:
+                checkpoint, built_at = self._unclaimed
+                timeout_s = DISK_FULL_HOLD_S if self._occupies_needed_space(checkpoint) else STALL_S
+                if now - built_at > timeout_s:
+                    checkpoint.is_shareable = False
+                    self._unclaimed = None
             for transfer in list(self._transfers.values()):
                 if reason := self._release_reason(transfer, now):
                     log.warning("transfer.released", peer=transfer.tracked.row.peer, reason=reason)
@@ -193,11 +201,15 @@ class CheckpointPins:
         """Returns why a transfer's checkpoint must be released, or None if it may stay pinned."""
         if transfer.checkpoint is None:
             return None
-        timeout_factor, hold_started_at = (
-            (transfer.timeout_factor, transfer.pinned_at) if transfer.connections else (1, transfer.disconnected_at)
-        )
-        works = transfer.connections and now - transfer.pinged_at < STALL_S
-        if now - transfer.progressed_at > timeout_factor * (BUSY_STALL_S if works else STALL_S):
+        if transfer.connections:
+            timeout_factor = transfer.timeout_factor
+            hold_started_at = transfer.pinned_at
+        else:
+            timeout_factor = 1
+            hold_started_at = transfer.disconnected_at
+        is_receiver_busy = transfer.connections and now - transfer.pinged_at < STALL_S
+        stall_timeout_s = BUSY_STALL_S if is_receiver_busy else STALL_S
+        if now - transfer.progressed_at > timeout_factor * stall_timeout_s:
             return f"no progress for {now - transfer.progressed_at:.0f} s"
         if now - hold_started_at > timeout_factor * DISK_FULL_HOLD_S and self._occupies_needed_space(
             transfer.checkpoint
@@ -213,7 +225,8 @@ class CheckpointPins:
 
     def _unpin(self, transfer: PinnedTransfer) -> None:
         if transfer.checkpoint is not None:
-            transfer.checkpoint.is_shareable, transfer.checkpoint = False, None
+            transfer.checkpoint.is_shareable = False
+            transfer.checkpoint = None
 
     def _finish_as(self, transfer: PinnedTransfer, state: str) -> None:
         self._unpin(transfer)

@@ -21,15 +21,10 @@ import numpy as np
 from isal.isal_zlib import crc32
 
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import (
-    PAGE_SHIFTS,
-)
+from lastgood_server.cluster.transfer.manifest import PAGE_SHIFTS
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import (
-    U8,
-    U32,
-)
+from lastgood_server.node.pages.heap import U8, U32
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.disk import Disk, File, is_disk_full, read_or_nothing
 from lastgood_server.wal.frame import HEAD_BYTES, pack_head, read_payload, unpack_head
@@ -171,7 +166,8 @@ class ProgressFile:
         file.pwrite(FILE_HEAD.pack(MAGIC, VERSION, 0, self._salt), 0)
         file.fdatasync()
         self._disk.fsync_dir(self._directory)
-        self.nbytes, self._record_count = FILE_HEAD.size, 0
+        self.nbytes = FILE_HEAD.size
+        self._record_count = 0
 
     def _load_header(self, raw: bytes) -> bool:
         """Loads the salt from the file header. Returns whether the header is valid."""
@@ -183,7 +179,8 @@ class ProgressFile:
     def _read_records(self, file_bytes: int) -> list[LoadedRecord]:
         """Reads the records one at a time. Chunks can total gigabytes, so only their digests are kept in memory."""
         records = []
-        self.nbytes, self._record_count = FILE_HEAD.size, 0
+        self.nbytes = FILE_HEAD.size
+        self._record_count = 0
         while self.nbytes < file_bytes:
             salt = self._salt & 0xFFFFFFFF
             peeked_header = unpack_head(self.read(self.nbytes, HEAD_BYTES), 0, salt)
@@ -211,7 +208,10 @@ class ProgressFile:
 
         Raises OSError, or NoRoom if the disk is full. The next append overwrites a partly written record.
         """
-        file, parts, offsets, end_offset = self._require_open(), list[bytes](), [], self.nbytes
+        file = self._require_open()
+        parts = list[bytes]()
+        offsets = []
+        end_offset = self.nbytes
         for seq, payload in enumerate(payloads, self._record_count + 1):
             parts += pack_head(kind, len(payload), seq, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
             offsets.append(end_offset + HEAD_BYTES)
@@ -222,7 +222,8 @@ class ProgressFile:
             if is_disk_full(error):
                 raise NoRoom(str(error)) from error
             raise
-        self._record_count, self.nbytes = self._record_count + len(offsets), end_offset
+        self._record_count = self._record_count + len(offsets)
+        self.nbytes = end_offset
         return offsets
 
     def rewrite(self, records: Iterable[tuple[ProgressRecord, tuple[bytes, ...]]]) -> list[int]:
@@ -241,12 +242,10 @@ class ProgressFile:
         self._disk.rename(new_file.path, self.path)
         self._disk.fsync_dir(self._directory)
         self._require_open().close()
-        self._file, self._salt, self.nbytes, self._record_count = (
-            new_file._file,
-            new_file._salt,
-            new_file.nbytes,
-            new_file._record_count,
-        )
+        self._file = new_file._file
+        self._salt = new_file._salt
+        self.nbytes = new_file.nbytes
+        self._record_count = new_file._record_count
         return offsets
 
     def read(self, offset: int, nbytes: int) -> bytes:

@@ -24,30 +24,15 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 import msgspec
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, PAGES_BYTES_MAX, Damaged, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind
 from lastgood_server.cluster.transfer.manifest import Manifest
-from lastgood_server.cluster.transfer.wire import WINDOW_BYTES, TokenBucket
+from lastgood_server.cluster.transfer.peer_link import PeerLink, PeerState
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
+from lastgood_server.cluster.transfer.settings import WINDOW_BYTES
 from lastgood_server.wal.checks import invariant
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.transfer.client import TransferClient
-
-
-# ------------------------------------------------------------------
-# States of an incoming transfer.
-#
-# There are two kinds. `PeerState` belongs to a connection with one peer, which comes and goes. `Phase` is the progress
-# of the transfer, which no lost connection takes back.
-
-
-class PeerState(enum.Enum):
-    """The state of the connection to one peer. The list of transfers shows these values."""
-
-    DOWN = "down"
-    GREETING = "greeting"  # HELLO has been sent.
-    IDLE = "idle"  # WELCOME has arrived, and nothing is requested.
-    AWAITING_MANIFEST = "wanting"
-    SOURCE = "source"  # The peer has sent its manifest, and serves the data that it lists.
 
 
 class Phase(enum.Enum):
@@ -80,122 +65,13 @@ class FetchRequest(msgspec.Struct, frozen=True):
             return self, None
         page_size = self.nbytes // (self.stop - self.start)
         count = max(1, pages_bytes // page_size)
-        middle, nbytes = self.start + count, count * page_size
+        middle = self.start + count
+        nbytes = count * page_size
         return (
             FetchRequest(self.kind, self.start, middle, nbytes),
             FetchRequest(self.kind, middle, self.stop, self.nbytes - nbytes),
         )
 
-
-# ------------------------------------------------------------------
-# Measures the throughput of one connection, from which its compression and window follow. No I/O.
-
-HALF_LIFE_MS: Final = 100.0  # A measurement loses half of its weight in this time.
-MEASURED_MS_MIN: Final = 50.0  # Shorter measurements do not yield a rate.
-
-
-class LinkRate:
-    """Measures the throughput of one connection, counting only the time during which a request is in flight.
-
-    Times are in milliseconds of a monotonic clock.
-    """
-
-    def __init__(self) -> None:
-        self.bytes_per_s = 0.0  # throughput on the network, or 0 if it is not known yet
-        self.page_bytes_per_ms = 0.0  # throughput before compression
-        self._elapsed_ms = self._page_bytes = self._wire_bytes = 0.0  # exponentially decaying sums
-        self._busy_since_ms: float | None = None  # None while no request is in flight
-
-    def record_request(self, now_ms: float) -> None:
-        if self._busy_since_ms is None:
-            self._busy_since_ms = now_ms
-
-    def record_response(self, page_bytes: int, wire_bytes: int, *, now_ms: float, has_pending: bool) -> None:
-        """Records a response. `has_pending` says whether other requests are still in flight."""
-        elapsed_ms = 0.0 if self._busy_since_ms is None else now_ms - self._busy_since_ms
-        self._busy_since_ms = now_ms if has_pending else None
-        decay = 0.5 ** (elapsed_ms / HALF_LIFE_MS)
-        self._elapsed_ms = decay * self._elapsed_ms + elapsed_ms
-        self._page_bytes = decay * self._page_bytes + page_bytes
-        self._wire_bytes = decay * self._wire_bytes + wire_bytes
-        if self._elapsed_ms >= MEASURED_MS_MIN:
-            self.bytes_per_s = self._wire_bytes * 1000 / self._elapsed_ms
-            self.page_bytes_per_ms = self._page_bytes / self._elapsed_ms
-
-
-# ------------------------------------------------------------------
-# The receiver's view of a peer: the connection to it, its open requests, and its rate.
-
-FAST_BYTES_PER_MS: Final = 5_000  # At this rate, the largest frame takes a tenth of a second.
-WINDOW_BYTES_MAX: Final = 16 * 1024 * 1024  # This also bounds the memory for received data that awaits verification.
-# The window exceeds the measured bandwidth-delay product by this factor, so that it can grow.
-WINDOW_GAIN: Final = 1.25
-COMPRESS_BELOW_BYTES_PER_S: Final = 50_000_000  # Below this rate, compression takes less time than it saves.
-
-
-class PeerLink:
-    """The receiver's view of one peer: the state of the connection, the requests in flight and the throughput."""
-
-    def __init__(self, peer: str) -> None:
-        self.peer = peer
-        self.state = PeerState.DOWN
-        self.in_flight: dict[int, FetchRequest] = {}  # by request ID, until the complete response has arrived
-        self.in_flight_bytes = 0
-        self.pages_bytes = FRAME_BYTES  # the maximum size of the pages that the peer sends in one frame
-        self.rtt_ms = 0.0  # 0 if unknown
-        self.rate = LinkRate()
-        self.verified_bytes = 0  # all verified data from this peer
-        self.page_bytes = 0  # the part of `verified_bytes` that consists of pages
-
-    @property
-    def is_serving(self) -> bool:
-        return self.state is PeerState.SOURCE
-
-    @property
-    def codec(self) -> PageCodec:
-        """The compression to request for pages. None is used while the throughput is unknown."""
-        return PageCodec.ZSTD if 0 < self.rate.bytes_per_s < COMPRESS_BELOW_BYTES_PER_S else PageCodec.RAW
-
-    @property
-    def request_bytes(self) -> int:
-        """The bytes of pages per request. Fast connections use larger requests to reduce the overhead of frames."""
-        return self.pages_bytes if self.rate.page_bytes_per_ms >= FAST_BYTES_PER_MS else FRAME_BYTES
-
-    def window_bytes(self, bytes_min: int) -> int:
-        """Returns the limit on requested but unverified bytes, which is also the most that an interruption can cost.
-
-        A window above the bandwidth-delay product keeps the connection busy. While the window limits the throughput,
-        the measured product equals the window. The window therefore exceeds the product by a quarter plus one large
-        frame, so that it grows until the network is the limit.
-        """
-        bandwidth_delay_bytes = self.rate.page_bytes_per_ms * self.rtt_ms
-        return max(bytes_min, min(int(WINDOW_GAIN * bandwidth_delay_bytes) + PAGES_BYTES_MAX, WINDOW_BYTES_MAX))
-
-    def record_request(self, request_id: int, request: FetchRequest, now_ms: float) -> PageCodec:
-        """Records that a request is being sent. Returns the compression to request."""
-        self.in_flight[request_id] = request
-        self.in_flight_bytes += request.nbytes
-        self.rate.record_request(now_ms)
-        return self.codec if request.kind is FrameKind.GET_PAGES else PageCodec.RAW
-
-    def record_response(self, request_id: int, now_ms: float, *, wire_bytes: int) -> FetchRequest:
-        """Records the arrival of a response, and returns its request."""
-        request = self.in_flight.pop(request_id)
-        self.in_flight_bytes -= request.nbytes
-        self.rate.record_response(request.nbytes, wire_bytes, now_ms=now_ms, has_pending=bool(self.in_flight))
-        return request
-
-    def reset(self) -> list[FetchRequest]:
-        """Forgets the measured throughput and the requests in flight. Returns those requests, oldest first."""
-        requests = [self.in_flight[request_id] for request_id in sorted(self.in_flight)]
-        self.in_flight.clear()
-        self.in_flight_bytes = 0
-        self.rate = LinkRate()
-        return requests
-
-
-# ------------------------------------------------------------------
-# Events of a transfer, and the decisions that follow.
 
 P = ParamSpec("P")
 # The requests in flight must fit in the smallest socket buffers. Otherwise, each side could wait for the other to read.
@@ -257,7 +133,8 @@ class Receiver:
         """
         self._now_ms = now_ms
         event(self, *args, **kwargs)
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         for effect in effects:
             effect()
 
@@ -306,7 +183,8 @@ class Receiver:
             self._request_manifest(known_manifest.digest if known_manifest else b"")
 
     def _request_manifest(self, known_digest: bytes) -> None:
-        self.link.state, self._requested_known_manifest = PeerState.AWAITING_MANIFEST, bool(known_digest)
+        self.link.state = PeerState.AWAITING_MANIFEST
+        self._requested_known_manifest = bool(known_digest)
         self._queue_effect(self._client.request_manifest, self.target.index, known_digest)
 
     def link_lost(self) -> None:
@@ -372,7 +250,8 @@ class Receiver:
         if self._next_manifest is None:
             self._send_requests()
         elif not self._has_open_requests:
-            manifest, self._next_manifest = self._next_manifest, None
+            manifest = self._next_manifest
+            self._next_manifest = None
             self._backlog.clear()
             self._missing_at_peer.clear()
             self.round += 1
@@ -441,39 +320,47 @@ class Receiver:
         return bool(self._verifying or self.link.in_flight)
 
     def _send_requests(self) -> None:
-        """Sends as many requests as window, rate limit and connection allow. Moves on to the next state when all is
-        done."""
+        """Sends as many requests as the window and the rate limit allow. Ends the phase when none remain."""
         if self.phase not in (Phase.FETCHING_METADATA, Phase.FETCHING):
             return
-        while self._backlog and self.link.is_serving and self._bucket.wait_s() <= 0 and self._send_next():
-            pass
-        if self._backlog or self._has_open_requests:
-            return
-        if self._missing_at_peer and not (self.link.is_serving and self._record_miss_and_check_lost()):
-            if self.link.is_serving:
+        while self._backlog and self.link.is_serving and self._bucket.wait_s() <= 0:
+            if not self._send_next():
+                break
+        if not self._backlog and not self._has_open_requests:
+            self._end_phase()
+
+    def _end_phase(self) -> None:
+        """Advances to the next phase, unless another peer may have pages that are still missing."""
+        if self._missing_at_peer:
+            if not self.link.is_serving:
+                return
+            self._first_miss_by_peer.setdefault(self.link.peer, (self._now_ms, self.resumes))
+            if not self._are_missing_pages_lost():
                 self._change_peer("it lacks pages of the state that it named")
-        elif self.phase is Phase.FETCHING_METADATA:
+                return
+        if self.phase is Phase.FETCHING_METADATA:
             self.phase = Phase.PLANNING
             self._queue_effect(self._client.plan, self.round)
         else:
             self.phase = Phase.SYNCING
             self._queue_effect(self._client.make_durable, tuple(self._missing_at_peer))
 
-    def _record_miss_and_check_lost(self) -> bool:
-        """Records that the peer lacks the last pages. True if no other will bring them: it has lacked some before, and
-        since then every member has lacked some too, or could not be asked for a while."""
-        since_ms, resumes = self._first_miss_by_peer.setdefault(self.link.peer, (self._now_ms, self.resumes))
-        all_lack = self._first_miss_by_peer.keys() >= set(self._members())
-        return resumes != self.resumes and (all_lack or self._now_ms - since_ms >= LOST_AFTER_MS)
+    def _are_missing_pages_lost(self) -> bool:
+        """Returns whether no member can be expected to supply the pages that the current peer lacks."""
+        first_miss_ms, resumes_at_first_miss = self._first_miss_by_peer[self.link.peer]
+        all_members_missed = self._first_miss_by_peer.keys() >= set(self._members())
+        was_retried = resumes_at_first_miss != self.resumes
+        has_timed_out = self._now_ms - first_miss_ms >= LOST_AFTER_MS
+        return was_retried and (all_members_missed or has_timed_out)
 
     def _send_next(self) -> bool:
         """Sends the next request. Returns False if the window is full."""
-        link, unverified_bytes = self.link, self.unverified_bytes
+        link = self.link
+        unverified_bytes = self.unverified_bytes
         window_bytes = link.window_bytes(self._window_bytes)
         request, remainder = self._backlog[0].split(min(link.request_bytes, window_bytes))
-        if len(link.in_flight) == REQUESTS_MAX or (
-            unverified_bytes and unverified_bytes + request.nbytes > window_bytes
-        ):
+        exceeds_window = unverified_bytes > 0 and unverified_bytes + request.nbytes > window_bytes
+        if len(link.in_flight) == REQUESTS_MAX or exceeds_window:
             return False
         self._backlog.popleft()
         if remainder is not None:

@@ -9,37 +9,22 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Container, Iterable, Mapping
-from operator import itemgetter
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from lastgood_server.cluster.transfer import frames
+from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import FrameKind
-from lastgood_server.cluster.transfer.local_pages import NO_SLOT, FrozenLocal
-from lastgood_server.cluster.transfer.manifest import (
-    ENTRY_BYTES,
-    LEAF_HEADER,
-    META,
-    UNDO,
-    LeafEntries,
-    Manifest,
-    chunk_rows,
-    decode_leaf,
-)
-from lastgood_server.cluster.transfer.progress_file import (
-    KEY_BYTES,
-)
+from lastgood_server.cluster.transfer.leaf_entries import ENTRY_BYTES, LEAF_HEADER, LeafEntries, decode_leaf
+from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.manifest import META, UNDO, Manifest, chunk_rows
+from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
-from lastgood_server.cluster.transfer.slot_pool import (
-    SlotPool,
-)
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import (
-    U8,
-    Heap,
-    RottenSlot,
-)
+from lastgood_server.node.pages.heap import U8, Heap, RottenSlot
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64
@@ -57,6 +42,14 @@ class WantedLeaf(NamedTuple):
 
     leaf_id: int
     since: int
+
+
+class WantedPages(NamedTuple):
+    """A section of the list of missing pages, all of which belong to one pool."""
+
+    start: int  # the section's position in the list
+    pool: SlotPool
+    ordinals: np.ndarray  # the pages' row numbers in the pool
 
 
 class Round:
@@ -79,33 +72,48 @@ class Round:
         self.older_entries: dict[int, LeafEntries] = {}  # by leaf ID, to be merged with the newer entries
         self.wanted_leaves: list[WantedLeaf] = []
         self.wanted_chunks: list[int] = []
-        self.wanted_pages: list[tuple[int, SlotPool, np.ndarray]] = []  # first position, pool, ordinals in it
+        self.wanted_pages: list[WantedPages] = []
         self._received_leaves = received_leaves
         self._frame_bytes = frame_bytes
 
-    def compare(self, chunks: Container[bytes]) -> list[FetchRequest]:
-        """Returns requests for all chunks and leaves that this node lacks. `chunks`: digests of those already
-        received."""
-        missing: dict[int, list[int]] = {META: [], UNDO: []}
+    def compare(self, received_chunks: Container[bytes]) -> list[FetchRequest]:
+        """Returns requests for all chunks and leaves that this node lacks. `received_chunks` contains digests."""
+        missing_chunks = self._find_missing_chunks(received_chunks)
+        missing_leaves = self._match_leaves()
+        # A node that has any pages requests undo records with digests in place of pages, since it may have those.
+        undo_kind = FrameKind.GET_REFS if self.local.heaps else FrameKind.GET_CHUNKS
+        return [
+            *self.request_chunks(FrameKind.GET_CHUNKS, missing_chunks[META]),
+            *self.request_chunks(undo_kind, missing_chunks[UNDO]),
+            *self.request_leaves(missing_leaves),
+        ]
+
+    def _find_missing_chunks(self, received_chunks: Container[bytes]) -> dict[int, list[int]]:
+        """Returns the numbers of the missing chunks, by purpose."""
+        missing_chunks: dict[int, list[int]] = {META: [], UNDO: []}
         for number, (digest, _, purpose) in enumerate(chunk_rows(self.manifest.chunks)):
-            if digest not in chunks and not (purpose == UNDO and self.local.has_undo(digest)):
-                missing[purpose].append(number)
-        leaves = []
-        for leaf_id, (digest, meta_digest, uid, leaf_no, _, pages) in enumerate(self.manifest.leaf_rows()):
+            is_available = digest in received_chunks or (purpose == UNDO and self.local.has_undo(digest))
+            if not is_available:
+                missing_chunks[purpose].append(number)
+        return missing_chunks
+
+    def _match_leaves(self) -> list[WantedLeaf]:
+        """Fills `local_leaves` and `older_entries`, and returns the leaves that must be requested."""
+        missing_leaves = []
+        for leaf_id, (digest, meta_digest, uid, leaf_no, _, page_count) in enumerate(self.manifest.leaf_rows()):
             if digest + meta_digest in self._received_leaves:
                 continue
-            here = self.local.leaf(digest, meta_digest)
-            if here is not None:
-                self.local_leaves[leaf_id] = here
+            local_leaf = self.local.leaf(digest, meta_digest)
+            if local_leaf is not None:
+                self.local_leaves[leaf_id] = local_leaf
                 continue
-            lvc, entries = (pages > WHOLE_LEAF_PAGES_MAX and self.local.older_leaf(uid, leaf_no)) or (0, None)
-            if entries is not None:
+            older_leaf = self.local.older_leaf(uid, leaf_no) if page_count > WHOLE_LEAF_PAGES_MAX else None
+            local_lvc = 0
+            if older_leaf is not None:
+                local_lvc, entries = older_leaf
                 self.older_entries[leaf_id] = entries
-            leaves.append(WantedLeaf(leaf_id, since=lvc))
-        # If this node has any leaves, it asks for undo records with digests in place of pages.
-        undo = FrameKind.GET_REFS if self.local.heaps else FrameKind.GET_CHUNKS
-        requests = self.request_chunks(FrameKind.GET_CHUNKS, missing[META]) + self.request_chunks(undo, missing[UNDO])
-        return requests + self.request_leaves(leaves)
+            missing_leaves.append(WantedLeaf(leaf_id, since=local_lvc))
+        return missing_leaves
 
     # ------------------------------------------------------------ leaves and pages of the manifest
 
@@ -146,16 +154,19 @@ class Round:
 
     def request_chunks(self, kind: FrameKind, chunk_numbers: list[int]) -> list[FetchRequest]:
         """Builds requests for these chunks, such that each response fits in one frame."""
-        start, sizes = len(self.wanted_chunks), self.manifest.chunks["raw_bytes"]
+        start = len(self.wanted_chunks)
+        sizes = self.manifest.chunks["raw_bytes"]
         self.wanted_chunks += chunk_numbers
         requests = []
         while start < len(self.wanted_chunks):
-            stop, nbytes = start, 0
+            stop = start
+            nbytes = 0
             while stop < len(self.wanted_chunks) and stop - start < CHUNKS_PER_REQUEST:
                 size = int(sizes[self.wanted_chunks[stop]])
                 if stop > start and nbytes + size > frames.FRAME_BYTES:
                     break
-                stop, nbytes = stop + 1, nbytes + size
+                stop += 1
+                nbytes += size
             requests.append(FetchRequest(kind, start, stop, nbytes))
             start = stop
         return requests
@@ -178,10 +189,14 @@ class Round:
 
     def request_pages(self, pool: SlotPool, ordinals: np.ndarray) -> list[FetchRequest]:
         """Builds requests for these pages of a pool, such that each response fits in one frame."""
-        first_position = self.wanted_pages[-1][0] + len(self.wanted_pages[-1][2]) if self.wanted_pages else 0
-        self.wanted_pages.append((first_position, pool, ordinals))
+        first_position = 0
+        if self.wanted_pages:
+            last_section = self.wanted_pages[-1]
+            first_position = last_section.start + len(last_section.ordinals)
+        self.wanted_pages.append(WantedPages(first_position, pool, ordinals))
         page_size = pool.heap.page_size
-        pages_per_request, end = max(1, self._frame_bytes // page_size), first_position + len(ordinals)
+        pages_per_request = max(1, self._frame_bytes // page_size)
+        end = first_position + len(ordinals)
         requests = []
         for start in range(first_position, end, pages_per_request):
             stop = min(start + pages_per_request, end)
@@ -190,14 +205,14 @@ class Round:
 
     def pages_of(self, request: FetchRequest) -> tuple[SlotPool, np.ndarray]:
         """Returns the pool and the ordinals of a request's pages."""
-        first, pool, ordinals = self.wanted_pages[bisect_right(self.wanted_pages, request.start, key=itemgetter(0)) - 1]
-        return pool, ordinals[request.start - first : request.stop - first]
+        section = self.wanted_pages[bisect_right(self.wanted_pages, request.start, key=attrgetter("start")) - 1]
+        return section.pool, section.ordinals[request.start - section.start : request.stop - section.start]
 
     def encode_request(self, request: FetchRequest) -> bytes:
         """Encodes the body of a request's frame."""
         if request.kind is FrameKind.GET_LEAVES:
             rows = np.array(self.wanted_leaves[request.start : request.stop], np.uint64).reshape(-1, 2)
-            return frames.encode_leaf_requests(rows[:, 0], rows[:, 1])
+            return frames.encode_leaf_requests(leaf_ids=rows[:, 0], since=rows[:, 1])
         if request.kind in (FrameKind.GET_CHUNKS, FrameKind.GET_REFS):
             return frames.encode_chunk_requests(np.array(self.wanted_chunks[request.start : request.stop]))
         pool, ordinals = self.pages_of(request)

@@ -14,9 +14,9 @@ from typing import Final
 
 import numpy as np
 
+from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex
-from lastgood_server.cluster.transfer.wire import OnLoop
+from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
 from lastgood_server.node.pages.heap import HASHED, U8, U32, VERIFIED, Heap, runs_of
 from lastgood_server.node.pages.slot_verification import sound
@@ -149,7 +149,8 @@ class SlotPool:
         """
         unverified_ordinals = np.flatnonzero(~self.verified & (self.slots != NO_SLOT))
         batch_pages = max(1, (1 << 20) // self.heap.page_size)
-        hits_by_batch, gap_bytes = [], 0
+        hits_by_batch = []
+        gap_bytes = 0
         for start in range(0, len(unverified_ordinals), batch_pages):
             batch = unverified_ordinals[start : start + batch_pages]
             hits = batch[self._are_written(batch)]
@@ -224,7 +225,8 @@ def allocate_slots(on_loop: OnLoop, heap: Heap, count: int, check_disk_space: Ca
         pass
     check_disk_space(max(0, count - heap.free_slots) * heap.page_size)
     on_loop(partial(heap.ensure, count))
-    batches, remaining = [], count
+    batches = []
+    remaining = count
     try:
         while remaining > 0:
             batches.append(on_loop(partial(heap.take, min(SLOTS_PER_TICK, remaining))))

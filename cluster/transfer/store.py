@@ -23,23 +23,27 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.cluster.transfer import frames
+from lastgood_server.cluster.transfer import compression, frames
+from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex, first_occurrences
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.fresh_pages import FreshPages, group_by_pool
-from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex, FrozenLocal, first_occurrences
-from lastgood_server.cluster.transfer.manifest import (
+from lastgood_server.cluster.transfer.leaf_entries import (
     ENTRIES_PER_LEAF,
-    UNDO,
     LeafEntries,
+    decode_leaf,
+    decode_leaves,
+    encode_leaf,
+    merge,
+)
+from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.loop_calls import OnLoop
+from lastgood_server.cluster.transfer.manifest import (
+    UNDO,
     Manifest,
     chunk_digest,
     chunk_rows,
-    decode_leaf,
-    decode_leaves,
     decode_manifest,
-    encode_leaf,
     encode_manifest,
-    merge,
 )
 from lastgood_server.cluster.transfer.progress_file import (
     KEY_BYTES,
@@ -54,26 +58,12 @@ from lastgood_server.cluster.transfer.progress_file import (
     encode_spans,
 )
 from lastgood_server.cluster.transfer.receiver import FetchRequest
-from lastgood_server.cluster.transfer.round import (
-    Round,
-    WantedLeaf,
-    digest_rows,
-)
-from lastgood_server.cluster.transfer.slot_pool import (
-    SlotPool,
-    allocate_slots,
-    find_outdated_pages,
-    release_slots,
-)
-from lastgood_server.cluster.transfer.undo_chunks import decode_refs
-from lastgood_server.cluster.transfer.wire import OnLoop
+from lastgood_server.cluster.transfer.round import Round, WantedLeaf, digest_rows
+from lastgood_server.cluster.transfer.slot_pool import SlotPool, allocate_slots, find_outdated_pages, release_slots
+from lastgood_server.cluster.transfer.undo_refs import decode_refs
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_digest
-from lastgood_server.node.pages.heap import (
-    U32,
-    HeapFull,
-    HeapSet,
-)
+from lastgood_server.node.pages.heap import U32, HeapFull, HeapSet
 from lastgood_server.wal.checks import invariant
 
 log = get_log("cluster.transfer")
@@ -181,14 +171,20 @@ class TransferStore:
             plan = decode_plan(payload)
             self._pool(plan.page_size).add(plan.slots, plan.digests)
         else:
-            pool = self._pools[int.from_bytes(payload[:PAGE_SIZE_BYTES], "big")]
-            for start, stop in np.frombuffer(payload, SPAN, -1, PAGE_SIZE_BYTES).tolist():
-                if not start < stop <= len(pool):
-                    raise Damaged(f"pages {start} to {stop} of {len(pool)} planned ones")
-                if record.kind is ProgressRecord.DURABLE:
-                    pool.verified[start:stop] = pool.durable[start:stop] = True
-                else:
-                    pool.clear(np.arange(start, stop))
+            self._load_spans(record)
+
+    def _load_spans(self, record: LoadedRecord) -> None:
+        """Applies a DURABLE or GIVEN_BACK record to its pool."""
+        page_size = int.from_bytes(record.payload[:PAGE_SIZE_BYTES], "big")
+        pool = self._pools[page_size]
+        for start, stop in np.frombuffer(record.payload, SPAN, offset=PAGE_SIZE_BYTES).tolist():
+            if not start < stop <= len(pool):
+                raise Damaged(f"pages {start} to {stop} of {len(pool)} planned ones")
+            if record.kind is ProgressRecord.DURABLE:
+                pool.verified[start:stop] = True
+                pool.durable[start:stop] = True
+            else:
+                pool.clear(np.arange(start, stop))
 
     def _delete_file(self) -> None:
         """Deletes the progress file durably, and starts as if there had been none."""
@@ -237,7 +233,8 @@ class TransferStore:
         self.unsynced_pages.clear()
         self._durable_indexes.clear()
         self._round = self.stored_manifest = self.transfer = None
-        self._lost_ordinals, self._recorded_manifest_digest = {}, b""
+        self._lost_ordinals = {}
+        self._recorded_manifest_digest = b""
         self._has_searched_slots = True
         self.done_bytes = self._undo_done_bytes = self._undo_missing_bytes = self._pages_missing_bytes = 0
 
@@ -279,12 +276,12 @@ class TransferStore:
 
             offsets = self._progress.rewrite(records())
             self._recorded_manifest_digest = manifest.digest
-            self._chunks = {
-                digest: (offset + DIGEST_BYTES, self._chunks[digest][1])
-                for digest, offset in zip(
-                    retained_digests, offsets[len(offsets) - len(retained_digests) :], strict=True
-                )
-            }
+            chunk_offsets = offsets[len(offsets) - len(retained_digests) :]  # The chunks are the last records.
+            moved_chunks = {}
+            for digest, offset in zip(retained_digests, chunk_offsets, strict=True):
+                _, nbytes = self._chunks[digest]
+                moved_chunks[digest] = offset + DIGEST_BYTES, nbytes
+            self._chunks = moved_chunks
         log.info("transfer.progress_compacted", before_bytes=bytes_before, bytes=self._progress.nbytes)
 
     def discard(self) -> None:
@@ -314,10 +311,8 @@ class TransferStore:
             self._round = Round(manifest, local, self._leaves, self._frame_bytes)
             requests = self._round.compare(self._chunks)
             missing_chunks = manifest.chunks[self._round.wanted_chunks]
-            self._undo_missing_bytes, self._pages_missing_bytes = (
-                int(missing_chunks["raw_bytes"][missing_chunks["purpose"] == UNDO].sum()),
-                0,
-            )
+            self._undo_missing_bytes = int(missing_chunks["raw_bytes"][missing_chunks["purpose"] == UNDO].sum())
+            self._pages_missing_bytes = 0
         self._check_disk_space(manifest, int(missing_chunks["raw_bytes"].sum()))
         with self._lock:
             if self._recorded_manifest_digest != manifest.digest:
@@ -358,7 +353,8 @@ class TransferStore:
 
     def _plan(self, wanted_digests: dict[int, np.ndarray]) -> tuple[FetchRequest, ...]:
         current_round = self._current_round()
-        current_round.wanted_pages, self._lost_ordinals = [], {}
+        current_round.wanted_pages = []
+        self._lost_ordinals = {}
         self._durable_indexes.clear()
         requests: list[FetchRequest] = []
         needed_bytes = missing_bytes = 0
@@ -392,12 +388,10 @@ class TransferStore:
         and slots.
         """
         planned_ordinals = np.flatnonzero(pool.slots != NO_SLOT)
-        ordinals = (
-            DigestIndex(pool.digests[planned_ordinals], (planned_ordinals + 1).astype(np.uint32))
-            .find(digests)
-            .astype(np.int64)
-            - 1
-        )
+        # The index returns 0 for an unknown digest, so it stores each ordinal plus 1.
+        index = DigestIndex(pool.digests[planned_ordinals], (planned_ordinals + 1).astype(np.uint32))
+        ordinals = index.find(digests).astype(np.int64) - 1
+        del index  # It can be large, and is not needed while slots are allocated.
         new_rows = np.flatnonzero(ordinals < 0)
         if len(new_rows):
             slots = allocate_slots(self._on_loop, pool.heap, len(new_rows), self._check_growth)
@@ -428,16 +422,15 @@ class TransferStore:
         requested_leaves = current_round.wanted_leaves[request.start : request.stop]
         if [leaf_id for leaf_id, _, _, _ in received_leaves] != [leaf.leaf_id for leaf in requested_leaves]:
             raise Damaged("leaves that were not asked for")
-        leaves_to_refetch, verified_leaves = list[WantedLeaf](), dict[bytes, bytes]()
+        leaves_to_refetch = list[WantedLeaf]()
+        verified_leaves = dict[bytes, bytes]()
         for (leaf_id, positions, entries, encoded_entries), (_, since) in zip(
             received_leaves, requested_leaves, strict=True
         ):
             all_entries = merge(current_round.older_entries[leaf_id], positions, entries) if since else entries
             key = current_round.key(leaf_id)
-            if (
-                leaf_digest(all_entries.page_digests(current_round.page_size(leaf_id))) + all_entries.meta_digest()
-                != key
-            ):
+            digest = leaf_digest(all_entries.page_digests(current_round.page_size(leaf_id)))
+            if digest + all_entries.meta_digest() != key:
                 if not since:
                     raise Damaged(f"leaf {leaf_id} does not match its digests")
                 leaves_to_refetch.append(WantedLeaf(leaf_id, 0))
@@ -451,8 +444,11 @@ class TransferStore:
     def take_chunks(self, request: FetchRequest, body: bytes, codec: PageCodec) -> None:
         """Verifies and stores chunks. Raises Damaged."""
         rows = self._current_round().chunk_rows(request)
-        raw, stops = frames.unpack(body, codec, request.nbytes), rows["raw_bytes"].cumsum().tolist()
-        if self._store_valid_chunks(rows, [raw[start:stop] for start, stop in pairwise([0, *stops])], 1.0):
+        raw = compression.unpack(body, codec, request.nbytes)
+        stops = rows["raw_bytes"].cumsum().tolist()
+        chunks = [raw[start:stop] for start, stop in pairwise([0, *stops])]
+        invalid_positions = self._store_valid_chunks(rows, chunks, transferred_fraction=1.0)
+        if invalid_positions:
             raise Damaged("a chunk does not match its digest")
 
     def take_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
@@ -462,7 +458,8 @@ class TransferStore:
         """
         current_round = self._current_round()
         raw_bytes, compressed = frames.decode_refs_body(body)
-        rows, raw = current_round.chunk_rows(request), frames.unpack(compressed, codec, raw_bytes)
+        rows = current_round.chunk_rows(request)
+        raw = compression.unpack(compressed, codec, raw_bytes)
         chunks = decode_refs(memoryview(raw), rows["raw_bytes"].tolist(), self._find_pages)
         invalid_positions = self._store_valid_chunks(rows, chunks, len(raw) / max(request.nbytes, 1))
         chunks_to_refetch = [current_round.wanted_chunks[request.start + position] for position in invalid_positions]
@@ -476,13 +473,16 @@ class TransferStore:
 
         `transferred_fraction` is the share of their bytes that came from the sender, and thus counts as progress.
         """
-        valid_chunks, invalid_positions, undo_bytes = dict[bytes, bytes](), [], 0
+        valid_chunks = dict[bytes, bytes]()
+        invalid_positions = []
+        undo_bytes = 0
         for position, ((digest, _, purpose), chunk) in enumerate(zip(chunk_rows(rows), chunks, strict=True)):
             if chunk is None or chunk_digest(chunk) != digest:
                 invalid_positions.append(position)
             else:
                 valid_chunks[digest] = chunk
-                undo_bytes += len(chunk) * (purpose == UNDO)
+                if purpose == UNDO:
+                    undo_bytes += len(chunk)
         with self._lock:
             offsets = self._progress.append_all(ProgressRecord.CHUNK, map(b"".join, valid_chunks.items()))
             for (digest, chunk), offset in zip(valid_chunks.items(), offsets, strict=True):
@@ -509,7 +509,8 @@ class TransferStore:
         received_ordinals = ordinals[is_included]
         nbytes = len(received_ordinals) * pool.heap.page_size
         pool.write(
-            received_ordinals, payload if codec is PageCodec.RAW else memoryview(frames.unpack(payload, codec, nbytes))
+            received_ordinals,
+            payload if codec is PageCodec.RAW else memoryview(compression.unpack(payload, codec, nbytes)),
         )
         self.unsynced_pages.add(pool, received_ordinals)
         with self._lock:
@@ -609,8 +610,9 @@ class TransferStore:
         """
         current_round = self._current_round()
         rows = current_round.manifest.chunks[current_round.manifest.chunks["purpose"] == purpose]
-        mebibyte = np.cumsum(rows["raw_bytes"], dtype=np.int64) >> 20
-        for batch in np.split(rows["digest"], np.flatnonzero(np.diff(mebibyte)) + 1):
+        batch_numbers = np.cumsum(rows["raw_bytes"], dtype=np.int64) >> 20  # A batch holds about 1 MiB.
+        batch_starts = np.flatnonzero(np.diff(batch_numbers)) + 1
+        for batch in np.split(rows["digest"], batch_starts):
             digests = [digest.tobytes() for digest in batch]
             local_digests = [digest for digest in digests if digest not in self._chunks]
             local_chunks = (

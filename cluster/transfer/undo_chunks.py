@@ -10,180 +10,30 @@ A chunk also lists the whole pages within its before-images, which can be sent a
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from struct import Struct as Layout
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import (
-    CHUNK_BYTES,
-    PAGE_SHIFTS,
-)
+from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES
 from lastgood_server.cluster.transfer.row_blocks import NO_SPACE, UNDO_BYTES_MAX, EncodedBlocks
-from lastgood_server.cluster.transfer.wire import OnLoop
-from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest
-from lastgood_server.node.state.image import (
-    FrozenState,
+from lastgood_server.cluster.transfer.undo_reader import (
+    PieceRange,
+    ReadPieces,
+    ReadRanges,
+    RecordLocation,
+    locate_records,
+    read_records,
+    undo_records,
 )
+from lastgood_server.node.state.image import FrozenState
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
-from lastgood_server.node.undo.record import HOLE, Pieces, decode_record, without_holes
-from lastgood_server.node.undo.window import ENTRY, UndoWindow
-from lastgood_server.wal.undo_log import UndoLog
-
-# ------------------------------------------------------------------
-# Reads the undo records of a frozen state: yields them by space and LVC, but reads them in the order of the undo log.
-#
-# One blob of the log has records of all spaces that one entry wrote to. So the records of many spaces are fetched
-# together, and each blob is read once for all of them.
-
-BATCH_BYTES: Final = 64 << 20  # the memory for the records of one batch
-RECORD_OVERHEAD_BYTES: Final = 128  # the memory that a record needs in addition to its bytes
-BYTES_PER_CALL: Final = 1 << 20  # One call of `ReadPieces` is limited, because no log entry is applied during it.
-BLOBS_PER_CALL: Final = 256
-BYTES_PER_TICK: Final = 4 << 20  # the limit for one tick of the event loop, which no piece of a blob exceeds
-
-
-def read_ranges(undo: UndoLog, on_loop: OnLoop, parts: list[PieceRange]) -> list[bytes]:
-    """Reads parts of blobs of this node's undo log, without verifying them. Any thread but the loop's."""
-    found: list[bytes] = []
-
-    def read(start: int) -> None:
-        nbytes = 0
-        for part in parts[start : start + BLOBS_PER_CALL]:
-            if nbytes and nbytes + part[2] > BYTES_PER_TICK:
-                break
-            found.append(undo.read_part(*part))
-            nbytes += part[2]
-
-    while len(found) < len(parts):
-        on_loop(partial(read, len(found)))
-    return found
-
-
-PieceRange = tuple[int, int, int]  # the position of a piece in the undo log, an offset in the piece, and a length
-ReadRanges = Callable[[list[PieceRange]], list[bytes]]
-# Takes the number and the pieces of each blob, and returns the blobs' bytes by number.
-ReadPieces = Callable[[list[tuple[int, Pieces]]], dict[int, bytes]]
-
-
-def read_pieces(undo: UndoLog, on_loop: OnLoop, blobs: list[tuple[int, Pieces]]) -> dict[int, bytes]:
-    """Reads whole blobs of this node's undo log. Raises Corrupt. It must not be called on the event loop.
-
-    Large reads are spread over several ticks, because a staged transaction can leave a blob of hundreds of megabytes.
-    """
-    batch: list[tuple[int, int, int]] = []
-    contents_by_blob: dict[int, list[bytes]] = {blob_no: [] for blob_no, _ in blobs}
-
-    def read_batch() -> None:
-        for blob_no, position, size in batch:
-            contents_by_blob[blob_no].append(bytes(size) if position == HOLE else undo.read(position))
-
-    batch_bytes = 0
-    for blob_no, pieces in blobs:
-        for position, size in pieces:
-            if batch and batch_bytes + size > BYTES_PER_TICK:
-                on_loop(read_batch)
-                batch, batch_bytes = [], 0
-            batch.append((blob_no, position, size))
-            batch_bytes += size
-    on_loop(read_batch)
-    return {blob_no: b"".join(contents) for blob_no, contents in contents_by_blob.items()}
-
-
-class RecordLocation(NamedTuple):
-    """Identifies an undo record, and locates it in a blob of the undo log."""
-
-    uid: int
-    lvc: int
-    blob: int
-    offset: int
-    length: int
-
-
-def undo_records(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> Iterator[tuple[int, int, bytes]]:
-    """Yields the uid, LVC and bytes of each record in the undo windows of these spaces."""
-    return read_records(frozen, (location for uid in uids for location in locate_records(frozen, uid)), read)
-
-
-def read_records(
-    frozen: FrozenState, locations: Iterable[RecordLocation], read: ReadPieces
-) -> Iterator[tuple[int, int, bytes]]:
-    """Yields the uid, LVC and bytes of these records in the given order, and reads them in batches."""
-    batch: list[RecordLocation] = []
-    batch_bytes = 0
-    for location in locations:
-        batch.append(location)
-        batch_bytes += location.length + RECORD_OVERHEAD_BYTES
-        if batch_bytes >= BATCH_BYTES:
-            yield from _read_batch(frozen, batch, read)
-            batch, batch_bytes = [], 0
-    yield from _read_batch(frozen, batch, read)
-
-
-def locate_records(
-    frozen: FrozenState, uid: int, first_lvc: int = 0, stop_lvc: int = 1 << 62
-) -> Iterator[RecordLocation]:
-    """Yields the locations of a space's undo records in a half-open range of LVCs, without unpacking the space."""
-    image = stored_images(frozen.spaces)[uid]
-    window = image.window() if isinstance(image, Packed) else image.window
-    first, stop = max(0, first_lvc - window.first_lvc), max(0, stop_lvc - window.first_lvc)
-    locations: Iterable[tuple[int, ...]]  # Fields 1 to 3 of a window entry are the record's blob, offset and length.
-    if isinstance(window, UndoWindow):
-        locations = (entry[1:4] for entry in ENTRY.iter_unpack(window.stored_entries(first, min(stop, len(window)))))
-    else:
-        columns = zip(window.columns[1:4], ("<u8", "<u4", "<u4"), strict=True)
-        locations = zip(*(np.frombuffer(raw, dtype)[first:stop].tolist() for raw, dtype in columns), strict=True)
-    for lvc, (blob, offset, length) in enumerate(locations, window.first_lvc + first):
-        yield RecordLocation(uid, lvc, blob, offset, length)
-
-
-def _read_batch(
-    frozen: FrozenState, locations: Sequence[RecordLocation], read: ReadPieces
-) -> Iterator[tuple[int, int, bytes]]:
-    indexes_by_blob: dict[int, list[int]] = {}
-    for index, location in enumerate(locations):
-        indexes_by_blob.setdefault(location.blob, []).append(index)
-    records = [b""] * len(locations)
-    for blob_group in _group_blobs(frozen, indexes_by_blob):
-        for blob, raw in read(blob_group).items():
-            for index in indexes_by_blob[blob]:
-                location = locations[index]
-                records[index] = raw[location.offset : location.offset + location.length]
-    for location, record in zip(locations, records, strict=True):
-        yield location.uid, location.lvc, record
-
-
-def _group_blobs(frozen: FrozenState, blobs: Iterable[int]) -> Iterator[list[tuple[int, Pieces]]]:
-    """Sorts blobs into log order, and divides them into groups for one call of `ReadPieces` each."""
-    group: list[tuple[int, Pieces]] = []
-    group_bytes = 0
-    for blob in sorted(blobs, key=lambda number: without_holes(frozen.blobs[number])[0]):
-        pieces = frozen.blobs[blob]
-        group.append((blob, pieces))
-        group_bytes += sum(size for _, size in pieces)
-        if group_bytes >= BYTES_PER_CALL or len(group) == BLOBS_PER_CALL:
-            yield group
-            group, group_bytes = [], 0
-    if group:
-        yield group
-
-
-# ------------------------------------------------------------------
-# Undo records are sent in chunks that every node cuts at the same places, so that a node knows by digest which ones it
-# has.
-#
-# A chunk never spans two spaces, nor two blocks of 64 LVCs. So when a window drops records at one end and gains some at
-# the other, the chunks in between stay the same. The places of whole pages within before-images are known: a node that
-# still has such a page needs only its digest.
+from lastgood_server.node.undo.record import decode_record
 
 T = TypeVar("T")
 RECORDS_PER_GROUP: Final = 64
-REFS_HEADER: Final = Layout(">IBBH")  # bytes after this head, log2 of the page size, 0, pages left out
 
 
 class ChunkLocation(NamedTuple):
@@ -223,7 +73,8 @@ class _Chunker:
         """Adds the next record. Yields the chunks that it completes."""
         if lvc % RECORDS_PER_GROUP == 0 or not self._next_lvc:
             yield from self.flush()
-            self._first_lvc, self._group_offset = lvc, 0
+            self._first_lvc = lvc
+            self._group_offset = 0
         if len(record) > self._page_size:
             record_start = len(self._buffer)
             self._page_offsets += [record_start + offset for offset in pages_within(record, self._page_size)]
@@ -272,7 +123,8 @@ def pages_within(record: bytes, page_size: int) -> list[int]:
 
 def undo_chunks(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> Iterator[UndoChunk]:
     """Cuts the undo records of these spaces into chunks, in the order of uids and LVCs."""
-    chunker, images = _Chunker(0, 0), stored_images(frozen.spaces)
+    chunker = _Chunker(0, 0)
+    images = stored_images(frozen.spaces)
     for uid, lvc, record in undo_records(frozen, sorted(uids), read):
         if chunker.uid != uid:
             yield from chunker.flush()
@@ -284,7 +136,9 @@ def undo_chunks(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> I
 
 def block_chunks(frozen: FrozenState, blocks: EncodedBlocks, read: ReadPieces) -> Iterator[UndoChunk]:
     """Cuts the undo records of the row blocks into chunks."""
-    locations, pending_records, pending_bytes = blocks.record_locations, list[bytes](), 0
+    locations = blocks.record_locations
+    pending_records = list[bytes]()
+    pending_bytes = 0
 
     def build_chunk(stop: int) -> UndoChunk:
         raw = b"".join(pending_records)
@@ -294,9 +148,11 @@ def block_chunks(frozen: FrozenState, blocks: EncodedBlocks, read: ReadPieces) -
     for stop, ((_, _, record), ends_chunk) in enumerate(zip(records, blocks.ends_chunk.tolist(), strict=True), 1):
         pending_records.append(record)
         pending_bytes += len(record)
-        if ends_chunk or stop == len(locations) or pending_bytes > CHUNK_BYTES - UNDO_BYTES_MAX:
+        next_record_may_not_fit = pending_bytes > CHUNK_BYTES - UNDO_BYTES_MAX
+        if ends_chunk or stop == len(locations) or next_record_may_not_fit:
             yield build_chunk(stop)
-            pending_records, pending_bytes = [], 0
+            pending_records = []
+            pending_bytes = 0
 
 
 def _locate_block_records(locations: np.ndarray, first: int, stop: int) -> Iterator[RecordLocation]:
@@ -308,11 +164,13 @@ def _locate_block_records(locations: np.ndarray, first: int, stop: int) -> Itera
 def read_chunks(
     frozen: FrozenState, read: ReadRanges, locations: Sequence[ChunkLocation], block_records: np.ndarray | None = None
 ) -> list[bytes]:
-    """Reads chunks again: only their own bytes, not the blobs that they lie in. The caller has to check each by its
-    digest. `block_records`: see `EncodedBlocks.record_places`."""
-    parts = [_piece_ranges_of(frozen, location, block_records) for location in locations]
-    found = iter(read([part for some in parts for part in some]))
-    return [b"".join(islice(found, len(some))) for some in parts]
+    """Reads chunks by location, without reading the rest of their blobs. The caller must verify their digests.
+
+    The chunks of row blocks need `block_records`, which is `EncodedBlocks.record_locations`.
+    """
+    ranges_by_chunk = [_piece_ranges_of(frozen, location, block_records) for location in locations]
+    contents = iter(read([piece_range for ranges in ranges_by_chunk for piece_range in ranges]))
+    return [b"".join(islice(contents, len(ranges))) for ranges in ranges_by_chunk]
 
 
 def _piece_ranges_of(
@@ -328,10 +186,12 @@ def _piece_ranges_of(
         ((record, record.length) for record in records), location.start, location.nbytes
     ):
         for position, offset, nbytes in _overlaps(frozen.blobs[record.blob], record.offset + start, length):
-            if ranges and ranges[-1][0] == position and sum(ranges[-1][1:]) == offset:
-                ranges[-1] = position, ranges[-1][1], ranges[-1][2] + nbytes
-            else:
-                ranges.append((position, offset, nbytes))
+            if ranges:
+                last_position, last_offset, last_length = ranges[-1]
+                if last_position == position and last_offset + last_length == offset:
+                    ranges[-1] = position, last_offset, last_length + nbytes
+                    continue
+            ranges.append((position, offset, nbytes))
     return ranges
 
 
@@ -343,70 +203,3 @@ def _overlaps(items: Iterable[tuple[T, int]], start: int, nbytes: int) -> Iterat
             yield item, start, length
             nbytes -= length
         start = max(0, start - size)
-
-
-# ---------------------------------------------------------------- chunks without the pages that the other node has
-
-
-def encode_refs(raw: bytes, page_size: int, page_offsets: list[int]) -> bytes:
-    """Encodes a chunk with digests in place of the pages at `page_offsets`."""
-    literals, literal_start = [], 0
-    for start in page_offsets:
-        literals.append(raw[literal_start:start])
-        literal_start = start + page_size
-    literals.append(raw[literal_start:])
-    offsets = np.array(page_offsets, "<u4").tobytes()
-    digests = b"".join([page_digest(memoryview(raw)[start : start + page_size]) for start in page_offsets])
-    body = b"".join((offsets, digests, *literals))
-    return REFS_HEADER.pack(len(body), page_size.bit_length() - 1, 0, len(page_offsets)) + body
-
-
-# Takes a page size and digests. Returns the pages, or None if this node lacks any of them.
-FindPages = Callable[[int, np.ndarray], list[memoryview] | None]
-
-
-def decode_refs(body: memoryview, chunk_sizes: list[int], find_pages: FindPages) -> list[bytes | None]:
-    """Decodes the chunks of a REFS body, and fills in their pages. A chunk is None if any of its pages is missing.
-
-    Raises Damaged if the body is malformed. The caller must verify the digest of each chunk.
-    """
-    chunks: list[bytes | None] = []
-    offset = 0
-    for chunk_bytes in chunk_sizes:
-        if len(body) - offset < REFS_HEADER.size:
-            raise Damaged("references end in a head")
-        length, page_shift, reserved, page_count = REFS_HEADER.unpack_from(body, offset)
-        offset += REFS_HEADER.size
-        if page_shift not in PAGE_SHIFTS or reserved or length > len(body) - offset:
-            raise Damaged(f"{page_count} references of {length} bytes")
-        chunks.append(
-            _restore_chunk(body[offset : offset + length], chunk_bytes, 1 << page_shift, page_count, find_pages)
-        )
-        offset += length
-    if offset != len(body):
-        raise Damaged(f"{len(body) - offset} bytes after the last reference")
-    return chunks
-
-
-def _restore_chunk(
-    body: memoryview, chunk_bytes: int, page_size: int, page_count: int, find_pages: FindPages
-) -> bytes | None:
-    """Interleaves a chunk's literal bytes with local pages. Returns None if a page is missing."""
-    literals_start = page_count * (4 + DIGEST_BYTES)
-    if len(body) < literals_start or len(body) - literals_start + page_count * page_size != chunk_bytes:
-        raise Damaged(f"{page_count} references and {len(body) - literals_start} bytes for a chunk of {chunk_bytes}")
-    offsets = np.frombuffer(body, "<u4", page_count).astype(np.int64)
-    if page_count and ((np.diff(offsets) < page_size).any() or offsets[-1] + page_size > chunk_bytes):
-        raise Damaged("references out of order")
-    digests = np.frombuffer(body, np.uint8, page_count * DIGEST_BYTES, 4 * page_count).reshape(page_count, DIGEST_BYTES)
-    pages = find_pages(page_size, digests) if page_count else []
-    if pages is None:
-        return None
-    parts: list[memoryview] = []
-    restored_bytes, literal_offset = 0, literals_start
-    for offset, page in zip(offsets.tolist(), pages, strict=True):
-        parts += [body[literal_offset : literal_offset + offset - restored_bytes], page]
-        literal_offset += offset - restored_bytes
-        restored_bytes = offset + page_size
-    parts.append(body[literal_offset:])
-    return b"".join(parts)

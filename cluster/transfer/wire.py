@@ -7,85 +7,19 @@ process's event loop can keep sending heartbeats.
 
 from __future__ import annotations
 
-import asyncio
 import select
 import socket
 import ssl
-import struct
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from struct import Struct as Layout
 from time import monotonic
 from typing import Any, Final
 
-import msgspec
-
-from lastgood import linux
 from lastgood_server.cluster.consensus.network import Address
 from lastgood_server.cluster.security.tls import listening, node_names
-from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
-from lastgood_server.cluster.transfer.frames import HEADER, PAGES_BYTES_MAX, Header, check_body, decode_header
-
-# ------------------------------------------------------------------
-# Reads and sets what the kernel knows of a TCP connection. The callers also work where the kernel offers none of this.
-
-# Offsets in `struct tcp_info` of linux/tcp.h, which only grows at its end.
-TCP_INFO_BYTES: Final = 232
-ACKNOWLEDGED_BYTES: Final = Layout("=120xQ")
-MIN_RTT_US: Final = Layout("=148xI")
-NO_RTT: Final = 0xFFFFFFFF  # value before the first measurement
-
-
-def is_loopback(sock: Any) -> bool:
-    """Returns whether the peer is known to be on this machine."""
-    try:
-        host = str(sock.getpeername()[0])
-    except (OSError, AttributeError, IndexError):
-        return False
-    return host == "::1" or host.startswith(("127.", "::ffff:127."))
-
-
-def _tcp_info(sock: Any, field_layout: Layout) -> int | None:
-    """Reads one field of `tcp_info`. Returns None if the system does not have it, or the connection is closed."""
-    try:
-        value: int = field_layout.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_INFO, TCP_INFO_BYTES))[0]
-    except (OSError, struct.error):
-        return None
-    return value
-
-
-def acknowledged_bytes(sock: Any) -> int | None:
-    """Returns the number of bytes that the peer's kernel has acknowledged, or None if that is unknown.
-
-    Zero counts as unknown, because gVisor always reports it.
-    """
-    return _tcp_info(sock, ACKNOWLEDGED_BYTES) or None
-
-
-def rtt_ms(sock: Any) -> float:
-    """Returns the shortest round-trip time that the kernel has measured.
-
-    It is 0 if unknown, and on loopback, where packets wait only for the CPU.
-    """
-    min_rtt_us = None if is_loopback(sock) else _tcp_info(sock, MIN_RTT_US)
-    return 0.0 if min_rtt_us in (None, NO_RTT) else min_rtt_us / 1000
-
-
-def prefer_bbr(sock: Any) -> None:
-    """Selects BBR congestion control, if the kernel supports and permits it.
-
-    The default, CUBIC, sends until a queue in the network is full, which also delays heartbeats. It treats every lost
-    packet as congestion, and achieves a tenth of BBR's throughput at 5% loss. Loopback connections keep CUBIC, which is
-    faster there.
-    """
-    if not is_loopback(sock):
-        with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_CONGESTION, b"bbr")
-
-
-# ------------------------------------------------------------------
-# TCP sockets of state transfers as an interface, so that the simulation can use its own network.
+from lastgood_server.cluster.transfer.frames import HEADER, Header, check_body, decode_header
+from lastgood_server.cluster.transfer.tcp import rtt_ms
 
 
 class Sockets:
@@ -99,7 +33,8 @@ class Sockets:
         """
         # Name resolution can be slow, so it does not count towards the timeout.
         candidates = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
-        deadline, last_error = monotonic() + timeout_s, OSError(f"no address is known for {address[0]}")
+        deadline = monotonic() + timeout_s
+        last_error = OSError(f"no address is known for {address[0]}")
         for family, kind, protocol, _, socket_address in candidates:
             sock = socket.socket(family, kind, protocol)
             try:
@@ -143,7 +78,8 @@ class TransferSocket:
         """`silence_ms` is the timeout for receiving the next byte, and `send_ms` for sending it."""
         self.sock = sock
         self._tls = sock if isinstance(sock, ssl.SSLSocket) else None
-        self._silence_ms, self._send_ms = silence_ms, send_ms
+        self._silence_ms = silence_ms
+        self._send_ms = send_ms
         self.closed = False
         self.sent_bytes = 0
         self.received_bytes = 0
@@ -243,8 +179,7 @@ class TransferSocket:
             if self._tls is None:
                 self.sock.shutdown(socket.SHUT_RDWR)
             else:
-                # SSLSocket.shutdown would make it a plain socket, and the reading thread would go on without
-                # decrypting.
+                # `SSLSocket.shutdown` would remove TLS, and the reading thread would continue without decrypting.
                 socket.socket.shutdown(self._tls, socket.SHUT_RDWR)
         except OSError:
             pass
@@ -301,126 +236,3 @@ def _start_tls(sock: Any, tls: ssl.SSLContext, silence_ms: int) -> ssl.SSLSocket
         return tls.wrap_socket(sock)
     except TimeoutError as error:
         raise PeerSilent("no TLS handshake") from error
-
-
-# ------------------------------------------------------------------
-# Rate limit for all incoming transfers of a node: a token bucket whose debt is at most one request.
-
-
-class TokenBucket:
-    """Limits throughput to `rate_bytes_per_s`, where 0 means no limit. It is thread-safe.
-
-    `now` returns the seconds of a monotonic clock.
-    """
-
-    def __init__(self, rate_bytes_per_s: int, now: Callable[[], float], threads: Threads = REAL_THREADS) -> None:
-        self.rate_bytes_per_s = rate_bytes_per_s
-        self._now = now
-        self._lock = threads.lock()
-        self._available_at = now()  # the time at which the debt is repaid
-
-    @property
-    def is_limited(self) -> bool:
-        return self.rate_bytes_per_s > 0
-
-    def spend(self, nbytes: int) -> None:
-        if self.is_limited:
-            with self._lock:
-                self._available_at = max(self._available_at, self._now()) + nbytes / self.rate_bytes_per_s
-
-    def correct(self, estimated_bytes: int, actual_bytes: int) -> None:
-        """Replaces the estimate that was spent on a request with the actual size of its response."""
-        if self.is_limited:
-            with self._lock:
-                self._available_at += (actual_bytes - estimated_bytes) / self.rate_bytes_per_s
-
-    def wait_s(self) -> float:
-        """Returns the seconds until the next request may be sent, or 0 if it may be sent now."""
-        if not self.is_limited:
-            return 0.0
-        with self._lock:
-            return max(0.0, self._available_at - self._now())
-
-
-# ------------------------------------------------------------------
-# Calls from transfer threads to the thread that applies the log.
-
-CLOSED_CHECK_INTERVAL_S: Final = 0.5
-
-
-OnLoop = Callable[[Callable[[], Any]], Any]  # runs a function on the event loop, and returns its result
-
-
-class LoopGone(Exception):
-    """Raised if the event loop is closed because the node is stopping."""
-
-
-class LoopCalls:
-    """Implements `OnLoop` for an asyncio loop: it runs a function there, and waits for the result."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, threads: Threads = REAL_THREADS) -> None:
-        """Must be called on the loop's own thread."""
-        self._loop = loop
-        self._threads = threads
-        self._loop_thread = threads.here()
-        self._closed = threads.event()
-
-    def __call__(self, work: Callable[[], Any]) -> Any:
-        """Returns the result of `work`, or raises its exception. Raises LoopGone if the loop is closed first."""
-        if self._threads.here() == self._loop_thread:
-            return work()
-        return done_elsewhere(self._threads, self._post, work, CLOSED_CHECK_INTERVAL_S, self._raise_if_closed)
-
-    def _post(self, work: Callable[[], object]) -> None:
-        try:
-            self._loop.call_soon_threadsafe(work)
-        except RuntimeError as error:
-            raise LoopGone from error
-
-    def _raise_if_closed(self) -> None:
-        if self._closed.is_set():
-            raise LoopGone
-
-    def close(self) -> None:
-        """Makes waiting threads raise LoopGone, because the loop is about to stop."""
-        self._closed.set()
-
-
-# ------------------------------------------------------------------
-# Settings of incoming transfers: times, sizes, peers.
-
-# The initial limit on requested but unverified bytes, which an interruption may cause to be sent again.
-WINDOW_BYTES: Final = 1024 * 1024
-
-
-class TransferSettings(msgspec.Struct, frozen=True):
-    """The timeouts and limits of an incoming transfer."""
-
-    # The receiver reconnects after this much silence. It is also the initial connect timeout.
-    silence_ms: int = 500
-    window_bytes: int = WINDOW_BYTES
-    frame_bytes: int = PAGES_BYTES_MAX  # the maximum size of the pages of one request
-    write_back_ms: int = 30  # the delay before the write-back of verified pages starts
-    sync_bytes: int = 64 << 20
-    sync_ms: int = 250
-
-
-class PeerAddress(msgspec.Struct, frozen=True):
-    """A member's ID and the address of its bulk port."""
-
-    id: str
-    host: str
-    port: int
-
-
-class TransferContext(msgspec.Struct, frozen=True):
-    """The dependencies that all incoming transfers of a node share. `now` returns monotonic seconds."""
-
-    cluster_id: str
-    node: str
-    bucket: TokenBucket
-    now: Callable[[], float]
-    settings: TransferSettings = TransferSettings()
-    tls: ssl.SSLContext | None = None
-    threads: Threads = REAL_THREADS
-    sockets: Sockets = REAL_SOCKETS

@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 
 import lastgood
 from lastgood.names import is_space_name
-from lastgood_server.cluster.transfer.frames import CODEC_NAMES
+from lastgood_server.cluster.transfer.compression import CODEC_NAMES
 from lastgood_server.tools.backups import deleting
 from lastgood_server.tools.backups.begin import now_utc
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Run

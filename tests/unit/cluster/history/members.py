@@ -19,7 +19,7 @@ from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.cluster.transfer.wire import TokenBucket
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive.shelves import MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, Tx
 from lastgood_server.node.log.levels import LEVEL

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import numpy as np
 
 from lastgood_server.cluster.integrity.pages import Repairer
-from lastgood_server.cluster.transfer.server import PageFinder
-from lastgood_server.cluster.transfer.wire import PeerAddress
+from lastgood_server.cluster.transfer.page_finder import PageFinder
+from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, slot_of

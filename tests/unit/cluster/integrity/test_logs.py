@@ -12,7 +12,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.integrity.logs import LogDamages
 from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.wire import PeerAddress
+from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.checkpoint.scrub import ScrubReport, journal_steps
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.journal import JournalConfig, RaftJournal

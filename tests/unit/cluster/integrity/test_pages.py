@@ -53,7 +53,7 @@ def test_pages_come_from_whoever_has_them():
 
 def test_many_pages_are_looked_for_in_one_way_through_the_heap(monkeypatch):
     """With one for each of 64 pages a heap of 40 GiB took half a minute, and who asks waits for ten seconds."""
-    monkeypatch.setattr("lastgood_server.cluster.transfer.server.SLOTS_PER_STEP", 3)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.page_finder.SLOTS_PER_STEP", 3)
     rig, looked = story(), []
     heap = rig.heaps.get(PAGE)
     slots = [slot_of(rig, "a", page)[1] for page in range(4)]

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lastgood_server.cluster.transfer.manifest import EMPTY, LeafEntries
+from lastgood_server.cluster.transfer.leaf_entries import EMPTY, LeafEntries
 
 
 class Columns(NamedTuple):

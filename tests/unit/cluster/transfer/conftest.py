@@ -13,27 +13,18 @@ import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.client import TransferClient
+from lastgood_server.cluster.transfer.leaf_entries import entries_of
 from lastgood_server.cluster.transfer.local_pages import PinnedPages
-from lastgood_server.cluster.transfer.manifest import (
-    CHUNK_BYTES,
-    LEAF_ROW,
-    build_manifest,
-    entries_of,
-    leaf_row,
-)
+from lastgood_server.cluster.transfer.loop_calls import LoopCalls
+from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, LEAF_ROW, build_manifest, leaf_row
 from lastgood_server.cluster.transfer.progress_file import ProgressFile
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.server import TransferServer
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext, TransferSettings
 from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.cluster.transfer.undo_chunks import ChunkLocation, UndoChunk
-from lastgood_server.cluster.transfer.wire import (
-    LoopCalls,
-    PeerAddress,
-    TokenBucket,
-    TransferContext,
-    TransferSettings,
-)
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import Leaf

@@ -10,7 +10,7 @@ from lastgood_server.cluster.transfer.frames import (
     decode_page_asks,
     encode_bitmap,
 )
-from lastgood_server.cluster.transfer.manifest import encode_leaf
+from lastgood_server.cluster.transfer.leaf_entries import encode_leaf
 from lastgood_server.cluster.transfer.progress_file import ProgressFile
 from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.node.pages.heap import HeapSet

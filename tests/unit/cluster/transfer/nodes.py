@@ -8,9 +8,10 @@ import time
 
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.cluster.transfer.source import StateSource
-from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.frame import HEAD_BYTES

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer import frames
+from lastgood_server.cluster.transfer.digest_index import DigestIndex, first_occurrences
 from lastgood_server.cluster.transfer.frames import (
     Damaged,
     FrameKind,
@@ -20,21 +21,17 @@ from lastgood_server.cluster.transfer.frames import (
     TransferHello,
     Welcome,
 )
-from lastgood_server.cluster.transfer.local_pages import DigestIndex, first_occurrences
+from lastgood_server.cluster.transfer.leaf_entries import LeafEntries, decode_leaves, encode_leaf, merge
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_ROW,
     LEAF_ROW,
-    LeafEntries,
     build_manifest,
-    decode_leaves,
     decode_manifest,
-    encode_leaf,
     encode_manifest,
-    merge,
 )
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord, spans_of
-from lastgood_server.cluster.transfer.server import ServingSession
+from lastgood_server.cluster.transfer.session import ServingSession
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.transfer.columns import Columns

@@ -10,13 +10,8 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.transfer.frames import (
-    FRAME_BYTES,
-    Damaged,
-    PageCodec,
-    pack,
-    unpack,
-)
+from lastgood_server.cluster.transfer.compression import pack, unpack
+from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, PageCodec
 
 PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 

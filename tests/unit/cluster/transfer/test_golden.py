@@ -19,17 +19,16 @@ from lastgood_server.cluster.transfer.frames import (
     TransferHello,
     Welcome,
 )
+from lastgood_server.cluster.transfer.leaf_entries import decode_leaves, encode_leaf
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_ROW,
     LEAF_ROW,
     build_manifest,
-    decode_leaves,
     decode_manifest,
-    encode_leaf,
     encode_manifest,
 )
 from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
-from lastgood_server.cluster.transfer.undo_chunks import encode_refs
+from lastgood_server.cluster.transfer.undo_refs import encode_refs
 from tests.unit.cluster.transfer.columns import Columns
 
 # Nodes of release 0.2 tell more, which says nothing to this one.

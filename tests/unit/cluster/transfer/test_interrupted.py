@@ -9,7 +9,8 @@ import time
 import pytest
 
 from lastgood_server.cluster.transfer.manifest import META
-from lastgood_server.cluster.transfer.wire import TransferSettings, TransferSocket
+from lastgood_server.cluster.transfer.settings import TransferSettings
+from lastgood_server.cluster.transfer.wire import TransferSocket
 from tests.tiers import slow_after
 from tests.unit.cluster.transfer.fetching import fetch
 

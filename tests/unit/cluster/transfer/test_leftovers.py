@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
+from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.local_pages import NO_SLOT
 from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.progress_file import (
     FILE_NAME,

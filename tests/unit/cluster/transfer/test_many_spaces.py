@@ -7,7 +7,8 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.transfer import frames, row_blocks
-from lastgood_server.cluster.transfer.client import FrameReader, TransferClient
+from lastgood_server.cluster.transfer.client import TransferClient
+from lastgood_server.cluster.transfer.frame_reader import FrameReader
 from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
@@ -182,7 +183,7 @@ class Waiting:
 
 
 def test_a_peer_that_gets_further_is_waited_for(monkeypatch):
-    monkeypatch.setattr("lastgood_server.cluster.transfer.client.WAITS_MAX", 3)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.frame_reader.WAITS_MAX", 3)
     moving, stuck = Waiting([step // 3 for step in range(40)]), Waiting([7] * 40)
     FrameReader(moving, moving).run()
     assert moving.left == 0

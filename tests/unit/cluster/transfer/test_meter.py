@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.cluster.transfer.registry import SPAN_S, RateMeter
+from lastgood_server.cluster.transfer.rate_meter import SPAN_S, RateMeter
 
 RATE = 1_000_000
 

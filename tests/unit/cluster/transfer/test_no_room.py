@@ -13,9 +13,10 @@ from lastgood_server.chaos.sim.cluster.plants_storage import unverified_page
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.settings import TransferContext
 from lastgood_server.cluster.transfer.slot_pool import allocate_slots
-from lastgood_server.cluster.transfer.wire import TokenBucket, TransferContext
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HeapSet

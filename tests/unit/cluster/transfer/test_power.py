@@ -11,7 +11,7 @@ import pytest
 from lastgood_server.chaos.scenarios.transfer import POWER_RATE, UNSYNCED_BYTES_MAX
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
 from lastgood_server.cluster.transfer.manifest import META
-from lastgood_server.cluster.transfer.wire import TransferSettings
+from lastgood_server.cluster.transfer.settings import TransferSettings
 from tests.tiers import slow_except
 from tests.unit.cluster.transfer.durable_receiver import Receiver
 

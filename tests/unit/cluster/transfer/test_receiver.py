@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.manifest import CHUNK_ROW, LEAF_ROW, build_manifest
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Phase, Receiver
-from lastgood_server.cluster.transfer.wire import TokenBucket
 from lastgood_server.wal.checks import InvariantViolation
 
 FRAME = 256 * 1024

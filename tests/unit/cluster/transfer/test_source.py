@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from lastgood_server.cluster.transfer.loop_calls import LoopCalls
 from lastgood_server.cluster.transfer.manifest import UNDO, encode_manifest
 from lastgood_server.cluster.transfer.source import StateSource, Unavailable
-from lastgood_server.cluster.transfer.wire import LoopCalls
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender
 from tests.unit.node.durable import DurableNode, same
@@ -82,7 +82,7 @@ def test_undo_records_stay_while_a_state_names_them_and_later_ones_do_not(here: 
 
 async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_loop(world, tmp_path, monkeypatch):
     """Its before-images are one blob, of up to 256 MiB: in one turn that took most of a second, on the leader too."""
-    monkeypatch.setattr("lastgood_server.cluster.transfer.undo_chunks.BYTES_PER_TICK", 10_000)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.undo_reader.BYTES_PER_TICK", 10_000)
     monkeypatch.setattr("lastgood_server.cluster.transfer.state_wire.PIECE_BYTES_MAX", 10_000)
     monkeypatch.setattr("lastgood_server.node.undo.window.CHUNK_BYTES", 10_000)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)

@@ -12,8 +12,9 @@ import pytest
 
 from lastgood_server.cluster.security.tls import contexts
 from lastgood_server.cluster.transfer.client import TransferClient, TransferStopped
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.server import HANDSHAKES_MAX
-from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.tools import certs
 from tests.unit.cluster.transfer.conftest import PATIENT
 

@@ -13,13 +13,8 @@ from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, chunk_digest
-from lastgood_server.cluster.transfer.undo_chunks import (
-    RECORDS_PER_GROUP,
-    decode_refs,
-    encode_refs,
-    read_chunks,
-    undo_chunks,
-)
+from lastgood_server.cluster.transfer.undo_chunks import RECORDS_PER_GROUP, read_chunks, undo_chunks
+from lastgood_server.cluster.transfer.undo_refs import decode_refs, encode_refs
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.state.image import SpaceImage, WindowImage

@@ -7,7 +7,8 @@ from functools import partial
 
 import pytest
 
-from lastgood_server.cluster.transfer.undo_chunks import read_chunks, read_pieces, undo_chunks
+from lastgood_server.cluster.transfer.undo_chunks import read_chunks, undo_chunks
+from lastgood_server.cluster.transfer.undo_reader import read_pieces
 from lastgood_server.node.checkpoint.scrub import ScrubReport, undo_steps
 from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx

@@ -15,7 +15,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.state_wire import LeafCatalog, build_frozen, decode_state, encode_state
-from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
+from lastgood_server.cluster.transfer.undo_reader import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.levels import LEVEL, SPARSE_UNDO_BLOBS
 from lastgood_server.node.pages.heap import HeapFull

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.cluster.transfer.frames import Damaged, PageCodec, unpack
+from lastgood_server.cluster.transfer.compression import unpack
+from lastgood_server.cluster.transfer.frames import Damaged, PageCodec
 from lastgood_server.tools.streams.format import (
     BODY_BYTES_MAX,
     FRAME,
