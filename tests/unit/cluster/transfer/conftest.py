@@ -1,4 +1,4 @@
-"""A small world for transfers: states of random pages, a source that serves one, and a node that receives it."""
+"""Fixtures for snapshot transfers: a source of random pages, a receiving node, and a proxy that injects faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The two nodes of a copy, without sockets."""
+"""A sender and a receiver of snapshot transfers, each with a real state machine and storage."""
 
 from __future__ import annotations
 

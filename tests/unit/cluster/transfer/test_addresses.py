@@ -1,4 +1,4 @@
-"""Where the bulk port listens, and how it is reached."""
+"""The bulk port listens on IPv4 and IPv6, and is reached through any address of a host name."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ def reach(listener: socket.socket, host: str) -> None:
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "localhost", pytest.param("::1", marks=pytest.mark.skipif(not SIX, reason="no IPv6"))]
 )
-def test_all_addresses_of_both_families(host: str) -> None:
+def test_wildcard_listener_accepts_ipv4_and_ipv6(host: str) -> None:
     with REAL_SOCKETS.listen(("::", 0)) as listener:
         reach(listener, host)
 
 
-def test_an_address_of_a_name_that_nobody_listens_on_is_passed_by() -> None:
+def test_connect_skips_addresses_without_a_listener() -> None:
     """`localhost` has one or two, in some order."""
     for listens in {place[0] for *_, place in socket.getaddrinfo("localhost", 0, type=socket.SOCK_STREAM)}:
         with REAL_SOCKETS.listen((listens, 0)) as listener:
             reach(listener, "localhost")
 
 
-def test_what_can_t_be_reached_says_why() -> None:
+def test_failed_connect_raises_the_underlying_error() -> None:
     with REAL_SOCKETS.listen(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(ConnectionRefusedError):

@@ -1,4 +1,4 @@
-"""The bytes of a transfer are those of docs/format.md, whatever the code becomes. Files: tests/golden/transfer."""
+"""The formats of snapshot transfers match the golden files in tests/golden/transfer (docs/format.md)."""
 
 from __future__ import annotations
 
@@ -150,35 +150,35 @@ def progress() -> bytes:
     return opened.pread(opened.size(), 0)
 
 
-def test_frames():
+def test_frames_match_golden_files():
     golden("frames.bin", every_frame())
     golden("page-frames.bin", page_frames())
     golden("repair-frames.bin", repair_frames())
     golden("codec-frames.bin", codec_frames())
 
 
-def test_what_older_nodes_tell_is_understood():
+def test_progress_report_of_an_older_release_is_decoded():
     body = msgspec.msgpack.encode(OLDER_TELL)
     assert frames.decode_control(FrameKind.TELL, body) == ReceiverProgress(1 << 30, 4096)
 
 
-def test_a_sender_that_names_no_codecs_knows_two():
+def test_welcome_without_codecs_defaults_to_raw_and_lz4():
     old = frames.encode_control(FrameKind.WELCOME, Welcome("n1"))
     assert old in (GOLDEN / "frames.bin").read_bytes()  # as it was before there was a third
     assert frames.decode_control(FrameKind.WELCOME, old[frames.HEADER.size :]).codecs == ("raw", "lz4")
 
 
-def test_manifest():
+def test_manifest_matches_golden_file():
     raw = encode_manifest(manifest())
     golden("manifest.bin", raw)
     assert decode_manifest((GOLDEN / "manifest.bin").read_bytes()).digest == manifest().digest
 
 
-def test_leaf_entries():
+def test_leaf_entries_match_golden_file():
     raw = encode_leaf(7, entries(), compress=False) + encode_leaf(8, entries(), since=1000)
     golden("leaf-entries.bin", raw)
     assert [leaf_id for leaf_id, *_ in decode_leaves((GOLDEN / "leaf-entries.bin").read_bytes())] == [7, 8]
 
 
-def test_progress_file():
+def test_progress_file_matches_golden_file():
     golden("progress.bin", progress())

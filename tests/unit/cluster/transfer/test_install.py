@@ -1,4 +1,4 @@
-"""Installs between real state machines on real storage, over real sockets: the receiver becomes the sender's equal."""
+"""A snapshot transfer reproduces the sender's state, using real state machines, storage and sockets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def play(random_log, node, steps):
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(4)))
-async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_path, calls, seed):
+async def test_empty_node_matches_the_sender_after_install_and_restart(world, tmp_path, calls, seed):
     random_log = RandomLog(seed).start()
     first = DurableNode(str(tmp_path / "first"), [])
     play(random_log, first, 80)
@@ -41,7 +41,7 @@ async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_p
     await goes_on_alike(tmp_path, random_log, first, receiver.node)
 
 
-async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, calls):
+async def test_rollback_space_estimate_covers_pages_deduplicated_by_an_install(world, tmp_path, calls):
     """Equal pages share a slot then. A wiped space was taken for a single page, so the way back was let through without
     room for it, and ended every node."""
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
@@ -59,7 +59,7 @@ async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, c
     assert receiver.node.machine.registry.restored_bytes == 50 * 4096
 
 
-async def test_the_state_of_a_newer_cluster_is_not_taken_in(world, tmp_path, calls):
+async def test_state_with_a_newer_feature_level_is_rejected(world, tmp_path, calls):
     """A build that can't go on with it would keep it as one of its own level."""
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("a"), now_ms=1)
@@ -87,7 +87,7 @@ async def goes_on_alike(tmp_path, random_log, first, second):
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(4, 8)))
-async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed):
+async def test_lagging_node_matches_the_sender_after_install(world, tmp_path, calls, seed):
     random_log = RandomLog(seed).start()
     first = DurableNode(str(tmp_path / "first"), [])
     play(random_log, first, 60)
@@ -102,7 +102,7 @@ async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed)
 
 
 @pytest.mark.parametrize("undo_bytes", [4096, 64 << 20])
-async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(world, tmp_path, calls, undo_bytes):
+async def test_incremental_transfer_sends_little_more_than_the_changes(world, tmp_path, calls, undo_bytes):
     """Whatever the window holds: before-images of pages that the receiver has travel as digests."""
     rng = random.Random(3)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
@@ -127,7 +127,7 @@ async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(
 
 
 @pytest.mark.slow
-async def test_undo_records_that_are_here_do_not_travel_again(world, tmp_path, calls):
+async def test_undo_records_that_the_receiver_has_are_not_resent(world, tmp_path, calls):
     """A window of eight mebibytes, to which a few records have come: those travel, with digests for the pages."""
     rng = random.Random(4)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
@@ -144,7 +144,7 @@ async def test_undo_records_that_are_here_do_not_travel_again(world, tmp_path, c
     assert sender.registry.counters.sent_bytes <= 40 * 4096 + 100_000
 
 
-async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(world, tmp_path, calls):
+async def test_unreadable_local_undo_records_are_fetched_from_the_sender(world, tmp_path, calls):
     rng = random.Random(4)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 8 << 20}), now_ms=1)
@@ -170,7 +170,7 @@ async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(world, tmp
     same(receiver.node, first)
 
 
-async def test_writes_go_on_at_the_sender_while_it_serves(world, tmp_path, calls):
+async def test_concurrent_writes_on_the_sender_do_not_affect_the_sent_state(world, tmp_path, calls):
     rng = random.Random(3)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 4096}), now_ms=1)
@@ -190,7 +190,7 @@ async def test_writes_go_on_at_the_sender_while_it_serves(world, tmp_path, calls
     same(receiver.node, twin)
 
 
-async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty(world, tmp_path, calls):
+async def test_successive_transfers_send_the_state_once_plus_its_changes(world, tmp_path, calls):
     """Installs follow one another, each from a log that is gone by then: the first one is whole, the others are what
     has changed meanwhile. When the writes stop, the next one is the last."""
     rng = random.Random(7)
@@ -220,7 +220,7 @@ async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty
     assert sum(passes) <= (8 << 20) + 1.1 * written + 200_000
 
 
-async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path, calls):
+async def test_install_superseded_by_the_log_changes_nothing(world, tmp_path, calls):
     random_log = RandomLog(11).start()
     first = DurableNode(str(tmp_path / "first"), [])
     play(random_log, first, 40)
@@ -237,7 +237,7 @@ async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path,
     assert_only_windows_live(receiver.node)
 
 
-async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(world, tmp_path, calls, monkeypatch):
+async def test_state_with_a_wrong_digest_leaves_no_undo_records(world, tmp_path, calls, monkeypatch):
     first = DurableNode(str(tmp_path / "first"), [])
     play(RandomLog(13).start(), first, 40)
     sender = Sender(first, calls, world)
@@ -291,7 +291,7 @@ def a_cut_column(wire):
 
 
 @pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many, a_cut_table, a_cut_column])
-async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
+async def test_inconsistent_state_is_rejected_and_the_transfer_is_retried(world, tmp_path, calls, monkeypatch, change):
     """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
     first = DurableNode(str(tmp_path / "first"), [])
     play(RandomLog(13).start(), first, 40)
@@ -326,7 +326,7 @@ class Tight:
         return getattr(self._disk, name)
 
 
-async def test_the_undo_records_need_hardly_more_room_than_they_are_large(world, tmp_path, calls):
+async def test_disk_space_check_adds_little_overhead_for_undo_records(world, tmp_path, calls):
     rng = random.Random(5)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 60_000}), now_ms=1)
@@ -349,7 +349,9 @@ async def until(holds):
             await asyncio.sleep(0.01)
 
 
-async def test_a_copy_without_room_holds_nothing_and_ends_with_a_newer_state(world, tmp_path, calls, monkeypatch):
+async def test_transfer_on_a_full_disk_releases_the_checkpoint_and_fetches_a_newer_one(
+    world, tmp_path, calls, monkeypatch
+):
     monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.DISK_FULL_RETRY_S", 0.05)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("large"), CreateSpaceOp("small"), now_ms=1)
@@ -368,7 +370,7 @@ async def test_a_copy_without_room_holds_nothing_and_ends_with_a_newer_state(wor
     assert [(row.state, row.reason) for row in receiver.registry.rows()] == [("done", None)]
 
 
-async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_path, calls, monkeypatch):
+async def test_commit_on_a_full_disk_frees_its_undo_segments(world, tmp_path, calls, monkeypatch):
     monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.DISK_FULL_RETRY_S", 0.01)
     first, sizes = DurableNode(str(tmp_path / "first"), []), []
     first.apply(CreateSpaceOp("s"), now_ms=1)
@@ -387,7 +389,7 @@ async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_pat
     assert sizes[2] == sizes[1]
 
 
-async def test_a_copy_that_cannot_go_on_is_given_up_when_the_log_has_overtaken_it(world, tmp_path, calls):
+async def test_stuck_transfer_is_abandoned_when_the_log_catches_up(world, tmp_path, calls):
     first, receiver = DurableNode(str(tmp_path / "first"), []), Receiver(tmp_path / "second", calls)
     play(RandomLog(11).start(), first, 9)
     task = asyncio.create_task(receiver.install(Sender(DurableNode(str(tmp_path / "empty"), []), calls, world), 10))
@@ -402,7 +404,7 @@ async def test_a_copy_that_cannot_go_on_is_given_up_when_the_log_has_overtaken_i
     assert not receiver.fetcher._store.exists
 
 
-async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough(tmp_path, calls):
+async def test_unfinished_transfer_is_discarded_after_catching_up_from_the_log(tmp_path, calls):
     first = DurableNode(str(tmp_path / "first"), [])
     play(RandomLog(12).start(), first, 40)
     receiver = Receiver(tmp_path / "second", calls)

@@ -1,4 +1,4 @@
-"""A transfer that is interrupted goes on where it stopped: cuts, damage, stopped receivers, senders that are gone."""
+"""A snapshot transfer resumes after lost connections, corrupt frames, receiver restarts and sender failures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def only_row(registry):
 
 
 @pytest.mark.parametrize("percent", slow_after(1, [50, 10, 90]))
-def test_a_cut_costs_at_most_a_mebibyte(world, percent):
+def test_lost_connection_resends_at_most_one_mebibyte(world, percent):
     source = world.source().fill(32)
     held = source.publish()
     server = world.serve(source)
@@ -61,7 +61,7 @@ def test_pages_whose_sending_fails_count_once(world, monkeypatch):
     assert (len(failed), only_row(server.registry).done_bytes) == (1, 2 * MIB)
 
 
-def test_many_cuts_each_cost_at_most_a_mebibyte(world):
+def test_each_of_many_lost_connections_resends_at_most_one_mebibyte(world):
     source = world.source().fill(24)
     held = source.publish(meta=os.urandom(3 * MIB))
     server = world.serve(source)
@@ -74,7 +74,7 @@ def test_many_cuts_each_cost_at_most_a_mebibyte(world):
     assert only_row(server.registry).resent_bytes <= cuts * MIB
 
 
-def test_every_frame_damaged_in_turn_is_refused(world):
+def test_corruption_in_any_frame_is_detected_and_retried(world):
     """One damaged byte a connection, spread over all frames of a small transfer: the result is right all the same."""
     source = world.source().fill(1, pages=20)
     held = source.publish(meta=os.urandom(30_000))
@@ -94,7 +94,7 @@ def test_every_frame_damaged_in_turn_is_refused(world):
         node.heaps.close()
 
 
-def test_slots_of_an_interrupted_transfer_are_not_given_to_others(world):
+def test_slots_of_an_interrupted_transfer_stay_reserved_after_a_restart(world):
     """After a kill the node goes on living: what it writes must not land in slots that hold received pages."""
     from lastgood_server.cluster.transfer.client import TransferStopped
 
@@ -122,7 +122,7 @@ def test_slots_of_an_interrupted_transfer_are_not_given_to_others(world):
     assert not again.progress.exists
 
 
-def test_a_sender_that_is_gone_is_replaced_and_nothing_verified_comes_twice(world):
+def test_another_sender_resumes_without_resending_verified_pages(world):
     """Another peer with the same checkpoint goes on: its slots differ, its manifest does not."""
     first, second = twins(world, 24)
     held = first.publish()
@@ -138,7 +138,7 @@ def test_a_sender_that_is_gone_is_replaced_and_nothing_verified_comes_twice(worl
     assert 24 * MIB <= sent_bytes <= 25 * MIB
 
 
-def test_a_newer_checkpoint_is_taken_and_everything_received_is_kept(world):
+def test_resuming_with_a_newer_checkpoint_keeps_the_received_data(world):
     source = world.source().fill(24)
     held = source.publish(index=10)
     server = world.serve(source)
@@ -162,7 +162,7 @@ def test_a_newer_checkpoint_is_taken_and_everything_received_is_kept(world):
 
 
 @pytest.mark.parametrize("noticed", [False, True])
-def test_a_page_that_rotted_at_the_sender_comes_from_another(world, noticed):
+def test_page_corrupt_on_the_sender_is_fetched_from_another_peer(world, noticed):
     first, second = twins(world, 2)
     held = first.publish()
     second.publish()
@@ -177,7 +177,7 @@ def test_a_page_that_rotted_at_the_sender_comes_from_another(world, noticed):
     assert (node.registry.counters.rejected_frames == 0) is noticed
 
 
-def test_progress_never_falls_over_cuts_and_a_newer_state(world):
+def test_progress_never_decreases_across_interruptions_and_checkpoints(world):
     first, second = twins(world, 24)
     held = first.publish(index=10)
     second.write(3, range(0, 256, 4), version=9)

@@ -1,4 +1,4 @@
-"""One transfer's links: what is asked in which codec, what a lost connection owed, rates without the gaps."""
+"""The measured throughput of a connection determines its compression, request size and window."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def carry(link, frames, *, bytes_per_s, now=0.0, window=4):
 @pytest.mark.parametrize(
     ("bytes_per_s", "expected"), [(MB, PageCodec.ZSTD), (20 * MB, PageCodec.ZSTD), (500 * MB, PageCodec.RAW)]
 )
-def test_pages_are_packed_for_slow_links(bytes_per_s, expected):
+def test_pages_are_compressed_on_slow_links(bytes_per_s, expected):
     link = PeerLink("n1")
     assert link.record_request(1, PIECE, 0.0) is PageCodec.RAW, "nothing is known of the link yet"
     link.reset()
@@ -40,7 +40,7 @@ def test_pages_are_packed_for_slow_links(bytes_per_s, expected):
     assert link.record_request(1_000, PIECE, 0.0) is expected
 
 
-def test_long_links_get_a_wider_window_and_fast_ones_larger_requests():
+def test_window_grows_with_latency_and_request_size_with_throughput():
     """With 100 ms there and back a mebibyte is 10 MB/s at most, whatever the link could do."""
     link = PeerLink("n1")
     link.pages_bytes = PAGES_BYTES_MAX
@@ -72,7 +72,7 @@ def test_a_rate_does_not_count_idle_time(window):
     assert rate.page_bytes_per_ms == pytest.approx(2 * MB / 1000, rel=0.01)
 
 
-def test_the_kernel_is_asked_and_told():
+def test_tcp_statistics_are_available_until_the_socket_is_closed():
     """A real connection: it carries bytes, and its facts can be read."""
     listener = socket.create_server(("127.0.0.1", 0))
     ours = socket.create_connection(listener.getsockname())

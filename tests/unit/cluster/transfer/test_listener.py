@@ -1,4 +1,4 @@
-"""Transfer listener of a process that is short of something for a while: it costs little, and serves again after."""
+"""The transfer listener survives a temporary shortage of file descriptors or threads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def server_of(**options) -> TransferServer:
     )
 
 
-def test_a_transfer_whose_state_is_given_up_is_not_shown_as_running(world):
+def test_transfer_fails_when_the_sender_drops_its_state(world):
     held = world.source().fill(1).publish()
     server = server_of()
     kept = server.pins.pin(TransferHello("c", "n2", "t", "install"), None, held, False)
@@ -55,7 +55,7 @@ class Short:
         pass
 
 
-def test_without_descriptors_it_waits_between_its_tries():
+def test_listener_pauses_between_accepts_without_file_descriptors():
     """It took a whole processor, which the event loop of the same process needs."""
     short = Short()
     server = server_of(sockets=short)
@@ -88,7 +88,7 @@ def answer(server: TransferServer) -> bytes:
             return b""
 
 
-def test_without_a_thread_it_refuses_one_connection_and_no_more():
+def test_failure_to_start_a_thread_rejects_only_one_connection():
     """It ended, and no node could install from this one until the next start."""
     threads = Few()
     server = server_of(threads=threads)

@@ -1,4 +1,4 @@
-"""A state of many spaces is frozen and read for a transfer in small parts: no tick of the loop grows with it."""
+"""A state with many spaces is frozen and read in small batches, and unchanged spaces are not transferred."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def source_of(here, turns, folder):
     return StateSource(machine=here.machine, on_loop=turns, term_at=lambda index: 1, undo=here.storage.undo)
 
 
-def test_who_serves_a_state_freezes_it_in_parts(tmp_path, monkeypatch):
+def test_sender_freezes_its_state_in_batches(tmp_path, monkeypatch):
     here, turns = filled(tmp_path / "n"), Turns(monkeypatch)
     turns.node = here
     held = source_of(here, turns, tmp_path).choose(1)
@@ -65,7 +65,7 @@ def test_who_serves_a_state_freezes_it_in_parts(tmp_path, monkeypatch):
     assert held.manifest.digest == source_of(then, lambda work: work(), tmp_path).choose(1).manifest.digest
 
 
-def test_who_fetches_a_state_freezes_its_own_in_parts(tmp_path, monkeypatch):
+def test_receiver_freezes_its_state_in_batches(tmp_path, monkeypatch):
     turns = Turns(monkeypatch)
     receiver = Receiver(tmp_path / "n", turns, filled(tmp_path / "other").log)
     turns.imaged.clear()
@@ -104,7 +104,7 @@ def rooms(tmp_path, calls, monkeypatch):
     return first, receiver, encoded
 
 
-async def test_unchanged_spaces_stay_as_they_are_with_their_undo_records(world, tmp_path, calls, monkeypatch):
+async def test_unchanged_spaces_and_their_undo_records_are_reused(world, tmp_path, calls, monkeypatch):
     first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
     await receiver.install(Sender(first, calls, world), 1)
     assert sorted(encoded) == ["new", "s7", "s8"]
@@ -136,7 +136,7 @@ async def test_the_list_of_spaces_is_sent_again_to_a_sender_that_has_released_it
 
 
 @pytest.mark.parametrize("why", ["its own state is invalid", "the sender is of release 0.4"])
-async def test_all_spaces_are_copied_if(world, tmp_path, calls, monkeypatch, why):
+async def test_all_spaces_are_sent_to_an_invalid_node_or_by_an_old_sender(world, tmp_path, calls, monkeypatch, why):
     first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
     if "invalid" in why:
         receiver.fetcher._is_invalid = lambda: True
@@ -151,7 +151,7 @@ async def test_all_spaces_are_copied_if(world, tmp_path, calls, monkeypatch, why
 
 
 @pytest.mark.parametrize("positions", [[], [0], [1, 2], [0, 9, 31]])
-def test_a_small_leaf_has_the_row_of_an_ordinary_one(world, positions):
+def test_small_and_full_leaves_have_the_same_manifest_row(world, positions):
     source = world.source()
     source.write(0, positions, version=3)
     slots, facts = few_entries(source.leaves[0].block)
@@ -182,7 +182,7 @@ class Waiting:
         return len(self._frames)
 
 
-def test_a_peer_that_gets_further_is_waited_for(monkeypatch):
+def test_receiver_waits_only_while_the_sender_reports_progress(monkeypatch):
     monkeypatch.setattr("lastgood_server.cluster.transfer.frame_reader.WAITS_MAX", 3)
     moving, stuck = Waiting([step // 3 for step in range(40)]), Waiting([7] * 40)
     FrameReader(moving, moving).run()
@@ -192,7 +192,7 @@ def test_a_peer_that_gets_further_is_waited_for(monkeypatch):
     assert stuck.left >= 35
 
 
-def test_the_steps_of_a_source_go_up_while_it_works(tmp_path, monkeypatch):
+def test_progress_counter_increases_while_a_checkpoint_is_built(tmp_path, monkeypatch):
     """With each part of the freeze, each leaf and each call for undo records."""
     here, seen = filled(tmp_path / "n"), []
     source = source_of(here, lambda work: seen.append(source.steps) or work(), tmp_path)

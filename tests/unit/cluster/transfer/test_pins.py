@@ -1,4 +1,4 @@
-"""A sender keeps a state for a copy only while the copy makes progress and the disk can afford it."""
+"""A sender pins a checkpoint only while the transfer makes progress and disk space allows it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def sender(tmp_path):
 
 
 @pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_S), (True, BUSY_STALL_S)])
-def test_without_progress_the_state_is_released(sender, pings, seconds):
+def test_checkpoint_is_released_without_progress(sender, pings, seconds):
     kept, wire, state = sender.connect()
     for _ in range(int(seconds)):
         kept.pinged_at = sender.time if pings else kept.pinged_at
@@ -73,7 +73,7 @@ def test_without_progress_the_state_is_released(sender, pings, seconds):
     assert kept.tracked.row.state == "failed"
 
 
-def test_a_tight_disk_takes_an_outdated_state_back_but_ever_later(sender):
+def test_full_disk_releases_outdated_checkpoints_after_increasing_delays(sender):
     """So a copy ends even if the disk stays tight."""
     sender.tight = True
     _, _, state = sender.connect()
@@ -90,7 +90,7 @@ def test_a_tight_disk_takes_an_outdated_state_back_but_ever_later(sender):
     assert state() is None
 
 
-def test_a_receiver_that_has_stopped_gets_a_newer_state_although_another_has_the_old_one(sender):
+def test_released_checkpoint_is_not_shared_again(sender):
     (first, _, state), (_, _, shared) = sender.connect("a"), sender.connect("b")
     assert state() is shared()
     sender.write()
@@ -98,7 +98,7 @@ def test_a_receiver_that_has_stopped_gets_a_newer_state_although_another_has_the
     assert sender.connect("a")[2]().manifest.index > state().manifest.index
 
 
-def test_undo_records_are_let_go_when_all_receivers_have_them(sender):
+def test_undo_records_are_released_when_all_receivers_have_them(sender):
     (first, _, _), (second, _, _) = sender.connect("a"), sender.connect("b")
     sender.pins.record_chunks_received(first)
     assert sender.node.storage.undo.held_segments
@@ -106,7 +106,7 @@ def test_undo_records_are_let_go_when_all_receivers_have_them(sender):
     assert not sender.node.storage.undo.held_segments
 
 
-def test_what_was_made_for_a_receiver_that_hung_up_is_there_for_a_while(sender):
+def test_unclaimed_checkpoint_is_reused_until_it_expires(sender):
     made = weakref.ref(sender.pins.choose("n2", 1, b""))
     sender.write()
     assert sender.pins.choose("n2", 1, b"") is made()

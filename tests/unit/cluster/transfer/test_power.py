@@ -1,4 +1,4 @@
-"""The power goes while a transfer lands: what is durable is believed and not asked for again, the rest is no harm."""
+"""After a power failure, a transfer reuses its durable data and never trusts data that was not synced."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def held(world):
 
 
 @pytest.mark.parametrize("cut", slow_except(range(0, 60, 4), range(60)))
-def test_the_power_goes_while_the_progress_file_is_written_anew(held, world, cut):
+def test_power_cut_during_progress_file_rewrite_loses_no_durable_page(held, world, cut):
     """Before any effect of it: what was durable is there after, in the old file or in the new one."""
     source, checkpoint = held
     disk = SimDisk(cut)
@@ -50,7 +50,7 @@ def test_the_power_goes_while_the_progress_file_is_written_anew(held, world, cut
     assert next(again.store.chunks(META)) == b"n" * 3000
 
 
-def test_pages_that_the_disk_refused_are_written_again(held, world):
+def test_pages_are_rewritten_after_a_failed_sync(held, world):
     """The system tells of a failed write once, and takes the pages in its memory for written from then on."""
     source, checkpoint = held
     disk = SimDisk(1)
@@ -80,7 +80,7 @@ def effects_of_a_whole_run(held, world):
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_the_power_goes_before_any_effect(held, world, part):
+def test_transfer_resumes_after_a_power_cut_at_any_disk_operation(held, world, part):
     source, checkpoint = held
     image = world.image_of(source)
     total = sum(1 for pages, _, _ in image.values() for page in pages if page)
@@ -106,7 +106,7 @@ def test_the_power_goes_before_any_effect(held, world, part):
     assert saved > 0
 
 
-def test_what_the_next_process_takes_for_durable_survives_the_power(held, world):
+def test_progress_loaded_after_a_crash_survives_a_later_power_cut(held, world):
     """Seeds 1705 and 2649 of whole clusters: killed before the sync of the progress file, then read from the cache."""
     _, checkpoint = held
     total = sum(1 for pages, _, _ in world.image_of(held[0]).values() for page in pages if page)
@@ -133,7 +133,7 @@ def test_what_the_next_process_takes_for_durable_survives_the_power(held, world)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_slots_that_were_given_back_are_not_taken_for_what_was_in_them(held, world, monkeypatch, seed):
+def test_freed_slots_are_not_trusted_after_a_power_cut(held, world, monkeypatch, seed):
     """Other pages had gone there when the power went. Once those were durable and the record about them was not."""
     source, checkpoint = held
     image = world.image_of(source)
@@ -155,7 +155,7 @@ def test_slots_that_were_given_back_are_not_taken_for_what_was_in_them(held, wor
     assert third.image(checkpoint.manifest) == image
 
 
-def test_received_pages_that_rotted_in_the_file_are_found_when_first_used(held, world):
+def test_corruption_of_received_pages_is_detected_on_first_read(held, world):
     from lastgood_server.node.pages.heap import RottenSlot
 
     _, checkpoint = held
@@ -172,7 +172,7 @@ def test_received_pages_that_rotted_in_the_file_are_found_when_first_used(held, 
         fresh.image(checkpoint.manifest)
 
 
-def test_pages_whose_write_back_failed_are_not_called_durable(held, world, monkeypatch):
+def test_pages_whose_write_back_failed_are_not_marked_durable(held, world, monkeypatch):
     """The kernel reports such an error once: the sync after it succeeds, and the pages are not there."""
     _, checkpoint = held
     receiver = Receiver(SimDisk(1), world)
@@ -190,7 +190,7 @@ def test_pages_whose_write_back_failed_are_not_called_durable(held, world, monke
     assert again.asked == receiver.asked, "a page that never reached the disk was taken for durable"
 
 
-def test_pages_whose_sync_failed_are_not_called_durable_by_the_next_sync(held, world):
+def test_pages_whose_sync_failed_are_not_marked_durable_by_the_next_sync(held, world):
     _, checkpoint = held
     receiver = Receiver(SimDisk(1), world)
     receiver.disk.fail_sync = lambda path: "pages" in path

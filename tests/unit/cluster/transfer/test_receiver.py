@@ -1,6 +1,4 @@
-"""The receiver's decisions, without I/O: windows, cuts after every event, re-base, damage, and a state for
-everything.
-"""
+"""The receiver's protocol without I/O: windows, lost connections, newer manifests and invalid responses."""
 
 from __future__ import annotations
 
@@ -137,14 +135,14 @@ class Peer(Shell):
         return self
 
 
-def test_an_undisturbed_transfer_asks_for_everything_once():
+def test_uninterrupted_transfer_requests_everything_once():
     peer = Peer().run()
     assert peer.finished and peer.core.phase is Phase.DONE
     assert peer.sent == [*peer.leaf_asks, *peer.page_asks]
     assert (peer.core.resent_bytes, peer.core.resumes) == (0, 0)
 
 
-def test_at_least_four_frames_are_asked_for_at_a_time_and_at_most_a_mebibyte():
+def test_initial_window_holds_four_frames_totalling_one_mebibyte():
     peer = Peer(leaf_asks=0)
     while not peer.sent:
         peer.step()
@@ -153,7 +151,7 @@ def test_at_least_four_frames_are_asked_for_at_a_time_and_at_most_a_mebibyte():
 
 
 @pytest.mark.parametrize("after", range(60))
-def test_cut_after_every_event(after):
+def test_lost_connection_after_any_event_resends_at_most_one_window(after):
     """A cut costs at most the window, whenever it comes; nothing verified is asked for again."""
     peer = Peer()
     for _ in range(after):
@@ -176,7 +174,7 @@ def test_cut_after_every_event(after):
 @given(
     st.lists(st.sampled_from(["step", "step", "step", "cut", "rebase"]), max_size=60), st.randoms(use_true_random=False)
 )
-def test_any_row_of_cuts_and_re_bases_ends_complete(moves, chance):
+def test_transfer_completes_after_any_sequence_of_disconnects_and_new_manifests(moves, chance):
     peer = Peer()
     cuts = 0
     for move in moves:
@@ -202,7 +200,7 @@ def local_only(todo):
     return all(event[0] is Receiver.verified for event in todo)
 
 
-def test_the_manifest_of_the_consensus_message_is_the_only_one_of_that_index():
+def test_manifest_must_match_the_digest_in_the_raft_message():
     right, wrong = manifest(content=b"r" * 16), manifest(content=b"w" * 16)
     shell = Shell(want(digest=right.content))
     shell.connect()
@@ -214,7 +212,7 @@ def test_the_manifest_of_the_consensus_message_is_the_only_one_of_that_index():
     assert shell.on(Receiver.got_manifest, right) == [("compare", 1, right)]
 
 
-def test_an_older_checkpoint_is_not_taken():
+def test_checkpoint_older_than_the_target_is_rejected():
     shell = Shell(want(index=10))
     shell.connect()
     assert shell.on(Receiver.got_manifest, manifest(index=9))[0][0] == "drop"
@@ -227,7 +225,7 @@ def test_a_manifest_kept_by_an_earlier_process_is_not_sent_again():
     assert shell.on(Receiver.unchanged) == [("compare", 1, kept)]
 
 
-def test_a_frame_that_is_not_true_is_asked_of_another_peer():
+def test_rejected_response_is_requested_from_another_peer():
     peer = Peer(leaf_asks=0)
     while not peer.sent:
         peer.step()
@@ -240,7 +238,7 @@ def test_a_frame_that_is_not_true_is_asked_of_another_peer():
     assert peer.sent.count(peer.page_asks[0]) == 2
 
 
-def test_what_one_peer_lacks_comes_from_the_next():
+def test_pages_missing_on_one_peer_are_requested_from_the_next():
     peer = Peer(leaf_asks=0, page_asks=3)
     while len(peer.sent) < 3:
         peer.step()
@@ -268,19 +266,19 @@ def lacks_a_page(shell, peer):
     return decision
 
 
-def test_a_page_is_lost_when_every_member_was_asked_in_vain():
+def test_page_is_lost_when_every_member_lacks_it():
     shell = Shell(members=lambda: ["p", "q"])
     assert [lacks_a_page(shell, peer) for peer in "ppqp"] == ["drop", "drop", "drop", "make_durable"]
 
 
-def test_a_member_that_cannot_be_asked_for_a_page_is_not_waited_for_for_ever():
+def test_page_is_lost_after_the_timeout_for_unreachable_members():
     shell = Shell(members=lambda: ["p", "gone"])
     assert [lacks_a_page(shell, "p") for _ in range(3)] == ["drop"] * 3
     shell.now += LOST_AFTER_MS / 1000
     assert lacks_a_page(shell, "p") == "make_durable"
 
 
-def test_the_limit_counts_the_bytes_of_the_link():
+def test_rate_limit_counts_compressed_bytes():
     """Each answer is packed to a tenth, so ten requests are made in the time of one."""
     shell = Shell(rate=FRAME)
     shell.connect()
@@ -301,7 +299,7 @@ def test_small_requests_never_fill_the_buffers_of_a_socket():
     assert len(shell.on(Receiver.compared, 1, asks)) == REQUESTS_MAX
 
 
-def test_a_source_that_is_gone_means_the_newest_manifest_and_nothing_twice():
+def test_released_checkpoint_leads_to_a_new_manifest_without_refetching():
     peer = Peer(leaf_asks=0)
     while len(peer.verified) < 3:
         peer.step()
@@ -314,7 +312,7 @@ def test_a_source_that_is_gone_means_the_newest_manifest_and_nothing_twice():
     assert len(peer.verified) == len(set(peer.verified)) == 9
 
 
-def test_the_limiter_decides_when_the_next_is_asked_for():
+def test_rate_limit_delays_the_next_request():
     peer = Peer(rate=FRAME, leaf_asks=0)
     for seconds in range(4):
         peer.now = seconds + 0.001
@@ -323,7 +321,7 @@ def test_the_limiter_decides_when_the_next_is_asked_for():
         assert len(peer.sent) == seconds + 1
 
 
-def test_what_is_asked_for_again_in_another_way_comes_first():
+def test_follow_up_request_is_sent_before_the_phase_ends():
     shell = Shell()
     shell.connect()
     shell.on(Receiver.got_manifest, manifest())
@@ -333,7 +331,7 @@ def test_what_is_asked_for_again_in_another_way_comes_first():
     assert shell.on(Receiver.verified, 1, 10, asks[1:2], ()) == [("ask", 2, asks[1], PageCodec.RAW)]
 
 
-def test_an_event_that_makes_no_sense_halts_and_a_peer_that_makes_none_is_left():
+def test_impossible_event_and_unexpected_response_raise_different_errors():
     shell = Shell()
     with pytest.raises(InvariantViolation):
         shell.on(Receiver.verified, 7, 0, (), ())

@@ -170,7 +170,7 @@ async def test_inconsistent_block_is_refused_and_the_transfer_is_retried(world, 
     assert_only_windows_live(receiver.node)
 
 
-def test_bytes_of_a_block(tmp_path):
+def test_block_matches_golden_file(tmp_path):
     """docs/format.md, "Row blocks"."""
     node = DurableNode(str(tmp_path / "n"), [], level=7)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)

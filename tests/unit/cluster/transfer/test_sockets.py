@@ -1,4 +1,4 @@
-"""Transfers over real sockets in one process: whole, throttled, stopped, peers that go."""
+"""Snapshot transfers over real sockets: completion, deduplication, rate limits, peer selection and cancellation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lastgood_server.cluster.transfer.manifest import META, UNDO
 from tests.unit.cluster.transfer.fetching import fetch
 
 
-def test_an_empty_node_gets_everything(world):
+def test_empty_node_receives_all_pages_and_chunks(world):
     source = world.source().fill(5).fill(1, pages=7)
     held = source.publish(meta=b"m" * 700_000, undo=b"u" * 10)
     server = world.serve(source)
@@ -24,7 +24,7 @@ def test_an_empty_node_gets_everything(world):
     assert [kind for kind, _ in node.events] == ["transfer.started"]
 
 
-def test_what_is_to_come_is_shown_when_it_is_known(world):
+def test_total_size_is_shown_only_after_planning(world):
     """Undo records come before anybody knows which pages are missing: they are not all there is."""
     source = world.source().fill(1)
     held = source.publish(undo=b"u" * 500_000)
@@ -44,7 +44,7 @@ def test_what_is_to_come_is_shown_when_it_is_known(world):
     assert node.registry.rows()[0].total_bytes == server.registry.rows()[0].total_bytes == 256 * 4096 + 500_000
 
 
-def test_pages_that_are_here_anywhere_are_not_asked_for(world):
+def test_identical_pages_are_fetched_once(world):
     source = world.source().fill(2)
     same = bytes(range(256)) * 16
     source.write(0, range(100), 5, page=same)
@@ -58,7 +58,7 @@ def test_pages_that_are_here_anywhere_are_not_asked_for(world):
 
 
 @pytest.mark.parametrize("rate", [0, 4_000_000])
-def test_a_limit_of_rate_is_kept(world, rate):
+def test_transfer_respects_the_rate_limit(world, rate):
     import time
 
     source = world.source().fill(2)
@@ -72,7 +72,7 @@ def test_a_limit_of_rate_is_kept(world, rate):
         assert node.registry.rows()[0].limit_bytes_per_s == rate
 
 
-def test_a_peer_of_another_cluster_or_without_a_checkpoint_is_left_for_the_next(world):
+def test_peer_without_a_checkpoint_is_skipped(world):
     empty, full = world.source("empty"), world.source("full").fill(1)
     held = full.publish()
     node = world.node().open()
@@ -80,7 +80,7 @@ def test_a_peer_of_another_cluster_or_without_a_checkpoint_is_left_for_the_next(
     assert fetch(node, client) == world.image_of(full)
 
 
-def test_close_ends_run_and_keeps_the_progress(world):
+def test_close_makes_run_raise_transfer_stopped(world):
     from lastgood_server.cluster.transfer.client import TransferStopped
 
     source = world.source()

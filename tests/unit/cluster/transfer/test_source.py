@@ -1,4 +1,4 @@
-"""A state is made for others while this node lives on: it writes, and its state may turn out void."""
+"""A node builds checkpoints for its peers while it continues to write, and never serves an invalid state."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_manifest_that_the_receiver_would_reject_is_not_served(here: DurableNo
         manifest_bytes()
 
 
-def test_undo_records_stay_while_a_state_names_them_and_later_ones_do_not(here: DurableNode, tmp_path) -> None:
+def test_checkpoint_retains_its_undo_records_but_not_later_ones(here: DurableNode, tmp_path) -> None:
     """The window turns over and a checkpoint is made between the freeze and the first look at the records."""
 
     def write_on() -> None:
@@ -120,7 +120,7 @@ async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_l
     calls.close()
 
 
-def test_a_state_that_turns_out_void_is_forgotten_at_once_and_never_served(here: DurableNode, tmp_path) -> None:
+def test_invalidated_state_is_forgotten_without_blocking_and_never_served(here: DurableNode, tmp_path) -> None:
     """On the loop, for which whoever makes a state may be waiting."""
     source: StateSource | None = None
     forgotten = threading.Event()

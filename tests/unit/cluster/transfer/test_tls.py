@@ -1,4 +1,4 @@
-"""Transfers under mutual TLS: who is not the node that it says it is gets nothing, and gives nothing."""
+"""With mutual TLS, a node transfers data only to and from peers whose certificates match their IDs."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def served(world, pki):
     return source, source.publish(meta=b"m" * 300_000), world.serve(source, tls=tls_of(pki, "n1")[0])
 
 
-def test_pages_come_under_mutual_tls(world, pki, served):
+def test_transfer_succeeds_with_mutual_tls(world, pki, served):
     source, held, server = served
     node = world.node().open()
     assert node.image(client_of(node, held, world, server, tls_of(pki, "me")[1]).run()) == world.image_of(source)
@@ -72,7 +72,7 @@ def test_pages_come_under_mutual_tls(world, pki, served):
     ],
     ids=["speaks as another", "reaches another"],
 )
-def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, served, name, peer, said):
+def test_node_id_that_differs_from_the_certificate_is_rejected(world, pki, served, name, peer, said):
     _, held, server = served
     reasons = []
     stranger = world.node("stranger").open()
@@ -101,7 +101,7 @@ def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, serv
     assert not any(stranger.registry.page_bytes.values())
 
 
-def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatch):
+def test_silent_connections_do_not_lock_out_members(world, pki, served, monkeypatch):
     """64 silent connections were enough to keep installs away for as long as somebody held them."""
     monkeypatch.setattr("lastgood_server.cluster.transfer.server.HELLO_S", 0.05)
     monkeypatch.setattr("lastgood_server.cluster.transfer.server.HANDSHAKE_MS", 60_000)
@@ -114,7 +114,7 @@ def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatc
         assert node.image(client_of(node, held, world, server, tls_of(pki, "me")[1]).run()) == world.image_of(source)
 
 
-def test_a_handshake_that_fails_is_told(pki, served):
+def test_failed_handshake_is_reported(pki, served):
     _, _, server = served
     told = threading.Event()
     server._on_handshake_failed = lambda error: told.set()

@@ -1,5 +1,4 @@
-"""Undo records on their way: cut alike whatever the window has dropped, and whole again without the pages that are
-here."""
+"""Undo chunks keep their boundaries as a window moves, and can be rebuilt from digests and local pages."""
 
 from __future__ import annotations
 
@@ -44,7 +43,7 @@ def window_of(lengths, first_lvc, seed=1):
 
 @settings(max_examples=20)
 @given(st.lists(st.integers(1, 30_000), min_size=1, max_size=200), st.integers(1, 500), st.data())
-def test_what_a_window_drops_and_gets_leaves_the_chunks_between(lengths, first_lvc, data):
+def test_inner_chunks_stay_the_same_when_the_window_moves(lengths, first_lvc, data):
     frozen, read, records = window_of(lengths, first_lvc)
     chunks = list(undo_chunks(frozen, [7], read))
     assert b"".join(chunk.raw for chunk in chunks) == b"".join(records[lvc] for lvc in sorted(records))
@@ -64,7 +63,7 @@ def test_what_a_window_drops_and_gets_leaves_the_chunks_between(lengths, first_l
             assert chunk_digest(chunk.raw) in held
 
 
-def test_whole_pages_within_before_images_are_known(tmp_path):
+def test_whole_pages_within_before_images_are_located(tmp_path):
     """Those of a real node: single pages, parts of pages, runs that begin and end within a page."""
     rng = random.Random(2)
     node = DurableNode(str(tmp_path), [])
@@ -107,7 +106,7 @@ def stored(pages):
 
 @settings(max_examples=50)
 @given(st.lists(st.tuples(st.integers(0, 50), st.booleans()), max_size=6), st.integers(0, 9), st.data())
-def test_a_chunk_is_whole_again_with_the_pages_that_are_here(parts, tail, data):
+def test_chunk_is_restored_from_references_to_local_pages(parts, tail, data):
     rng = random.Random(3)
     raw, offsets, pages = b"", [], []
     for literal, page in parts:
@@ -126,7 +125,7 @@ def test_a_chunk_is_whole_again_with_the_pages_that_are_here(parts, tail, data):
 
 @settings(max_examples=200)
 @given(st.binary(max_size=120), st.lists(st.integers(0, 9000), max_size=3))
-def test_no_bytes_crash_it(body, sizes):
+def test_random_bytes_yield_the_expected_sizes_or_are_rejected(body, sizes):
     try:
         found = decode_refs(
             memoryview(body), sizes, lambda page_size, digests: [memoryview(bytes(page_size))] * len(digests)
@@ -136,7 +135,7 @@ def test_no_bytes_crash_it(body, sizes):
     assert [len(chunk) for chunk in found] == sizes
 
 
-def test_a_body_of_another_size_is_damage():
+def test_references_with_a_wrong_size_are_rejected():
     body = encode_refs(b"x" * 100 + bytes(PAGE), PAGE, [100])
     for wrong in (body[:-1], body + b"\0", body[:3]):
         with pytest.raises(Damaged):

@@ -1,4 +1,4 @@
-"""Installs on a disk that rots: what is damaged here comes from the sender, too."""
+"""A snapshot transfer fetches the pages that are corrupt locally, and marks those that no member has as lost."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def rot(node, page):
     return heap, slot
 
 
-async def test_a_rotten_page_that_undo_records_refer_to_comes_from_the_sender(world, tmp_path, calls):
+async def test_corrupt_page_needed_by_undo_records_is_fetched(world, tmp_path, calls):
     """Once it ended the node."""
     first, receiver = await lagging_by_a_page(tmp_path, calls)
     heap, slot = rot(receiver.node, 7)
@@ -42,7 +42,7 @@ async def test_a_rotten_page_that_undo_records_refer_to_comes_from_the_sender(wo
     same(receiver.node, first)
 
 
-async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(world, tmp_path, calls):
+async def test_page_corrupted_after_planning_is_fetched(world, tmp_path, calls):
     """Found by the scrub, hours after the plan counted on it. Once it ended the node."""
     first, receiver = await lagging_by_a_page(tmp_path, calls)
     install, looked = receiver.fetcher._install, []
@@ -62,7 +62,7 @@ async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(world, tmp_pat
 
 
 @pytest.mark.parametrize("noticed", [False, True])
-async def test_a_page_that_no_member_has_is_stored_as_lost_and_all_else_is_copied(world, tmp_path, calls, noticed):
+async def test_page_that_no_member_has_is_marked_lost_and_the_rest_is_installed(world, tmp_path, calls, noticed):
     first, _ = await lagging_by_a_page(tmp_path, calls)
     first.checkpoint()
     heap, slot = rot(first, 9)

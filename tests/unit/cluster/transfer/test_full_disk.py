@@ -1,4 +1,4 @@
-"""A disk that is full of chunks of outdated manifests: they go, and the transfer starts over without them."""
+"""A receiver frees the data of outdated manifests, and keeps as much progress as it can on a full disk."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def receive(world, node, source, index):
     return client.run(), client
 
 
-def test_chunks_that_the_newest_manifest_does_not_name_are_counted(world):
+def test_chunks_missing_from_the_newest_manifest_count_as_stale(world):
     source, node = world.source().fill(2), world.node().open()
     receive(world, node, source, 10)
     assert node.store.stale_bytes == 0
@@ -59,7 +59,7 @@ def full():
 
 
 @pytest.mark.parametrize("refusals", [0, 1, 2])
-def test_a_full_disk_costs_outdated_chunks_and_no_more_than_it_must(world, monkeypatch, refusals):
+def test_full_disk_discards_as_little_progress_as_possible(world, monkeypatch, refusals):
     """The pages stay, unless the file has no room to be written anew even without any chunk. Once a node that waited
     for room fetched its whole state again every other second."""
     source, node = world.source().fill(2), world.node().open()
@@ -93,7 +93,7 @@ def test_a_full_disk_costs_outdated_chunks_and_no_more_than_it_must(world, monke
     assert pages_came * 2 << 20 < node.registry.counters.received_bytes < (pages_came + 1) * 2 << 20
 
 
-def test_an_install_that_finds_the_disk_full_waits_for_room():
+def test_progress_file_can_be_created_once_the_disk_has_space():
     """Once it ended the node: the first byte of the progress file found none."""
     disk = SimDisk(seed=1, capacity_bytes=10)
     disk.makedirs("/d")
@@ -109,7 +109,7 @@ def test_an_install_that_finds_the_disk_full_waits_for_room():
     assert [row.kind for row in ProgressFile(disk, "/d").open()] == [ProgressRecord.NAME]
 
 
-def test_pages_whose_record_found_no_room_are_recorded_later(world, monkeypatch):
+def test_pages_are_recorded_later_if_their_record_did_not_fit(world, monkeypatch):
     """They count as verified, so nobody asks for them again; unrecorded they were in no page table that was made."""
     source, node = world.source().fill(2), world.node().open()
     append, refused = ProgressFile.append, []
@@ -134,7 +134,7 @@ def held_bytes(node):
 
 
 @pytest.mark.parametrize("tight", [False, True])
-def test_a_state_that_changes_takes_no_more_room_with_each_re_base(world, tight):
+def test_heap_usage_stays_bounded_across_newer_checkpoints(world, tight):
     """Once each took slots for all that had changed and gave none back, until the disk was full and the plan waited for
     ever. Either there is a bound, or the heap has room for two such states and a little."""
     source, node = world.source().fill(4), world.node()
@@ -157,7 +157,7 @@ def test_a_state_that_changes_takes_no_more_room_with_each_re_base(world, tight)
     assert again.image(manifest) == world.image_of(source)
 
 
-def test_the_planted_bug_of_an_unverified_page_stores_one(world):
+def test_planted_unverified_page_bug_stores_wrong_bytes(world):
     """It called a method that was gone, so simulations found an exception in place of the bug."""
     pool = world.node().open().store._pool(4096)
     wrong = bytes([1]) * 4096
@@ -169,7 +169,7 @@ def test_the_planted_bug_of_an_unverified_page_stores_one(world):
     assert pool.verified[0] and bytes(pool._file.pread(4096, int(slot[0]) * 4096)) == wrong
 
 
-def test_pages_that_become_durable_beside_a_plan_are_marked(world, monkeypatch):
+def test_pages_synced_during_planning_are_marked_durable(world, monkeypatch):
     """The plan of a re-base lengthens the columns. Unmarked pages were in no page table, and that ended the node."""
     node = world.node().open()
     store, pool = node.store, node.store._pool(4096)
@@ -195,7 +195,7 @@ def digests_of(pages):
     return np.frombuffer(b"".join(map(page_digest, pages)), np.uint8).reshape(-1, 16)
 
 
-def test_slots_of_dead_leaves_are_freed_in_turns(world, monkeypatch):
+def test_slots_of_unused_leaves_are_freed_over_several_ticks(world, monkeypatch):
     """A state that an install has just replaced leaves very many, and the next install looks for room."""
     monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECTED_LEAVES", 1)
     node = world.node().open()
@@ -220,7 +220,7 @@ def reopened(world, node, source, index):
     return receive(world, node, source, index)
 
 
-def test_outdated_chunks_are_let_go_before_the_disk_is_full(world):
+def test_stale_chunks_above_the_limit_are_compacted_away(world):
     """The file is written anew when more than so much of it is outdated; nothing that came is lost by that."""
     source, node = world.source().fill(4), world.node().open()
     node.store._stale_bytes_max = 500 * KIB

@@ -1,4 +1,4 @@
-"""Progress files that are damaged, put back or another node's: no slot in use is touched, and the node starts."""
+"""A corrupt, restored or foreign progress file neither changes slots in use nor prevents the node from starting."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_slots_in_use_keep_their_digests(checkpoint, world):
     assert bytes(heap.page(5)) == b"n" * PAGE
 
 
-def test_what_a_committed_install_refers_to_is_its_own(checkpoint, world):
+def test_slots_used_by_the_committed_install_are_not_conflicts(checkpoint, world):
     """Killed between the commit and the end of the file: the state uses just what was durable."""
     disk = interrupted(checkpoint, world)
     first = Receiver(disk, world)
@@ -104,7 +104,7 @@ def test_what_a_committed_install_refers_to_is_its_own(checkpoint, world):
     assert (heap.refs[slots] == 1).all() and (heap.digests[slots] == digests).all()
 
 
-def test_a_slot_in_use_that_is_not_durable_is_never_searched(world):
+def test_plan_for_a_used_slot_without_a_durable_record_is_discarded(world):
     """`search` counts what it does not find as bytes of no meaning: a rotten page in use would be read as it is."""
     disk = SimDisk(1)
     receiver = Receiver(disk, world)
@@ -141,7 +141,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_records_that_do_not_decode_are_dropped_with_the_rest(name, world):
+def test_undecodable_record_discards_the_whole_file(name, world):
     disk = SimDisk(1)
     receiver = Receiver(disk, world)
     progress = ProgressFile(disk, "/n")
@@ -160,7 +160,7 @@ def test_records_that_do_not_decode_are_dropped_with_the_rest(name, world):
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", ["flip", "truncate", "empty"])
-def test_any_damage_costs_no_more_than_asking_again(seed, kind, checkpoint, world):
+def test_transfer_completes_despite_a_corrupt_progress_file(seed, kind, checkpoint, world):
     disk, rng = interrupted(checkpoint, world), random.Random(seed)
     raw = bytearray(content(disk))
     if kind == "flip":
@@ -177,7 +177,7 @@ def test_any_damage_costs_no_more_than_asking_again(seed, kind, checkpoint, worl
 
 
 @pytest.mark.parametrize("what", ["older", "swapped"])
-def test_claims_that_are_not_true_here_are_found_when_first_used(what, checkpoint, world):
+def test_outdated_or_foreign_progress_file_never_yields_wrong_bytes(what, checkpoint, world):
     """Another file says that pages lie where they don't: never wrong bytes, at worst a page that is repaired."""
     disk, other = interrupted(checkpoint, world), SimDisk(8)
     theirs = Receiver(other, world)
@@ -198,7 +198,7 @@ def test_claims_that_are_not_true_here_are_found_when_first_used(what, checkpoin
                     assert page_digest(heap.page(slot)) == Columns.of(entries).digests[position].tobytes()
 
 
-def test_a_chunk_that_rots_is_asked_for_again(checkpoint, world):
+def test_corrupt_stored_chunk_is_requested_again(checkpoint, world):
     disk = SimDisk(2)
     receiver = Receiver(disk, world)
     receiver.run(checkpoint)
@@ -210,7 +210,7 @@ def test_a_chunk_that_rots_is_asked_for_again(checkpoint, world):
     assert len(asks) == 1, "that chunk and nothing else"
 
 
-def test_chunks_stay_on_the_disk(tmp_path):
+def test_opening_the_progress_file_does_not_keep_chunks_in_memory(tmp_path):
     """A node with little memory that was killed in an install was killed at each start after it, too."""
     progress = ProgressFile(RealDisk(), str(tmp_path))
     progress.open()
@@ -225,7 +225,7 @@ def test_chunks_stay_on_the_disk(tmp_path):
     assert most < 2 << 20, "16 MiB are in the file"
 
 
-def test_a_file_that_the_disk_cannot_read_is_begun_anew(checkpoint, world):
+def test_unreadable_progress_file_is_reinitialized(checkpoint, world):
     disk = interrupted(checkpoint, world)
 
     class BadSectors(ProgressFile):
@@ -250,7 +250,7 @@ def test_a_file_that_the_disk_cannot_read_is_begun_anew(checkpoint, world):
     assert not store.open() and store.transfer is None and store.is_open
 
 
-def test_a_peer_may_have_none_of_the_pages_that_it_was_asked_for():
+def test_response_without_any_pages_is_accepted_only_if_empty():
     disk = SimDisk(1)
     disk.makedirs("/n")
     pool = SlotPool(HeapSet(disk, "/n", **OPTIONS).get(PAGE), threading.Lock())

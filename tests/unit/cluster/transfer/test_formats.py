@@ -1,4 +1,4 @@
-"""Bytes of frames, manifests, leaf entries and the progress file: what is damaged is refused, whatever the byte."""
+"""Frames, manifests, leaf entries and the progress file round-trip, and corrupt or unexpected input is rejected."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def same(left: LeafEntries, right: LeafEntries) -> bool:
         (FrameKind.TELL, ReceiverProgress(10, 3)),
     ],
 )
-def test_control_frames_read_back_and_no_flipped_bit_passes(kind, body):
+def test_control_frames_round_trip_and_reject_flipped_bits(kind, body):
     raw = frames.encode_control(kind, body, 5)
     header = frames.decode_header(raw[: frames.HEADER.size])
     frames.check_body(header, raw[frames.HEADER.size :])
@@ -80,7 +80,7 @@ def test_control_frames_read_back_and_no_flipped_bit_passes(kind, body):
 
 @settings(max_examples=200)
 @given(st.binary(max_size=300))
-def test_no_bytes_crash_a_decoder(raw):
+def test_decoders_raise_only_protocol_errors_on_random_bytes(raw):
     decoders = [
         lambda: frames.decode_header(raw.ljust(24, b"\0")),
         lambda: frames.decode_manifest_part(raw),
@@ -103,7 +103,7 @@ def test_no_bytes_crash_a_decoder(raw):
 
 @settings(max_examples=40)
 @given(st.integers(0, 10**6), st.integers(0, 256), st.booleans())
-def test_leaf_entries_read_back(seed, present, compress):
+def test_leaf_entries_round_trip(seed, present, compress):
     made = (columns := entries(seed, present)).entries()
     ((leaf_id, _, read, _),) = decode_leaves(encode_leaf(9, made, compress=compress))
     assert leaf_id == 9 and same(read, made) and read.meta_digest() == made.meta_digest()
@@ -128,7 +128,7 @@ def test_entries_above_a_version_complete_an_older_leaf(seed, since, changed):
     assert list(at) == sorted(changed)
 
 
-def test_a_manifest_reads_back_and_no_flipped_bit_passes():
+def test_manifest_round_trips_and_rejects_flipped_bits():
     leaves = np.zeros(3, LEAF_ROW)
     leaves["page_shift"], leaves["pages"] = 12, 256
     chunks = np.zeros(2, CHUNK_ROW)
@@ -145,7 +145,7 @@ def test_a_manifest_reads_back_and_no_flipped_bit_passes():
             decode_manifest(bytes(bad))
 
 
-def test_the_progress_file_loses_a_torn_tail_only(tmp_path):
+def test_progress_file_loses_only_its_incomplete_tail(tmp_path):
     file = ProgressFile(RealDisk(), str(tmp_path))
     assert file.open() == []
     payloads = [b"one", b"two" * 100, b"three"]
@@ -176,7 +176,7 @@ def test_spans_cover_exactly_the_ordinals(ordinals):
 
 @settings(max_examples=60)
 @given(st.lists(st.integers(0, 20), max_size=40), st.lists(st.integers(0, 30), max_size=40))
-def test_the_index_finds_what_a_dict_finds(held, asked):
+def test_digest_index_agrees_with_a_dict(held, asked):
     """Digests that share their first half on purpose are told apart."""
 
     def digests(numbers):
@@ -217,7 +217,7 @@ def greet(cluster="c"):
     return session
 
 
-def test_a_sender_answers_nothing_before_it_was_greeted():
+def test_sender_requires_a_hello_from_its_own_cluster():
     for kind in FrameKind:
         if kind is not FrameKind.HELLO:
             with pytest.raises(Damaged, match="before a hello"):
@@ -253,19 +253,19 @@ def serving(leaf_count=2):
         (FrameKind.GET_MANIFEST, b"\xc1"),
     ],
 )
-def test_a_sender_refuses_what_it_does_not_have(kind, body):
+def test_sender_rejects_invalid_requests(kind, body):
     with pytest.raises(Damaged):
         serving().handle_frame(header(kind), body)
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=64), st.binary(max_size=40))
-def test_marks_say_which_pages_are_here(here, pages):
+def test_page_bitmap_round_trips(here, pages):
     body = pages + frames.encode_bitmap(np.array(here))
     found, rest = frames.split_pages(memoryview(body), len(here))
     assert (found.tolist(), bytes(rest)) == (here, pages)
 
 
-def test_marks_of_pages_that_nobody_asked_for_are_damage():
+def test_invalid_page_bitmap_is_rejected():
     with pytest.raises(Damaged):
         frames.split_pages(memoryview(b"\x08"), 3)
     with pytest.raises(Damaged):
@@ -277,6 +277,6 @@ def test_nothing_is_sent_before_a_manifest_was_chosen():
         greet().handle_frame(header(FrameKind.GET_LEAVES), frames.encode_leaf_requests(np.array([0]), np.array([0])))
 
 
-def test_a_hello_that_is_thousands_of_arrays_deep_is_damage():
+def test_deeply_nested_hello_is_rejected():
     with pytest.raises(frames.Damaged):
         frames.decode_control(frames.FrameKind.HELLO, b"\x81\xa1x" + b"\x91" * 60_000 + b"\xc0")

@@ -1,4 +1,4 @@
-"""Packed bodies read back, whatever they hold; bytes that are no packed body, or that unpack to more, are refused."""
+"""Compressed bodies round-trip, and malformed or oversized ones are rejected."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 
 @settings(max_examples=60)
 @given(st.sampled_from(list(PageCodec)), st.binary(max_size=300), st.integers(1, 40))
-def test_reads_back(codec, piece, times):
+def test_compression_round_trips(codec, piece, times):
     raw = piece * times
     used, packed = pack(raw, codec)
     assert used in (codec, PageCodec.RAW) and len(packed) <= len(raw)
@@ -26,7 +26,7 @@ def test_reads_back(codec, piece, times):
 
 
 @pytest.mark.parametrize("codec", PACKED)
-def test_what_does_not_get_smaller_goes_raw(codec):
+def test_incompressible_data_is_sent_raw(codec):
     raw = random.Random(1).randbytes(FRAME_BYTES)
     used, packed = pack(raw, codec)
     assert used is PageCodec.RAW and packed is raw
@@ -35,7 +35,7 @@ def test_what_does_not_get_smaller_goes_raw(codec):
 @pytest.mark.parametrize("codec", list(PageCodec))
 @settings(max_examples=150)
 @given(st.binary(max_size=200), st.integers(0, 5000))
-def test_no_bytes_crash_it(codec, body, raw_bytes):
+def test_random_bytes_yield_the_expected_size_or_are_rejected(codec, body, raw_bytes):
     try:
         assert len(unpack(body, codec, raw_bytes)) == raw_bytes
     except Damaged:
@@ -44,13 +44,13 @@ def test_no_bytes_crash_it(codec, body, raw_bytes):
 
 @pytest.mark.parametrize("codec", PACKED)
 @pytest.mark.parametrize("wrong_by", [-4096, -1, 1, 4096])
-def test_another_size_than_asked_for_is_damage(codec, wrong_by):
+def test_unexpected_decompressed_size_is_rejected(codec, wrong_by):
     _, packed = pack(bytes(FRAME_BYTES), codec)
     with pytest.raises(Damaged):
         unpack(bytes(packed), codec, FRAME_BYTES + wrong_by)
 
 
-def test_a_bomb_is_refused_before_it_goes_off():
+def test_decompression_bomb_is_rejected_without_allocating_it():
     bomb = zstandard.ZstdCompressor(level=1).compress(bytes(256 << 20))
     nameless = zstandard.ZstdCompressor(level=1, write_content_size=False).compress(bytes(8 << 20))
     _, small = pack(bytes(4096), PageCodec.LZ4)
@@ -76,13 +76,13 @@ def frame_of_window(exponent):
     return b"\x28\xb5\x2f\xfd\x80" + bytes([exponent << 3]) + (4096).to_bytes(4, "little") + block
 
 
-def test_a_frame_that_wants_much_memory_is_refused():
+def test_oversized_zstd_window_is_rejected():
     assert unpack(frame_of_window(10), PageCodec.ZSTD, 4096) == b"x" * 4096
     with pytest.raises(Damaged):
         unpack(frame_of_window(11), PageCodec.ZSTD, 4096)
 
 
-def test_bytes_after_a_frame_are_damage():
+def test_trailing_bytes_after_a_zstd_frame_are_rejected():
     _, packed = pack(bytes(FRAME_BYTES), PageCodec.ZSTD)
     for more in (b"\0", bytes(packed)):
         with pytest.raises(Damaged):

@@ -1,4 +1,4 @@
-"""A peer that is slower than the usual patience is waited for longer, and a cut is noticed as fast as ever."""
+"""Timeouts grow for slow peers and high-latency links, while a broken network is still detected quickly."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def dialled(world, monkeypatch, ends):
     return [silence_ms // SILENCE_MS for silence_ms in borne]
 
 
-def test_who_is_silent_and_can_be_reached_gets_twice_as_long(world, monkeypatch):
+def test_silence_timeout_doubles_for_a_reachable_peer(world, monkeypatch):
     assert dialled(world, monkeypatch, [PeerSilent()] * 7) == [1, 2, 4, 8, 16, 16, 16]
 
 
-def test_who_cannot_be_reached_was_cut_off(world, monkeypatch):
+def test_silence_timeout_resets_for_an_unreachable_peer(world, monkeypatch):
     cut = ConnectionRefusedError()
     assert dialled(world, monkeypatch, [PeerSilent(), cut, PeerSilent(), PeerSilent(), cut, cut, cut]) == [
         1,
@@ -56,7 +56,7 @@ def test_who_cannot_be_reached_was_cut_off(world, monkeypatch):
     ]
 
 
-def test_a_link_that_is_too_long_for_an_attempt_to_connect_gets_longer_ones(world, monkeypatch):
+def test_connect_timeout_doubles_after_it_expires(world, monkeypatch):
     """With 600 ms there and back, half a second was never enough."""
     tried, shown = [], []
 
@@ -75,7 +75,7 @@ def test_a_link_that_is_too_long_for_an_attempt_to_connect_gets_longer_ones(worl
     assert shown[-1] == ("retrying", "n1 (far:7): its bulk port can't be reached: timed out")
 
 
-def test_the_kernel_sizes_the_buffers_and_a_long_link_may_be_silent_for_longer(world, monkeypatch):
+def test_buffers_are_autotuned_and_silence_timeout_includes_latency(world, monkeypatch):
     """A fixed size switches its tuning off: at 200 ms a twelfth of the rate was left."""
     options, set_option = [], socket.socket.setsockopt
     monkeypatch.setattr(socket.socket, "setsockopt", lambda *rest: options.append(rest[1:3]) or set_option(*rest))
@@ -89,7 +89,7 @@ def test_the_kernel_sizes_the_buffers_and_a_long_link_may_be_silent_for_longer(w
     far.release()
 
 
-def test_a_receiver_that_compares_for_long_says_so_to_its_sender_and_in_its_list(world):
+def test_receiver_pings_and_shows_its_activity_during_a_long_comparison(world):
     """Every tick ended the wait for the next PING, so none was sent, and the sender hung up after 30 s."""
     source, node, clock = world.source().fill(1), world.node().open(), [0.0]
     held, server = source.publish(), world.serve(source)
@@ -108,7 +108,7 @@ def test_a_receiver_that_compares_for_long_says_so_to_its_sender_and_in_its_list
     assert shown == ["this node compares its state with that of n1"] and client.core.resumes == 0
 
 
-def test_a_sender_that_needs_longer_for_every_answer_is_not_asked_in_circles(world):
+def test_transfer_completes_with_a_sender_slower_than_the_initial_timeout(world):
     source = world.source().fill(2)
     held = source.publish()
     find = held.pages.slots

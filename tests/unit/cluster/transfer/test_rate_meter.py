@@ -1,4 +1,4 @@
-"""The rate that is shown is that of the last two seconds, also right after a pause."""
+"""The reported rate covers the last two seconds, even immediately after a pause."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def go(clock, meter, total, seconds, *, rate=RATE, every_s=0.1):
 
 
 @pytest.mark.parametrize("every_s", [0.01, 0.1, 0.7])
-def test_a_steady_rate_is_shown_as_it_is(every_s):
+def test_steady_rate_is_measured_accurately(every_s):
     clock = Clock()
     meter = RateMeter(clock)
     meter.add(0)
@@ -39,7 +39,7 @@ def test_a_steady_rate_is_shown_as_it_is(every_s):
     assert max(shown) <= 1.1 * RATE
 
 
-def test_a_pause_ends_without_a_leap():
+def test_rate_does_not_spike_after_a_pause():
     clock = Clock()
     meter = RateMeter(clock)
     meter.add(0)
@@ -51,7 +51,7 @@ def test_a_pause_ends_without_a_leap():
     assert shown[0] < 0.2 * RATE and shown[-1] == pytest.approx(RATE, rel=0.03)
 
 
-def test_what_was_here_before_is_no_part_of_it():
+def test_bytes_before_a_restart_do_not_count_towards_the_rate():
     clock = Clock()
     meter = RateMeter(clock)
     meter.add(0)
