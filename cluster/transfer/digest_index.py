@@ -63,7 +63,7 @@ def first_occurrences(digests: U8) -> np.ndarray:
     is_first = np.ones(len(order), bool)
     current = order[1:]
     previous = order[:-1]
-    is_first[1:] = (first_halves[current] != first_halves[previous]) | (
-        second_halves[current] != second_halves[previous]
-    )
+    first_half_differs = first_halves[current] != first_halves[previous]
+    second_half_differs = second_halves[current] != second_halves[previous]
+    is_first[1:] = first_half_differs | second_half_differs
     return np.sort(order[is_first])

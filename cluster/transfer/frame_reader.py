@@ -10,10 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header
-from lastgood_server.cluster.transfer.manifest import (
-    MANIFEST_BYTES_MAX,
-    decode_manifest,
-)
+from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, decode_manifest
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.wire import TransferSocket
 

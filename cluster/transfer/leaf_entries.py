@@ -149,11 +149,11 @@ def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntrie
             raise Damaged("leaf entries end in a header")
         leaf_id, count, codec, reserved, column_bytes = LEAF_HEADER.unpack_from(view, offset)
         start = offset
-        offset = offset + LEAF_HEADER.size
-        stop = offset + column_bytes + 16 * count
+        offset += LEAF_HEADER.size
+        stop = offset + column_bytes + DIGEST_BYTES * count
         if count > ENTRIES_PER_LEAF or reserved != 0 or stop > len(view):
             raise Damaged(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
-        columns = _decompress_columns(view[offset : offset + column_bytes], codec, count * (ENTRY_BYTES - 16))
+        columns = _decompress_columns(view[offset : offset + column_bytes], codec, count * (ENTRY_BYTES - DIGEST_BYTES))
         digests = bytes(view[offset + column_bytes : stop])
         positions, entries = _decode_columns(leaf_id, columns, count, digests)
         leaves.append((leaf_id, positions, entries, bytes(view[start:stop])))

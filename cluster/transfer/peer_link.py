@@ -73,7 +73,7 @@ class PeerLink:
         self.state = PeerState.DOWN
         self.in_flight: dict[int, FetchRequest] = {}  # by request ID, until the complete response has arrived
         self.in_flight_bytes = 0
-        self.pages_bytes = FRAME_BYTES  # the maximum size of the pages that the peer sends in one frame
+        self.frame_bytes_max = FRAME_BYTES  # the maximum size of the pages that the peer sends in one frame
         self.rtt_ms = 0.0  # 0 if unknown
         self.rate = LinkRate()
         self.verified_bytes = 0  # all verified data from this peer
@@ -85,13 +85,13 @@ class PeerLink:
 
     @property
     def codec(self) -> PageCodec:
-        """The compression to request for pages. None is used while the throughput is unknown."""
+        """The compression to request for pages. It is RAW while the throughput is unknown."""
         return PageCodec.ZSTD if 0 < self.rate.bytes_per_s < COMPRESS_BELOW_BYTES_PER_S else PageCodec.RAW
 
     @property
     def request_bytes(self) -> int:
         """The bytes of pages per request. Fast connections use larger requests to reduce the overhead of frames."""
-        return self.pages_bytes if self.rate.page_bytes_per_ms >= FAST_BYTES_PER_MS else FRAME_BYTES
+        return self.frame_bytes_max if self.rate.page_bytes_per_ms >= FAST_BYTES_PER_MS else FRAME_BYTES
 
     def window_bytes(self, bytes_min: int) -> int:
         """Returns the limit on requested but unverified bytes, which is also the most that an interruption can cost.

@@ -211,9 +211,8 @@ class CheckpointPins:
         stall_timeout_s = BUSY_STALL_S if is_receiver_busy else STALL_S
         if now - transfer.progressed_at > timeout_factor * stall_timeout_s:
             return f"no progress for {now - transfer.progressed_at:.0f} s"
-        if now - hold_started_at > timeout_factor * DISK_FULL_HOLD_S and self._occupies_needed_space(
-            transfer.checkpoint
-        ):
+        has_hold_expired = now - hold_started_at > timeout_factor * DISK_FULL_HOLD_S
+        if has_hold_expired and self._occupies_needed_space(transfer.checkpoint):
             return "this node needs the disk space that the transfer's snapshot occupies"
         return None
 

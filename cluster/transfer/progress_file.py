@@ -91,7 +91,7 @@ def decode_plan(payload: memoryview) -> SlotPlan:
     if len(payload) < PLAN_HEADER.size:
         raise Damaged(f"a plan of {len(payload)} bytes")
     page_size, count = PLAN_HEADER.unpack_from(payload)
-    if len(payload) != PLAN_HEADER.size + 20 * count or page_size not in PAGE_SIZES:
+    if len(payload) != PLAN_HEADER.size + (4 + DIGEST_BYTES) * count or page_size not in PAGE_SIZES:
         raise Damaged(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
     slots = np.frombuffer(payload, "<u4", count, PLAN_HEADER.size).astype(np.uint32)
     digests = np.frombuffer(payload, np.uint8, 16 * count, PLAN_HEADER.size + 4 * count).reshape(count, 16)

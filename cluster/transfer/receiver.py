@@ -42,7 +42,7 @@ class Phase(enum.Enum):
     COMPARING = "comparing"  # finding out which leaves and chunks this node already has
     FETCHING_METADATA = "mapping"  # fetching the missing leaves and chunks
     PLANNING = "planning"  # finding out which pages this node already has, and allocating slots for the others
-    FETCHING = "fetching"  # fetching the missing pages
+    FETCHING_PAGES = "fetching"  # fetching the missing pages
     SYNCING = "syncing"  # making the verified data durable
     DONE = "done"
 
@@ -177,7 +177,7 @@ class Receiver:
     def welcomed(self, pages_bytes: int) -> None:
         """Handles the peer's WELCOME. `pages_bytes` is the maximum size of the pages that it sends in one frame."""
         self._enter_peer_state(PeerState.IDLE)
-        self.link.pages_bytes = max(FRAME_BYTES, pages_bytes)
+        self.link.frame_bytes_max = max(FRAME_BYTES, pages_bytes)
         if self.needs_link:
             known_manifest = self.manifest or self.stored_manifest
             self._request_manifest(known_manifest.digest if known_manifest else b"")
@@ -235,7 +235,8 @@ class Receiver:
         self._enter_peer_state(PeerState.SOURCE)
         if not self.needs_link:
             return
-        self.resumes += self.manifest is not None
+        if self.manifest is not None:
+            self.resumes += 1
         if self.manifest is None or self.manifest.digest != manifest.digest:
             self.manifest = self._next_manifest = manifest
             self._backlog.clear()
@@ -263,7 +264,7 @@ class Receiver:
 
     def planned(self, round_no: int, requests: Iterable[FetchRequest]) -> None:
         """Handles the end of planning, which yields the requests for the missing pages."""
-        self._begin_phase(Phase.FETCHING, round_no, requests)
+        self._begin_phase(Phase.FETCHING_PAGES, round_no, requests)
 
     def _begin_phase(self, phase: Phase, round_no: int, requests: Iterable[FetchRequest]) -> None:
         """Enters a phase and sends its requests, unless a newer manifest has made them obsolete."""
@@ -303,7 +304,8 @@ class Receiver:
         """
         request = self._end_verifying(request_id)
         self.link.verified_bytes += nbytes
-        self.link.page_bytes += nbytes if request.kind is FrameKind.GET_PAGES else 0
+        if request.kind is FrameKind.GET_PAGES:
+            self.link.page_bytes += nbytes
         self._backlog.extendleft(reversed(list(follow_ups)))
         self._missing_at_peer.extend(missing_at_peer)
         self._advance()
@@ -321,7 +323,7 @@ class Receiver:
 
     def _send_requests(self) -> None:
         """Sends as many requests as the window and the rate limit allow. Ends the phase when none remain."""
-        if self.phase not in (Phase.FETCHING_METADATA, Phase.FETCHING):
+        if self.phase not in (Phase.FETCHING_METADATA, Phase.FETCHING_PAGES):
             return
         while self._backlog and self.link.is_serving and self._bucket.wait_s() <= 0:
             if not self._send_next():

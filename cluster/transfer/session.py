@@ -138,9 +138,8 @@ class ServingSession:
     def _handle_get_manifest(self, header: Header, request: frames.GetManifest) -> None:
         checkpoint = self._pin(header.request, request)
         if checkpoint is not None:
-            self._send_manifest(
-                header.request, checkpoint.manifest, unchanged=request.have == checkpoint.manifest.digest
-            )
+            receiver_has_manifest = request.have == checkpoint.manifest.digest
+            self._send_manifest(header.request, checkpoint.manifest, unchanged=receiver_has_manifest)
 
     def _handle_get_holdings(self, header: Header, request: frames.GetHoldings) -> None:
         """Responds to a node of release 0.3, which fetches pages from several peers concurrently."""
@@ -158,7 +157,8 @@ class ServingSession:
         self._space_digests = bytearray()
         checkpoint = pins.find_known_checkpoint(request)
         if checkpoint is None:
-            if request.without != space_list_digest(space_digests):
+            is_space_list_missing = request.without != space_list_digest(space_digests)
+            if is_space_list_missing:
                 self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
                 return None
             choose = partial(
@@ -190,7 +190,7 @@ class ServingSession:
             part = frames.encode_manifest_part(len(raw), offset, raw[offset : offset + frames.FRAME_BYTES])
             self._connection.send(frames.encode_frame(FrameKind.MANIFEST, request_id, part))
             self._require_transfer().progressed_at = self._server.pins.now()
-        self._count_response(0)
+        self._count_response(done_bytes=0)
 
     def _send_leaves(self, header: Header, requests: np.ndarray) -> None:
         checkpoint = self._checkpoint_for(header)
@@ -201,7 +201,7 @@ class ServingSession:
             encode_leaf(leaf_id, checkpoint.entries(leaf_id), since=since) for leaf_id, since in requests.tolist()
         )
         self._connection.send(frames.encode_frame(FrameKind.LEAVES, header.request, body))
-        self._count_response(0)
+        self._count_response(done_bytes=0)
 
     def _send_chunks(self, header: Header, chunk_numbers: np.ndarray) -> None:
         """Sends chunks, with digests in place of whole pages for GET_REFS. LZ4 is used if RAW was requested."""
@@ -250,7 +250,7 @@ class ServingSession:
         self._connection.send(
             frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, bitmap
         )
-        self._count_response(0, resent_count * page_size, codec)
+        self._count_response(done_bytes=0, resent_bytes=resent_count * page_size, codec=codec)
 
     def _checkpoint_for(self, header: Header) -> PinnedCheckpoint:
         """Returns the checkpoint for a request, and records progress unless the request is a retry.

@@ -160,7 +160,8 @@ class TransferStore:
             self.stored_manifest = decode_manifest(bytes(payload))
             self._recorded_manifest_digest = self.stored_manifest.digest
         elif record.kind is ProgressRecord.LEAF:
-            self._leaves[bytes(payload[:KEY_BYTES])] = body = bytes(payload[KEY_BYTES:])
+            body = bytes(payload[KEY_BYTES:])
+            self._leaves[bytes(payload[:KEY_BYTES])] = body
             decode_leaf(body)  # validates the entries
         elif record.kind is ProgressRecord.CHUNK:
             nbytes = record.nbytes - DIGEST_BYTES
@@ -411,7 +412,7 @@ class TransferStore:
     def encode_request(self, request: FetchRequest) -> bytes:
         return self._current_round().encode_request(request)
 
-    def take_leaves(self, request: FetchRequest, body: bytes) -> tuple[FetchRequest, ...]:
+    def store_leaves(self, request: FetchRequest, body: bytes) -> tuple[FetchRequest, ...]:
         """Verifies and stores leaves. Raises Damaged.
 
         If merging newer entries into a local leaf does not produce the expected digests, it returns a request for the
@@ -441,7 +442,7 @@ class TransferStore:
             self._leaves |= verified_leaves
             return tuple(current_round.request_leaves(leaves_to_refetch))
 
-    def take_chunks(self, request: FetchRequest, body: bytes, codec: PageCodec) -> None:
+    def store_chunks(self, request: FetchRequest, body: bytes, codec: PageCodec) -> None:
         """Verifies and stores chunks. Raises Damaged."""
         rows = self._current_round().chunk_rows(request)
         raw = compression.unpack(body, codec, request.nbytes)
@@ -451,7 +452,7 @@ class TransferStore:
         if invalid_positions:
             raise Damaged("a chunk does not match its digest")
 
-    def take_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
+    def store_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
         """Completes the chunks of a REFS response with local pages, and verifies and stores them. Raises Damaged.
 
         Returns requests for the full form of the chunks that could not be completed.
@@ -508,10 +509,8 @@ class TransferStore:
         is_included, payload = frames.split_pages(body, len(ordinals))
         received_ordinals = ordinals[is_included]
         nbytes = len(received_ordinals) * pool.heap.page_size
-        pool.write(
-            received_ordinals,
-            payload if codec is PageCodec.RAW else memoryview(compression.unpack(payload, codec, nbytes)),
-        )
+        pages = payload if codec is PageCodec.RAW else memoryview(compression.unpack(payload, codec, nbytes))
+        pool.write(received_ordinals, pages)
         self.unsynced_pages.add(pool, received_ordinals)
         with self._lock:
             self.done_bytes += nbytes

@@ -41,10 +41,10 @@ class Receiver:
             if ask.kind is FrameKind.GET_LEAVES:
                 rows = decode_leaf_asks(body).tolist()
                 sent = b"".join(encode_leaf(leaf_id, held.entries(leaf_id), since=since) for leaf_id, since in rows)
-                waiting += store.take_leaves(ask, sent)
+                waiting += store.store_leaves(ask, sent)
             else:
                 raw = b"".join(held.chunks.read(decode_chunk_asks(body).tolist()))
-                store.take_chunks(ask, raw, PageCodec.RAW)
+                store.store_chunks(ask, raw, PageCodec.RAW)
         for ask in store.plan():
             size, digests = decode_page_asks(store.encode_request(ask))
             self.asked += digests.tolist()

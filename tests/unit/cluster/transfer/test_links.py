@@ -43,7 +43,7 @@ def test_pages_are_compressed_on_slow_links(bytes_per_s, expected):
 def test_window_grows_with_latency_and_request_size_with_throughput():
     """With 100 ms there and back a mebibyte is 10 MB/s at most, whatever the link could do."""
     link = PeerLink("n1")
-    link.pages_bytes = PAGES_BYTES_MAX
+    link.frame_bytes_max = PAGES_BYTES_MAX
     carry(link, 200, bytes_per_s=MB)
     assert (link.window_bytes(WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES, FRAME_BYTES)
     link.reset()

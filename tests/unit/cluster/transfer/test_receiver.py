@@ -51,7 +51,7 @@ class Shell:
     def __init__(self, wanted=None, rate=0, **options):
         self.said = []
         self.now = 0.0
-        self.core = Receiver(wanted or want(), self, TokenBucket(rate, lambda: self.now), **options)
+        self.receiver = Receiver(wanted or want(), self, TokenBucket(rate, lambda: self.now), **options)
 
     def __getattr__(self, name):
         return lambda *arguments, **named: self.said.append((name, *arguments, *named.values()))
@@ -59,7 +59,7 @@ class Shell:
     def on(self, event, *arguments):
         """What the receiver says to that event."""
         self.said = []
-        self.core.on(event, self.now * 1000, *arguments)
+        self.receiver.on(event, self.now * 1000, *arguments)
         return self.said
 
     def connect(self, peer="p"):
@@ -85,7 +85,7 @@ class Peer(Shell):
 
     @property
     def finished(self):
-        return self.core.phase is Phase.DONE
+        return self.receiver.phase is Phase.DONE
 
     def step(self):
         event, *arguments = self.todo.pop(0)
@@ -95,7 +95,7 @@ class Peer(Shell):
         if event is Receiver.verified:
             self.verified.append(self.asks[arguments[0]])
         self.on(event, *arguments)
-        assert self.core.unverified_bytes <= 4 * FRAME
+        assert self.receiver.unverified_bytes <= 4 * FRAME
 
     def send_hello(self):
         self.todo.append((Receiver.welcomed, FRAME_BYTES))
@@ -137,9 +137,9 @@ class Peer(Shell):
 
 def test_uninterrupted_transfer_requests_everything_once():
     peer = Peer().run()
-    assert peer.finished and peer.core.phase is Phase.DONE
+    assert peer.finished and peer.receiver.phase is Phase.DONE
     assert peer.sent == [*peer.leaf_asks, *peer.page_asks]
-    assert (peer.core.resent_bytes, peer.core.resumes) == (0, 0)
+    assert (peer.receiver.resent_bytes, peer.receiver.resumes) == (0, 0)
 
 
 def test_initial_window_holds_four_frames_totalling_one_mebibyte():
@@ -147,7 +147,7 @@ def test_initial_window_holds_four_frames_totalling_one_mebibyte():
     while not peer.sent:
         peer.step()
     assert len(peer.sent) == 4
-    assert peer.core.unverified_bytes == 1024 * 1024
+    assert peer.receiver.unverified_bytes == 1024 * 1024
 
 
 @pytest.mark.parametrize("after", range(60))
@@ -166,8 +166,8 @@ def test_lost_connection_after_any_event_resends_at_most_one_window(after):
     assert peer.finished
     assert not before & set(peer.sent[asked:])
     assert set(peer.verified) == {*peer.leaf_asks, *peer.page_asks}
-    assert peer.core.resent_bytes <= 1024 * 1024
-    assert len(peer.sent) == len(peer.leaf_asks) + len(peer.page_asks) + peer.core.resent_bytes // FRAME
+    assert peer.receiver.resent_bytes <= 1024 * 1024
+    assert len(peer.sent) == len(peer.leaf_asks) + len(peer.page_asks) + peer.receiver.resent_bytes // FRAME
 
 
 @settings(max_examples=60)
@@ -191,7 +191,7 @@ def test_transfer_completes_after_any_sequence_of_disconnects_and_new_manifests(
     peer.run()
     assert peer.finished
     assert set(peer.verified) == {*peer.leaf_asks, *peer.page_asks}
-    assert peer.core.resent_bytes <= cuts * 1024 * 1024
+    assert peer.receiver.resent_bytes <= cuts * 1024 * 1024
     assert len(peer.verified) == len(set(peer.verified))
 
 
@@ -206,7 +206,7 @@ def test_manifest_must_match_the_digest_in_the_raft_message():
     shell.connect()
     ((said, _, rotate),) = shell.on(Receiver.got_manifest, wrong)
     assert (said, rotate) == ("drop", True)
-    assert shell.core.manifest is None
+    assert shell.receiver.manifest is None
     shell.on(Receiver.link_lost)
     shell.connect("q")
     assert shell.on(Receiver.got_manifest, right) == [("compare", 1, right)]
@@ -249,7 +249,7 @@ def test_pages_missing_on_one_peer_are_requested_from_the_next():
     peer.cut()
     peer.run()
     assert peer.finished and peer.sent[3:] == [peer.page_asks[1]]
-    assert peer.core.resent_bytes == 0
+    assert peer.receiver.resent_bytes == 0
 
 
 def lacks_a_page(shell, peer):
@@ -308,7 +308,7 @@ def test_released_checkpoint_leads_to_a_new_manifest_without_refetching():
     peer.on(Receiver.refused, "gone", "restarted")
     assert peer.todo[-1] == (Receiver.got_manifest, peer.manifests[-1])
     peer.run()
-    assert peer.finished and peer.core.manifest.index == 30
+    assert peer.finished and peer.receiver.manifest.index == 30
     assert len(peer.verified) == len(set(peer.verified)) == 9
 
 

@@ -97,7 +97,7 @@ def test_node_id_that_differs_from_the_certificate_is_rejected(world, pki, serve
     client.close()
     thread.join(60)
     assert len(reasons) >= 2 and said in " ".join(reasons)
-    assert stranger.registry.rows()[0].done_bytes == 0 and client.core.manifest is None
+    assert stranger.registry.rows()[0].done_bytes == 0 and client.receiver.manifest is None
     assert not any(stranger.registry.page_bytes.values())
 
 
