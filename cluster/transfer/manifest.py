@@ -92,7 +92,7 @@ class Manifest(msgspec.Struct, frozen=True, eq=False):
     term: int
     prev_index: int  # Raft also needs the index and term of the preceding entry.
     prev_term: int
-    content: bytes  # the state's digest, which the Raft message also carries (node/checkpoint/checkpointer.py)
+    content: bytes  # the state's digest, which the Raft message also carries (node/checkpoint/content_digest.py)
     leaves: np.ndarray  # rows of LEAF_ROW
     chunks: np.ndarray  # rows of CHUNK_ROW
     digest: bytes  # the digest of the manifest itself

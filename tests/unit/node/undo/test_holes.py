@@ -74,7 +74,9 @@ def sent(node: DurableNode) -> list[bytes]:
     """Returns the undo records as another node gets them."""
     frozen, undo = node.machine.freeze(whole=True), node.storage.undo
     chunks = list(undo_chunks(frozen, frozen.spaces, partial(read_pieces, undo, lambda work: work())))
-    again = read_chunks(frozen, lambda parts: [undo.read_part(*part) for part in parts], [one.place for one in chunks])
+    again = read_chunks(
+        frozen, lambda parts: [undo.read_part(*part) for part in parts], [one.location for one in chunks]
+    )
     assert again == [one.raw for one in chunks]
     return again
 
