@@ -17,7 +17,7 @@ from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.chaos.signals import end_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.client import json_option
-from lastgood_server.tools.cli.output import voice
+from lastgood_server.tools.cli.output import voice, wrapped
 from lastgood_server.tools.cli.partition import heal, partition
 from lastgood_server.tools.cli.refs import Integer
 
@@ -112,7 +112,7 @@ def run(
         click.echo(json.dumps(report.as_document()))
     else:
         for line in verdict_lines(report):
-            click.echo(line)
+            click.echo(_fitted(line))
     raise SystemExit(0 if report.holds else EXIT_SKIPPED if report.skipped else 1)
 
 
@@ -139,6 +139,14 @@ def report(folder: Path, output: Path | None, as_json: bool) -> None:
         raise SystemExit(2) from error
     target.write_text(page, encoding="utf-8")
     click.echo(json.dumps({"report": str(target), "bytes": len(page.encode())}) if as_json else str(target))
+
+
+def _fitted(line: str) -> str:
+    """Wraps a passed check or a note on a terminal. Failures may quote logs, whose lines must stay intact."""
+    for marker in ("ok    ", "      "):
+        if sys.stdout.isatty() and line.startswith(marker):
+            return marker + "\n".join(wrapped(line.removeprefix(marker), " " * len(marker))).lstrip()
+    return line
 
 
 def verdict_lines(report: Report) -> list[str]:

@@ -29,6 +29,7 @@ from lastgood_server.chaos.scenarios.base import Scenario
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.history import append
 from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece, Judge
+from lastgood_server.tools.cli.output import counted
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
 PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # and the bug that the node is to have
@@ -303,13 +304,15 @@ async def _recover(arena: ArenaDrill, report: Report) -> None:
 def _progress(scenario: Scenario, arena: ArenaDrill, report: Report, judge: Judge) -> None:
     """Counts of what happened in the run, which show that something did."""
     counts, kinds = judge.counts, list(MIX)
-    told = ", ".join(f"{counts[kind, 'ok']} {kind}s" for kind in kinds)
+    told = ", ".join(f"{counts[kind, 'ok']} {kind.replace('snapread', 'snapshot read')}s" for kind in kinds)
     unclear = ", ".join(
         f"{sum(counts[kind, outcome] for kind in kinds)} {text}"
         for outcome, text in (("fail", "refused"), ("info", "of unknown outcome"))
     )
     enough = (arena.faults > 0 or not scenario.hurts) and all(counts[kind, "ok"] for kind in kinds)
-    report.findings.append(Finding("something happened", enough, f"{arena.faults} faults; {told}; {unclear}"))
+    report.findings.append(
+        Finding("something happened", enough, f"{counted(arena.faults, 'fault')}; {told}; {unclear}")
+    )
     report.notes["refused with"] = ", ".join(
         f"{code or 'nothing'} {count}" for code, count in judge.refusals.most_common()
     )
@@ -322,7 +325,7 @@ async def _transfers(arena: ArenaDrill) -> dict[str, str]:
     if not rows:
         return {}
     total, resumes = sum(row["total_bytes"] for row in rows), sum(row["resumes"] for row in rows)
-    return {"transfers since the nodes' last start": f"{len(rows)}, {total:,} bytes, {resumes} resumes"}
+    return {"transfers since the nodes' last start": f"{len(rows)}, {total:,} bytes, {counted(resumes, 'resume')}"}
 
 
 # ---------------------------------------------------------------------- the end

@@ -220,7 +220,7 @@ def _nice(step: float) -> float:
 def _states(run: RunRecord, node: str) -> list[FaultSpan]:
     """Returns the states that a node reported, as spans between samples."""
     spans: list[FaultSpan] = []
-    before = 0.0
+    before = max(0.0, run.samples[0]["at"] - 1) if run.samples else 0.0  # the nodes were starting until then
     for sample in run.samples:
         if (row := sample["nodes"].get(node)) is None:  # it has not been added yet, or it has been replaced
             before = sample["at"]

@@ -63,7 +63,7 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                 if (leader := await arena.new_leader(besides=tuple(victims))) is None:
                     arena.fail(f"no new leader after {fault.name} {victims[0]}")
                 else:
-                    arena.say(f"{leader} leads now")
+                    arena.say(f"{leader} is the new leader")
                     if await arena.next_write() is None:
                         arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
             await asyncio.sleep(arena.rng.uniform(*fault.hold_s))
