@@ -379,7 +379,9 @@ def _plan(kind: type[msgspec.Struct], record: type[msgspec.Struct]) -> tuple[Any
     )
 
 
-def space_answer(record: SpaceRecord, notice: str | UnsetType = UNSET) -> answers.SpaceInfo:
+def space_answer(
+    record: SpaceRecord, notice: str | UnsetType = UNSET, *, next_snapshot: answers.NextSnapshot | UnsetType = UNSET
+) -> answers.SpaceInfo:
     policy = record.policy
     if policy.labelled is UNSET:  # in the first moments of a new cluster, or beside a node of an older release
         policy = replace(policy, labelled=LABELLED_DEFAULT)
@@ -389,6 +391,7 @@ def space_answer(record: SpaceRecord, notice: str | UnsetType = UNSET) -> answer
         policy=answer_of(answers.PolicyState, policy, conditional=bool(policy.conditional)),
         notice=notice,
         owner=record.owner or None,
+        next_snapshot=next_snapshot,
     )
 
 

@@ -95,6 +95,7 @@ ROWS = [
     ("readPages", "GET", "/v1/spaces/{room}/snapshots/@v1/pages?ranges=0,1-2", None, 200),
     ("diffSnapshots", "GET", "/v1/spaces/{room}/snapshots/1/diff/@v2", None, 200),
     ("diffSnapshots", "GET", "/v1/spaces/{room}/snapshots/1/diff/live", None, 200),
+    ("listAllSnapshots", "GET", "/v1/snapshots?prefix={room}&kind=full&limit=5", None, 200),
     ("createSnapshots", "POST", "/v1/snapshots", {"prefix": "{room}", "label": "cut"}, 201),
     ("createSnapshots", "POST", "/v1/snapshots", {"spaces": ["{room}"], "pin": True}, 201),
     ("postRollback", "POST", "/v1/spaces/{room}/rollback", {"to": 1, "if": {"lvc": 4}, "reason": "test"}, 200),

@@ -142,6 +142,7 @@ OF_FIRST = {
 PARTIAL = {
     **dict.fromkeys(("listSpaces", "browseSpaces", "listDeletedSpaces", "listUpdates", "listHistory", "getEvents")),
     "watchSpaces": "prefix=room-",
+    "listAllSnapshots": "prefix=room-",
     "listStates": "prefix=room-",
 }
 # Refused by each cluster, with this command.

@@ -1,0 +1,100 @@
+"""Lists the snapshots of many spaces. There is no index, so each page scans a bounded number of spaces.
+
+A cursor is a position in the order of names and snapshot IDs. It is valid on every node, even if its space or snapshot
+has been deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from lastgood.answers import Snapshot, SnapshotPage
+from lastgood.api.snapshots import ListAllSnapshots, cursor_position
+from lastgood_server.cluster.answer import Answer, Reply
+from lastgood_server.cluster.service.conditions import answer_of, with_roots
+from lastgood_server.cluster.service.pace import ListingQueue
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.reads import result_of
+from lastgood_server.node.log.results import SnapshotInfo
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.snapshots import ListedSnapshot
+
+PAGE_S: Final = 1.0
+PAGE_CHUNKS_MAX: Final = 256
+# One chunk is read without yielding to the event loop.
+CHUNK_S: Final = 0.002
+CHUNK_SPACES_MAX: Final = 128
+CHUNK_SNAPSHOTS_MAX: Final = 32
+
+
+class SnapshotListings:
+    def __init__(
+        self, barrier: Barrier, queue: ListingQueue, now: Callable[[], float], *, machine: StateMachine
+    ) -> None:
+        self._barrier = barrier
+        self._queue = queue
+        self._now = now
+        self._machine = machine
+
+    async def list_all_snapshots(self, args: ListAllSnapshots, reply: Reply) -> None:
+        async with self._queue.turn():
+            page = await self._page(args)
+        reply(Answer(200, page))
+
+    async def _page(self, args: ListAllSnapshots) -> SnapshotPage:
+        page = SnapshotPage([], args.after)
+        consistency = args.consistency
+        deadline_s = self._now() + PAGE_S
+        for _ in range(PAGE_CHUNKS_MAX):
+            chunk = await self._next_chunk(args, page, consistency)
+            page = SnapshotPage(page.snapshots + chunk.snapshots, chunk.next)
+            if page.next is None or len(page.snapshots) == args.limit or self._now() >= deadline_s:
+                break
+            consistency = "stale"  # one ReadIndex round is enough for the page
+            await asyncio.sleep(0)
+        return page
+
+    async def _next_chunk(self, args: ListAllSnapshots, page: SnapshotPage, consistency: str) -> SnapshotPage:
+        limit = min(CHUNK_SNAPSHOTS_MAX, args.limit - len(page.snapshots))
+
+        def read(done: Callable[[SnapshotPage], None]) -> None:
+            rows, cursor = self._scan(args, page.next, limit)
+            unhashed = [row.info for row in rows if row.root is None]
+            with_roots(self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor)))
+
+        chunk: SnapshotPage = await result_of(lambda done: self._barrier.run(consistency, partial(read, done), done))
+        return chunk
+
+    def _scan(self, args: ListAllSnapshots, cursor: str | None, limit: int) -> tuple[list[ListedSnapshot], str | None]:
+        """Returns the next matching snapshots and the new cursor, which is None at the end. It always advances."""
+        reader = self._machine.of_snapshots
+        position = cursor_position(cursor or "")
+        deadline_s = self._now() + CHUNK_S
+        names = reader.names_from(position[0], args.prefix, CHUNK_SPACES_MAX + 1)
+        rows: list[ListedSnapshot] = []
+        for name in names[:CHUNK_SPACES_MAX]:
+            if cursor_position(name) == position:
+                continue  # the previous chunk completed this space
+            for row in reader.matching(name, partial(_matches, args, position, name)):
+                if len(rows) == limit:
+                    return rows, cursor
+                rows.append(row)
+                cursor = f"{name}/{row.info.id}"
+            cursor = name
+            if name != names[-1] and self._now() >= deadline_s:
+                return rows, cursor
+        return rows, cursor if len(names) > CHUNK_SPACES_MAX else None
+
+
+def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
+    has_label = args.label is None or args.label.removeprefix("@") == info.label
+    return has_label and args.kind in (None, info.kind) and (name, -info.id) > position
+
+
+def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:
+    """Converts rows to responses. `hashed` contains those of the rows that had no root, in the same order."""
+    remaining = iter(hashed)
+    return [answer_of(Snapshot, row.info, root=row.root.hex()) if row.root else next(remaining) for row in rows]
