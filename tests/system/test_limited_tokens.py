@@ -16,6 +16,7 @@ import pytest
 
 import lastgood
 import lastgood.sqlite
+import lastgood.sync
 from lastgood import hotswap, requests
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import APPLIED_KEYS
@@ -370,6 +371,23 @@ async def test_status_shows_nodes_that_refuse_the_token_file(cluster, user):
             return (await asyncio.to_thread(user.run, "status")).count("refused its token file") == refusing
 
         await eventually(is_shown)
+
+
+@pytest.mark.slow
+def test_status_lists_nodes_that_refuse_their_certificates(cluster):
+    def refusing_nodes():
+        with lastgood.sync.connect(cluster.endpoints, cafile=cluster.trust().cafile, token=TOKEN) as store:
+            return store.cluster().certificates_refused
+
+    keys = [cluster.folder / "certs" / f"{node_id}.key" for node_id in cluster.ids]
+    for key in keys:
+        key.rename(key.with_suffix(".moved"))
+    try:
+        until(lambda: refusing_nodes() == cluster.ids)
+    finally:
+        for key in keys:
+            key.with_suffix(".moved").rename(key)
+    until(lambda: not refusing_nodes())
 
 
 async def test_trades_and_listings_stay_within_the_prefixes(ops, game):

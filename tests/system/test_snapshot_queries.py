@@ -6,8 +6,10 @@ from urllib.request import urlopen
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 
 import lastgood.sync
+from lastgood_server.tools.cli.main import cli
 
 pytestmark = pytest.mark.cluster
 
@@ -70,3 +72,21 @@ def test_before_images_of_an_evicted_version_are_gone(store, prefix):
         room.write(0, content)
     with pytest.raises(lastgood.Gone, match="no longer in the undo log"):
         list(room.wal(from_lvc=1))
+
+
+def test_commands_list_snapshots_and_show_counters(contract_cluster, store, prefix):
+    def run(command):
+        return CliRunner().invoke(cli, [*command.split(), "--endpoints", contract_cluster.endpoints[0]])
+
+    def labels(arguments):
+        return [row["label"] for row in json.loads(run(f"snapshot list {arguments} --json").stdout)]
+
+    for name in "ab":
+        store.put(prefix + name, {"gold": 1})
+    for label in ("v1", "v2"):
+        store.snapshot_many(prefix=prefix, label=label)
+    assert labels(f"--prefix {prefix} --limit 3") == ["v2", "v1", "v2"]
+    assert labels(f"--prefix {prefix} --label @v1") == ["v1", "v1"]
+    assert labels(f"{prefix}a --kind full") == ["v1"]
+    assert run("snapshot list").exit_code == 2
+    assert "1 of 65 incremental snapshots" in run(f"space show {prefix}a").stdout

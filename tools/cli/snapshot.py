@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import click
 from msgspec import UNSET
 
 import lastgood
+from lastgood.requests import SnapshotKind
 from lastgood_server.tools.cli.client import Client, client_options, first
 from lastgood_server.tools.cli.output import Output, counted, size_text
 from lastgood_server.tools.cli.refs import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
@@ -76,18 +77,38 @@ def create(
     client.out.document(made, human)
 
 
-@snapshot.command("list", epilog="\b\nExample:\n  lastgood snapshot list room-17")
-@click.argument("space", type=SPACE)
-@click.option("--limit", type=Integer(1), default=None, help="Maximum number of entries to show, newest first.")
+@snapshot.command(
+    "list",
+    epilog="\b\nExample:\n  lastgood snapshot list room-17\n  lastgood snapshot list --prefix room- --label good",
+)
+@click.argument("space", type=SPACE, required=False)
+@click.option("--prefix", default=None, help="List the snapshots of all spaces with this prefix, ordered by space.")
+@click.option("--label", default=None, help="List only snapshots with this label.")
+@click.option("--kind", type=click.Choice(get_args(SnapshotKind)), help="List only snapshots of this kind.")
+@click.option("--limit", type=Integer(1), default=None, help="Maximum number of entries to show.")
 @client_options
-def list_(client: Client, space: str, limit: int | None) -> None:
-    """List the snapshots of a space, newest first."""
+def list_(
+    client: Client,
+    space: str | None,
+    prefix: str | None,
+    label: str | None,
+    kind: SnapshotKind | None,
+    limit: int | None,
+) -> None:
+    """List the snapshots of a space, or of several spaces, newest first."""
+    if (space is None) == (prefix is None):
+        raise click.UsageError("specify either a space name or --prefix")
+    label = label and label.removeprefix("@")
 
-    async def ask(handle: lastgood.Space) -> list[lastgood.Snapshot]:
-        return [one async for one in first(handle.snapshots(), limit)]
+    async def of_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
+        return [row async for row in first(store.snapshots(prefix or "", label=label, kind=kind), limit)]
 
-    found = client.on(space, ask)
-    client.out.document(found, lambda: _table(client.out, found, with_space=False))
+    async def of_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
+        matching = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
+        return [row async for row in first(matching, limit)]
+
+    snapshots = client.run(of_prefix) if space is None else client.on(space, of_space)
+    client.out.document(snapshots, lambda: _table(client.out, snapshots, with_space=space is None))
 
 
 @snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")

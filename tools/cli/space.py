@@ -202,7 +202,12 @@ def show(client: Client, name: str) -> None:
     def human() -> None:
         steps = {} if reach is None else msgspec.structs.asdict(reach)
         since = {rough_time(at): step for step, at in reversed(steps.items()) if at}
-        _show(client.out, found, *((f"each {step} since", at) for at, step in reversed(since.items())))
+        _show(
+            client.out,
+            found,
+            *((f"each {step} since", at) for at, step in reversed(since.items())),
+            *_counter_rows(found),
+        )
 
     client.out.document(found, human)
 
@@ -257,6 +262,22 @@ def _setting_text(name: str, value: float | msgspec.UnsetType | None) -> str | N
     if value is None or value is msgspec.UNSET or isinstance(value, bool):
         return "on" if value is True else "off"
     return size_text(int(value)) if name.endswith("_bytes") else f"{value:.15g}"
+
+
+def _counter_rows(info: lastgood.SpaceInfo) -> list[tuple[str, str]]:
+    """Describes the next snapshot, and the counters that trigger a new baseline."""
+    upcoming = info.next_snapshot
+    if upcoming is msgspec.UNSET:  # the node runs a release before 0.8.0
+        return []
+    ratio = f"{100 * upcoming.dirty_ratio.value:.3g}%, threshold {100 * upcoming.dirty_ratio.threshold:g}%"
+    if upcoming.note:
+        ratio += f" (ignored below {info.policy.dirty_pages_min} dirty pages)"
+    return [
+        ("next_snapshot", f"{upcoming.kind} ({upcoming.reason})" if upcoming.reason else upcoming.kind),
+        ("dirty_counter", ratio),
+        ("lvc_counter", f"{upcoming.lvc_delta.value} of {upcoming.lvc_delta.threshold} transactions"),
+        ("chain_counter", f"{upcoming.chain.value} of {upcoming.chain.threshold} incremental snapshots"),
+    ]
 
 
 def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str | None]) -> None:

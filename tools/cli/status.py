@@ -298,6 +298,8 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
     if cluster.archive_space is not None and cluster.archive_s is not None:
         reason = _reason(cluster, "seconds") or "it has a large share of the archive (archive_bytes)"
         yield f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: {reason}"
+    for node_id in cluster.certificates_refused:
+        yield f"{node_id}: cannot load its TLS files and still uses the previous certificate; see its log"
     for node_id in cluster.tokens_refused:
         yield f"{node_id}: has refused its token file and still uses the previous tokens; see its log"
     for node_id in sorted({*cluster.tokens_differ} - {*cluster.tokens_refused}):
