@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from lastgood.answers import Snapshot, SnapshotPage
 from lastgood.api.snapshots import ListAllSnapshots, cursor_position
@@ -20,7 +20,6 @@ from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import result_of
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.reads.snapshots import ListedSnapshot
 
 PAGE_S: Final = 1.0
 PAGE_CHUNKS_MAX: Final = 256
@@ -28,6 +27,11 @@ PAGE_CHUNKS_MAX: Final = 256
 CHUNK_S: Final = 0.002
 CHUNK_SPACES_MAX: Final = 128
 CHUNK_SNAPSHOTS_MAX: Final = 32
+
+
+class ListedSnapshot(NamedTuple):
+    info: SnapshotInfo
+    root: bytes | None  # None if it has yet to be computed
 
 
 class SnapshotListings:
@@ -78,11 +82,11 @@ class SnapshotListings:
         for name in names[:CHUNK_SPACES_MAX]:
             if cursor_position(name) == position:
                 continue  # the previous chunk completed this space
-            for row in reader.matching(name, partial(_matches, args, position, name)):
+            for info, root in reader.matching(name, partial(_matches, args, position, name)):
                 if len(rows) == limit:
                     return rows, cursor
-                rows.append(row)
-                cursor = f"{name}/{row.info.id}"
+                rows.append(ListedSnapshot(info, root))
+                cursor = f"{name}/{info.id}"
             cursor = name
             if name != names[-1] and self._now() >= deadline_s:
                 return rows, cursor
