@@ -213,7 +213,7 @@ async def _many_rooms(report: Report, root: str, many: int) -> None:
     node.now_ms += DAY_MS + MINUTE_MS
     node.apply()
     thinning = await node.tick()
-    (states,) = node.archive.changes.do(lambda runs: runs.ask("SELECT count(*) FROM run").fetchone(), (0,))
+    (states,) = node.archive.changes.do(lambda runs: runs.execute("SELECT count(*) FROM run").fetchone(), (0,))
     report.add(f"archive_{many}_rooms_bytes_a_save", [changes_bytes / saves], "B")
     report.add(f"archive_{many}_rooms_bytes_a_minute", [node.used_bytes() / states], "B")
     report.add(f"archive_{many}_rooms_us_a_save", [ticking / saves * 1e6], "µs")
@@ -241,7 +241,7 @@ async def _play(report: Report, root: str, name: str, saves: Iterator[Writes], w
             raise RuntimeError(f"the second state of {name} is not kept: {lvc}")
         pinned.read(0, pinned.size)
         times.append((time.process_time() - started) * 1e3)
-        archivist.forget()
+        archivist.clear_cache()
     await archivist.finish()
     archivist.stop()
     if times:

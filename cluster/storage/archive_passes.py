@@ -1,4 +1,4 @@
-"""Schedules the passes over the whole archive (node/archive/inspection.py). Runs on the node's loop."""
+"""Schedules the scans of the whole archive (inspection.py and erasure.py in node/archive). Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lastgood_server.node.archive import inspection
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.sampling import Samples
 from lastgood_server.node.archive.shelves import DAY_MS, KEPT_MS, MINUTE_MS
-from lastgood_server.node.archive.store import Head
+from lastgood_server.node.archive.store import ChainHead
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.undo.record import exact_bytes_max
@@ -25,13 +25,17 @@ SET_ASIDE_MS_MAX: Final = DAY_MS  # with a maximum age; the content of a corrupt
 DAMAGES_MAX: Final = 100  # in one report
 
 
-def _anchor_at_head(samples: Samples, head: Head, state: StateRef) -> None:
-    if samples.head(state.uid, "lvc = ?", head.lvc) == head and samples.anchor(state._replace(at_ms=head.made_ms)):
-        samples.move_anchor(state.uid, head)
+def _anchor_at_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
+    """Replaces the anchor of a chain of deltas with `state`, the content of its head, unless the head has changed."""
+    if samples.head(state.uid, "lvc = ?", head.lvc) == head and samples.try_anchor(state._replace(at_ms=head.made_ms)):
+        samples.delete_former_anchor(state.uid, head)
 
 
 class ArchivePasses:
-    """Loop thread only. `state_of(uid, lvc)` rebuilds a sampled state."""
+    """Periodically lists old gaps, erases history beyond its maximum age, and verifies the archive.
+
+    Used only on the event loop. `state_of(uid, lvc)` rebuilds a sampled state.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,9 @@ class ArchivePasses:
 
     @property
     def horizon_ms(self) -> int:
-        """Time before which no history is kept. By this node's clock, because that of an idle cluster stands still."""
+        """The time before which no history is retained. It uses this node's clock, because log time stops
+        while idle.
+        """
         return max(0, self._wall_ms() - min(self.age_ms_max or KEPT_MS[-1], KEPT_MS[-1]))
 
     async def tick(self) -> None:
@@ -60,17 +66,18 @@ class ArchivePasses:
             return
         if not runs.gaps.is_complete:
             await self._thread.do_steps(inspection.list_old_gaps(archive))
-        every_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_AGE)
-        if abs((now_ms := self._wall_ms()) - self._erased_ms) >= every_ms:
+        interval_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_AGE)
+        if abs((now_ms := self._wall_ms()) - self._erased_ms) >= interval_ms:
             self._erased_ms, horizon_ms = now_ms, self.horizon_ms
             await self._thread.do(partial(archive.changes.do, lambda runs: runs.gaps.expire(horizon_ms), None))
             if self.age_ms_max is not None:
                 await self._erase(now_ms - self.age_ms_max, now_ms - min(self.age_ms_max, SET_ASIDE_MS_MAX))
 
     async def _erase(self, before_ms: int, set_aside_before_ms: int) -> None:
+        """Erases the history before `before_ms`, after giving a new anchor to each chain that would lose its own."""
         archive, thread, bytes_max = self._archive, self._thread, exact_bytes_max(self._machine.registry.level)
-        find = partial(inspection.stranded_heads, before_ms=before_ms, exact_bytes_max=bytes_max)
-        heads: list[tuple[int, Head]] = await thread.do(partial(archive.samples.do, find, []))
+        find_heads = partial(inspection.heads_losing_anchor, before_ms=before_ms, exact_bytes_max=bytes_max)
+        heads: list[tuple[int, ChainHead]] = await thread.do(partial(archive.samples.do, find_heads, []))
         for uid, head in heads:
             if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
                 await thread.do_gently(
@@ -82,15 +89,17 @@ class ArchivePasses:
             await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
 
     async def scrub(self) -> None:
-        """Verifies the archive once a day, so that damage is refilled while the other members still have it."""
+        """Verifies the archive once a day, so that corrupt history is fetched again while other members still
+        have it.
+        """
         if abs(self._wall_ms() - self._scrubbed_ms) >= DAY_MS:
             await self.verify(REST)
 
-    async def verify(self, rest: int = 0) -> list[str]:
+    async def verify(self, pause_factor: int = 0) -> list[str]:
         """Reads the whole archive and returns the damage that was found."""
         damages: dict[str, None] = {}
         self._scrubbed_ms = self._wall_ms()
-        await self._thread.do_steps(inspection.check(self._archive, damages.setdefault), rest)
+        await self._thread.do_steps(inspection.check(self._archive, damages.setdefault), pause_factor)
         if damages:
             log.warning("archive.damaged", reason=next(iter(damages)), damages=len(damages))
         return [*damages][:DAMAGES_MAX]

@@ -1,4 +1,4 @@
-"""The archive's thread as the event loop uses it, and the spaces that have changed since the archive last looked."""
+"""Lets the event loop run work on the archive's thread, and tracks the spaces whose changes are not archived yet."""
 
 from __future__ import annotations
 
@@ -9,23 +9,29 @@ from typing import Any, Final, TypeVar
 from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
 from lastgood_server.node.machine import StateMachine
 
-BUSY_S: Final = 0.002
+BUSY_POLL_S: Final = 0.002
 # After its work the thread pauses for this many times as long, because the event loop needs the GIL.
 REST: Final = 20
-REST_SHORT: Final = 3  # if it would fall behind otherwise
-REST_S_MAX: Final = 1.0
-STEPS_S: Final = 0.01
+SHORT_PAUSE_FACTOR: Final = 3  # if it would fall behind otherwise
+PAUSE_S_MAX: Final = 1.0
+SLICE_S: Final = 0.01
 
 T = TypeVar("T")
 
 
 def log_ms(machine: StateMachine) -> int:
-    """Returns the time of the newest entry, 0 if it is unknown. An idle cluster writes no entry after a transfer."""
+    """Returns the time of the newest log entry, or 0 if it is unknown.
+
+    It falls back to the clock in the state, because an idle cluster writes no entry after a snapshot transfer.
+    """
     return machine.wall_ms or machine.registry.clock.newest_ms
 
 
 class ArchiveThread:
-    """Loop thread only. `work_s`: processor time of the calling thread."""
+    """Runs tasks on the single thread that owns the archive's files.
+
+    Used only on the event loop. `work_s` returns the CPU time of the calling thread.
+    """
 
     def __init__(
         self, machine: StateMachine, threads: Threads, post: Post, now: Callable[[], float], work_s: Callable[[], float]
@@ -36,65 +42,68 @@ class ArchiveThread:
     async def do(self, work: Callable[[], T]) -> T:
         return await in_thread(self._pool.submit, self._post, work)
 
-    async def do_gently(self, work: Callable[[], T], rest: int = REST_SHORT) -> T:
-        """Runs work in the thread, and then pauses. For background work."""
+    async def do_gently(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
+        """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
 
-        def timed() -> tuple[T, float]:
-            started = self._work_s()
-            return work(), self._work_s() - started
+        def run_timed() -> tuple[T, float]:
+            started_s = self._work_s()
+            return work(), self._work_s() - started_s
 
-        found, took_s = await self.do(timed)
-        await asyncio.sleep(min(rest * took_s, REST_S_MAX))
-        return found
+        outcome, cpu_s = await self.do(run_timed)
+        await asyncio.sleep(min(pause_factor * cpu_s, PAUSE_S_MAX))
+        return outcome
 
-    async def do_steps(self, steps: Iterator[None], rest: int = REST_SHORT) -> None:
+    async def do_steps(self, steps: Iterator[None], pause_factor: int = SHORT_PAUSE_FACTOR) -> None:
         """Runs the steps of a long pass in the thread, for a few milliseconds at a time."""
 
-        def some() -> bool:
-            until_s = self._work_s() + STEPS_S
+        def run_slice() -> bool:
+            """Returns True if the time ran out, and False if the steps are exhausted."""
+            until_s = self._work_s() + SLICE_S
             return any(self._work_s() > until_s for _ in steps)
 
-        while await self.do_gently(some, rest):
+        while await self.do_gently(run_slice, pause_factor):
             pass
 
     async def quiet(self) -> None:
-        """Waits until no entry is half applied."""
+        """Waits until no log entry is partly applied. Any other `await` ends that guarantee."""
         while self._machine.busy:
-            await asyncio.sleep(BUSY_S)
+            await asyncio.sleep(BUSY_POLL_S)
 
-    async def drained(self, begin: Callable[[], Iterator[Any]]) -> Any:
+    async def read_in_slices(self, start_read: Callable[[], Iterator[Any]]) -> Any:
         """Runs a long read of the node's state on the loop, in slices."""
         await self.quiet()
-        return await drained(begin(), self._now, self.quiet)
+        return await drained(start_read(), self._now, self.quiet)
 
-    def end(self, work: Callable[[], object]) -> None:
-        """Runs a last work, and blocks until the thread has ended."""
+    def shutdown(self, work: Callable[[], object]) -> None:
+        """Runs a final task, and blocks until the thread has exited."""
         self._pool.submit(work)
         self._pool.shutdown()
 
 
-class Changed:
-    """Uids of the spaces that apply has changed since each part of the archive has last asked. Loop thread only."""
+class ChangeTracker:
+    """Tracks the spaces that apply has changed, separately for the sampler and the recorder. Used only on the event
+    loop.
+    """
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._unsampled: set[int] = set()
-        self._went_on_ms = 0
+        self._first_unsampled_ms = 0
         self.unwritten: set[int] = set()  # in no period yet, as of the last `collect`; the recorder empties it
         machine.take_changes()  # counts changes from here on
 
     def collect(self) -> None:
-        self._went_on_ms = self.went_on_ms
+        self._first_unsampled_ms = self.first_unsampled_ms
         changes = self._machine.take_changes()
         self._unsampled |= changes
         self.unwritten |= changes
 
     @property
-    def went_on_ms(self) -> int:
-        """Time of the first entry since `take_unsampled`, 0 if there was none."""
-        return self._went_on_ms or self._machine.went_on_ms
+    def first_unsampled_ms(self) -> int:
+        """The time of the first log entry since `take_unsampled`, or 0 if there was none."""
+        return self._first_unsampled_ms or self._machine.went_on_ms
 
     def take_unsampled(self) -> set[int]:
         self.collect()
-        found, self._unsampled, self._went_on_ms = self._unsampled, set(), 0
-        return found
+        uids, self._unsampled, self._first_unsampled_ms = self._unsampled, set(), 0
+        return uids

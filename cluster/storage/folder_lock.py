@@ -1,10 +1,11 @@
-"""Lock of a node's data folder, and files that tell how the node's last run ended.
+"""Locks a node's data directory, and finds the process that is using one.
 
-The process that holds the lock runs the node; a pid in a file would prove nothing. A new process takes the lock after a
-second or so; until then it is found by its command line. It is a POSIX record lock: the kernel drops it with the
-process, and tells any process the holder's pid. The danger of such locks is that closing *any* descriptor of the file
-drops them. So the process that holds the lock must not open `LOCK_NAME` again, and `holder` does not open it for the
-process's own folder.
+The process that holds the lock runs the node; a pid in a file would prove nothing. A new process takes about a second
+to acquire the lock, and can be found by its command line until then.
+
+The lock is a POSIX record lock: the kernel releases it when the process exits, and reports the holder's pid to any
+process. However, closing *any* descriptor of the file also releases it. The process that holds the lock must therefore
+never open `LOCK_NAME` again, and remembers its own locks in `_locked_directories` instead.
 """
 
 from __future__ import annotations
@@ -23,53 +24,53 @@ from lastgood_server.wal.disk import Disk, install_file
 
 LOCK_NAME: Final = "lock"
 FLOCK: Final = Struct("hhqqi")  # struct flock of 64-bit Linux: l_type, l_whence, l_start, l_len, l_pid
-_held: Final[set[str]] = set()
+_locked_directories: Final[set[str]] = set()
 
 
 class FolderBusy(Exception):
-    def __init__(self, folder: Path, pid: int) -> None:
-        super().__init__(f"{folder} is in use by process {pid}")
-        self.folder = folder
+    def __init__(self, directory: Path, pid: int) -> None:
+        super().__init__(f"{directory} is in use by process {pid}")
+        self.directory = directory
         self.pid = pid
 
 
 class DataLock:
-    """Lock of a data folder, held from `take` until `release` or the end of the process."""
+    """An exclusive lock on a data directory, held from `take` until `release` or the end of the process."""
 
-    def __init__(self, folder: Path, fd: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, fd: int) -> None:
+        self._directory = directory
         self._fd = fd
 
     @classmethod
-    def take(cls, folder: str | os.PathLike[str]) -> DataLock:
-        """Locks the folder, which must exist. Raises FolderBusy, and OSError if the file can't be made."""
-        path = Path(folder).resolve()
-        if str(path) in _held:
+    def take(cls, directory: str | os.PathLike[str]) -> DataLock:
+        """Locks an existing directory. Raises FolderBusy, or OSError if the lock file cannot be created."""
+        path = Path(directory).resolve()
+        if str(path) in _locked_directories:
             raise FolderBusy(path, os.getpid())
         fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            pid = _ask(fd)
+            pid = _query_holder_pid(fd)
             os.close(fd)
             if error.errno not in (errno.EACCES, errno.EAGAIN):
                 raise
             raise FolderBusy(path, pid or 0) from None
-        _held.add(str(path))
+        _locked_directories.add(str(path))
         return cls(path, fd)
 
     def release(self) -> None:
-        """Releases the folder. The file stays: if it were deleted, two processes could lock two files."""
+        """Releases the lock. The file is kept, because two processes could otherwise lock two different files."""
         if self._fd >= 0:
-            _held.discard(str(self._folder))
+            _locked_directories.discard(str(self._directory))
             os.close(self._fd)
             self._fd = -1
 
 
-def holder(folder: str | os.PathLike[str]) -> int | None:
-    """Returns the pid of the process that runs on this data folder, or None. Takes no lock, so it never disturbs."""
-    path = Path(folder).resolve()
-    if str(path) in _held:
+def holder(directory: str | os.PathLike[str]) -> int | None:
+    """Returns the pid of the process that has locked a data directory, or None. It does not acquire the lock."""
+    path = Path(directory).resolve()
+    if str(path) in _locked_directories:
         return os.getpid()
     try:
         # Asking needs no write access: the folder may be on a disk that has become read-only.
@@ -81,7 +82,7 @@ def holder(folder: str | os.PathLike[str]) -> int | None:
             return None
         raise
     try:
-        return _ask(fd)
+        return _query_holder_pid(fd)
     finally:
         os.close(fd)
 
@@ -101,10 +102,10 @@ def process_ids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def _ask(fd: int) -> int | None:
-    answer = fcntl.fcntl(fd, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-    kind, _whence, _start, _length, pid = FLOCK.unpack(answer)
-    return None if kind == fcntl.F_UNLCK else int(pid)
+def _query_holder_pid(fd: int) -> int | None:
+    lock_info = fcntl.fcntl(fd, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+    lock_type, _whence, _start, _length, pid = FLOCK.unpack(lock_info)
+    return None if lock_type == fcntl.F_UNLCK else int(pid)
 
 
 # ------------------------------------------------------------------
@@ -115,23 +116,25 @@ STOPPED: Final = b"stopped\n"
 RUNNING: Final = b"running\n"
 
 
-def begin_run(disk: Disk, folder: str) -> str | None:
-    """Records that a node runs on this folder. Returns how the previous run ended: `stopped` as planned, or `cut_off`
-    (killed, halted, or without power); None if that is not known."""
-    path = f"{folder}/{LAST_RUN}"
-    ended = None
+def begin_run(disk: Disk, directory: str) -> str | None:
+    """Records that a node is running in this directory, and returns how the previous run ended.
+
+    The result is `stopped` after a clean shutdown, `cut_off` after a kill, halt or power failure, and None if unknown.
+    """
+    path = f"{directory}/{LAST_RUN}"
+    previous_outcome = None
     if disk.exists(path):
         file = disk.open(path)
         try:
-            ended = "stopped" if file.pread(file.size(), 0) == STOPPED else "cut_off"
+            previous_outcome = "stopped" if file.pread(file.size(), 0) == STOPPED else "cut_off"
         finally:
             file.close()
     _write(disk, path, RUNNING)
-    return ended
+    return previous_outcome
 
 
-def end_run(disk: Disk, folder: str) -> None:
-    _write(disk, f"{folder}/{LAST_RUN}", STOPPED)
+def end_run(disk: Disk, directory: str) -> None:
+    _write(disk, f"{directory}/{LAST_RUN}", STOPPED)
 
 
 def _write(disk: Disk, path: str, content: bytes) -> None:
@@ -152,35 +155,37 @@ def _write(disk: Disk, path: str, content: bytes) -> None:
 
 HALTED: Final = "halted"
 UNAPPLIABLE: Final = re.compile(r"\bentry (\d+) can't be applied(?: \(rollback of update (\d+)\))?")
-WRITE_S: Final = 1.0  # limit for writing the file, because a disk that hangs must not keep the process alive
+WRITE_TIMEOUT_S: Final = 1.0  # limit for writing the file, because a disk that hangs must not keep the process alive
 
 
 class StaysHalted(Exception):
     """Raised at start if the node has halted itself before, and the file is still there."""
 
 
-def note_halt(folder: str, reason: str) -> None:
-    """Leaves the reason for the next start. The file is not synced, since syncs may be the cause: if it is lost, the
-    node starts as after a kill."""
+def note_halt(directory: str, reason: str) -> None:
+    """Records the reason for a halt, for the next start.
+
+    The file is not synced, because a failing sync may be the cause. If it is lost, the node starts as after a kill.
+    """
 
     def write() -> None:
         with suppress(OSError):
-            Path(folder, HALTED).write_text(reason, encoding="utf-8")
+            Path(directory, HALTED).write_text(reason, encoding="utf-8")
 
     writer = threading.Thread(target=write, daemon=True)
     writer.start()
-    writer.join(WRITE_S)
+    writer.join(WRITE_TIMEOUT_S)
 
 
 def with_remedy(reason: str) -> str:
-    """Adds to the reason of a halt what to do, if it is an entry that can't be applied."""
-    found = UNAPPLIABLE.search(reason)
-    return reason if found is None else f"{reason}. Start the node again, then run `lastgood skip {found[1]}`"
+    """Appends instructions to the reason for a halt, if the cause is an entry that cannot be applied."""
+    match = UNAPPLIABLE.search(reason)
+    return reason if match is None else f"{reason}. Start the node again, then run `lastgood skip {match[1]}`"
 
 
-def require_not_halted(folder: str) -> None:
+def require_not_halted(directory: str) -> None:
     """Raises StaysHalted, with the reason and the remedy, if the node has halted itself and must not start."""
-    path = Path(folder, HALTED)
+    path = Path(directory, HALTED)
     if path.exists():
         reason = path.read_text(encoding="utf-8") or "its log says why"
         if UNAPPLIABLE.search(reason) is None:

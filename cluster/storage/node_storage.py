@@ -1,7 +1,7 @@
-"""Durable parts of a node: journal, page heaps, undo log, checkpoint, and the state machine that uses them.
+"""Opens the durable parts of a node (journal, page heaps, undo log and checkpoint) and the state machine that uses
+them.
 
-`open_node` opens them at the start. It moves a damaged state aside; the node then replays its journal, or copies
-another node's state. `CheckpointKeeper` decides when to take checkpoints.
+A corrupt state is set aside at startup. The node then replays its journal, or fetches another node's state.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ SPARE_BATCHES: Final = 6
 
 @dataclass(frozen=True, kw_only=True)
 class StorageSystem:
-    """Operating system as a node's storage uses it."""
+    """The operating system services that a node's storage uses, which the simulation replaces."""
 
     disk: Disk
     now: Callable[[], float]  # monotonic seconds
@@ -64,55 +64,55 @@ class StorageSystem:
 
 
 def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
-    """Opens a node's folder. Returns its identity and its storage. Raises WrongFolder, FolderDamaged, FailStop or
-    OSError.
+    """Opens a data directory, and returns the node's identity and storage.
 
-    At the first start the identity is staged, and renamed into place only after the journal exists. So a folder with an
-    identity but without a journal has lost it.
+    At the first start, the identity is staged, and renamed into place only after the journal exists. A directory with
+    an identity but no journal has therefore lost its journal. Raises WrongFolder, FolderDamaged, FailStop or OSError.
     """
-    folder, disk = posixpath.normpath(config.data), system.disk
-    names = {"cluster_id": config.cluster_id, "node_id": config.id}
+    directory, disk = posixpath.normpath(config.data), system.disk
+    ids = {"cluster_id": config.cluster_id, "node_id": config.id}
     try:
-        identity = identities.load(disk, folder, **names)
+        identity = identities.load(disk, directory, **ids)
     except Corrupt as damage:
-        raise lost_state.identity_damaged(config.id, folder, f"The identity is damaged: {damage}") from damage
-    known = identity is not None
-    has_journal = any(name.endswith(SUFFIX) for name in lost_state.names_in(disk, f"{folder}/{JOURNAL_FOLDER}"))
-    if known and not has_journal:
-        raise lost_state.journal_missing(config.id, folder)
+        raise lost_state.identity_damaged(config.id, directory, f"The identity is damaged: {damage}") from damage
+    had_identity = identity is not None
+    has_journal = any(
+        name.endswith(SUFFIX) for name in lost_state.list_if_exists(disk, f"{directory}/{JOURNAL_FOLDER}")
+    )
+    if had_identity and not has_journal:
+        raise lost_state.journal_missing(config.id, directory)
     if identity is None:
-        if has_journal and not disk.exists(f"{folder}/{identities.STAGED}"):
-            raise lost_state.identity_damaged(config.id, folder, f"{folder}/{identities.NAME} is missing")
-        identity = identities.stage(disk, folder, **names)
+        if has_journal and not disk.exists(f"{directory}/{identities.STAGED}"):
+            raise lost_state.identity_damaged(config.id, directory, f"{directory}/{identities.NAME} is missing")
+        identity = identities.stage(disk, directory, **ids)
     storage = NodeStorage(config, system, pool, post, owner=bytes.fromhex(identity.incarnation))
-    if not known:
-        identities.settle(disk, folder)
+    if not had_identity:
+        identities.settle(disk, directory)
     return identity, storage
 
 
 class NodeStorage:
-    """Storage opened from the folder `config.data`. The machine has the state of the newest durable checkpoint.
+    """The open files in the directory `config.data`, and a state machine restored from the newest durable checkpoint.
 
-    `post` runs a call on the loop thread. If the state was damaged, `damage` is the reason, and `must_fetch` is True if
-    another node's state must be copied before any entry is applied. Raises FolderDamaged for damage that no peer can
-    repair, with the remedy; FailStop; or OSError.
+    If the state was corrupt, `damage` is the reason, and `must_fetch` is True if a snapshot transfer is needed before
+    any entry is applied. Opening raises FolderDamaged for corruption that no peer can repair, FailStop or OSError.
     """
 
     def __init__(
         self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
     ) -> None:
-        """`owner`: the folder's incarnation."""
-        folder = self._folder = posixpath.normpath(config.data)
+        """`post` runs a call on the event loop, and `owner` is the incarnation of the data directory."""
+        directory = self._directory = posixpath.normpath(config.data)
         self._config, self._system, self._disk, self._owner = config, system, system.disk, owner
         self._now = system.now
         segment_bytes = config.journal_segment_bytes()
-        journal = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
+        journal_config = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
         try:
-            self.journal = RaftJournal.open(self._disk, f"{folder}/{JOURNAL_FOLDER}", journal, owner)
+            self.journal = RaftJournal.open(self._disk, f"{directory}/{JOURNAL_FOLDER}", journal_config, owner)
         except Corrupt as damage:
-            raise lost_state.journal_damaged(config.id, folder, damage) from damage
-        undo = UndoConfig(segment_bytes=config.undo_segment_bytes())
-        self._undo_config = undo
+            raise lost_state.journal_damaged(config.id, directory, damage) from damage
+        undo_config = UndoConfig(segment_bytes=config.undo_segment_bytes())
+        self._undo_config = undo_config
         self.damage: str | None = None  # why the state in the folder is not used
         self._open_state()
         self.machine = StateMachine(
@@ -122,7 +122,7 @@ class NodeStorage:
             post=post,
             monotonic_ms=system.work_ms,
             limits=config.limits(),
-            spare_bytes=SPARE_SEGMENTS * (max(segment_bytes, COMMAND_BYTES_MAX) + undo.segment_bytes)
+            spare_bytes=SPARE_SEGMENTS * (max(segment_bytes, COMMAND_BYTES_MAX) + undo_config.segment_bytes)
             + SPARE_BATCHES * config.batches_in_flight_max * config.batch_bytes_max,
         )
         self.machine.checkpoint_base = lambda: self.stored.base
@@ -131,44 +131,45 @@ class NodeStorage:
 
     @property
     def must_fetch(self) -> bool:
-        """True if another node's state must be copied: this node's is damaged, and its journal is too short to rebuild
-        it."""
-        return self.damage is not None and self._journal_is_cut
+        """Whether a snapshot transfer is needed, because the state is corrupt and the journal is too short to rebuild
+        it.
+        """
+        return self.damage is not None and self._is_journal_compacted
 
     @property
-    def _journal_is_cut(self) -> bool:
-        """True if the journal lacks its first entries, or may drop them. Then the state can't be made from it alone."""
+    def _is_journal_compacted(self) -> bool:
+        """Whether the journal lacks its first entries or may drop them, so that it cannot rebuild the state alone."""
         return self.journal.first_index > 1 or self.journal.base > 1
 
     def _open_state(self) -> None:
         """Opens checkpoint, heaps and undo log. If they are damaged, sets them aside and begins with empty ones."""
-        self.damage = lost_state.invalid_reason(self._disk, self._folder)
+        self.damage = lost_state.invalid_reason(self._disk, self._directory)
         if self.damage is None:
             try:
                 self._open_files()
-                self._require_newest()
+                self._require_current_checkpoint()
                 return
             except Corrupt as damage:
                 self.damage = str(damage)
             except (ValueError, LookupError, InvariantViolation, struct.error) as error:
                 # The checksums are right, but the parts contradict each other: written by another version, or a mix of
                 # two copies.
-                self.damage = f"{self._folder}/{CHECKPOINT_FOLDER} does not fit together: {error}"
+                self.damage = f"{self._directory}/{CHECKPOINT_FOLDER} does not fit together: {error}"
             self._close_files()
-        if not self._config.others and self._journal_is_cut:
-            raise lost_state.only_copy(self._config.id, self._folder, self.damage)
-        log.error("node.state_damaged", damage=self.damage, fetches=self._journal_is_cut)
-        lost_state.mark_invalid(self._disk, self._folder, self.damage)
-        lost_state.set_aside(self._disk, self._folder)
+        if not self._config.others and self._is_journal_compacted:
+            raise lost_state.only_copy_damaged(self._config.id, self._directory, self.damage)
+        log.error("node.state_damaged", damage=self.damage, fetches=self._is_journal_compacted)
+        lost_state.mark_invalid(self._disk, self._directory, self.damage)
+        lost_state.set_aside(self._disk, self._directory)
         self._open_files()
 
     def _open_files(self) -> None:
-        disk, folder = self._disk, self._folder
-        disk.makedirs(f"{folder}/{HEAP_FOLDER}")
-        self.heaps = HeapSet(disk, f"{folder}/{HEAP_FOLDER}", **self._system.heap_options)
+        disk, directory = self._disk, self._directory
+        disk.makedirs(f"{directory}/{HEAP_FOLDER}")
+        self.heaps = HeapSet(disk, f"{directory}/{HEAP_FOLDER}", **self._system.heap_options)
         self.stored = open_storage(
             disk,
-            folder,
+            directory,
             self.heaps,
             undo_config=self._undo_config,
             ballast_bytes=self._config.ballast_bytes,
@@ -186,16 +187,15 @@ class NodeStorage:
             stored.store.close()
         self.heaps.close()
 
-    def _require_newest(self) -> None:
-        """Raises Corrupt if the checkpoint is older than the one that the journal knows to be durable: then it is an
-        old copy."""
+    def _require_current_checkpoint(self) -> None:
+        """Raises Corrupt if the checkpoint is a stale copy, older than the one that the journal knows to be durable."""
         base, journal, path = self.stored.base, self.journal, self.stored.store.path
-        least = max(journal.base, journal.first_index)
+        index_min = max(journal.base, journal.first_index)
         if base is None:
             if journal.first_index > 1:
-                raise Corrupt(path, 0, f"a checkpoint of index {least} or later", "none")
-        elif base.index < least:
-            raise Corrupt(path, 0, f"a checkpoint of index {least} or later", f"an older one, of {base.index}")
+                raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", "none")
+        elif base.index < index_min:
+            raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", f"an older one, of {base.index}")
 
     def monotonic_ms(self) -> float:
         return self._now() * 1000
@@ -203,8 +203,8 @@ class NodeStorage:
     def term_at(self, index: int) -> int:
         """Returns the term of an entry, or 0 if the journal no longer knows it.
 
-        For the entry before a checkpoint that does no harm: its term is only informative, and a short journal may drop
-        the entry at once.
+        A short journal may immediately drop the entry before a checkpoint. That is harmless, because the term of that
+        entry is only informational.
         """
         return self.journal.term_at(index) or 0
 
@@ -215,7 +215,7 @@ class NodeStorage:
         on_durable: Callable[[Base, float], None],
         on_fatal: Callable[[BaseException], None],
     ) -> Checkpointer:
-        """Makes the only checkpointer of this machine. Callbacks run on the loop thread."""
+        """Creates the machine's only checkpointer. The callbacks run on the event loop."""
         return Checkpointer(
             machine=self.machine,
             storage=self.stored,
@@ -228,9 +228,9 @@ class NodeStorage:
         )
 
     def close(self) -> None:
-        """Closes all files. No promise depends on this: a stop is as good as a kill.
+        """Closes all files. Durability does not depend on this, because a node may be killed at any time.
 
-        Raises FailStop if the journal's last records can't be made durable; all files are closed then too.
+        Raises FailStop if the journal's last records cannot be made durable, but closes all files even then.
         """
         with ExitStack() as closing:
             closing.callback(self.heaps.close)
@@ -243,23 +243,25 @@ class NodeStorage:
 # Decides when to take a checkpoint: when so much was applied that a restart would take long, after some time, or for
 # lack of disk space.
 
-CHECK_S: Final = 0.05
-NO_ROOM_RETRY_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 0.05
+DISK_FULL_RETRY_S: Final = 1.0
 # Spaces that changed since the last checkpoint. Each adds 0.1 ms to the recovery from a crash.
-CHANGED_MAX: Final = 32_768
+CHANGED_SPACES_MAX: Final = 32_768
 # To store a changed space costs as much as several saves. So `checkpoint_bytes` counts once for each so many of them,
-SPACES_A_STEP: Final = 1_024
-STEPS_MAX: Final = 3  # but at most so often
+SPACES_PER_MULTIPLE: Final = 1_024
+MULTIPLE_MAX: Final = 3  # but at most so often
 
 
 def due_bytes(config: NodeConfig, spaces: int) -> float:
     """Returns the growth of the journal after which a checkpoint of so many changed spaces is due."""
     room = config.journal_bytes_max - config.journal_segment_bytes()  # that the journal takes anyway
-    return max(config.checkpoint_bytes, min(config.checkpoint_bytes * min(spaces / SPACES_A_STEP, STEPS_MAX), room))
+    return max(
+        config.checkpoint_bytes, min(config.checkpoint_bytes * min(spaces / SPACES_PER_MULTIPLE, MULTIPLE_MAX), room)
+    )
 
 
 class CheckpointKeeper:
-    """Starts checkpoints, and tells consensus which ones are durable. Loop thread only."""
+    """Starts checkpoints, and notifies consensus when they are durable. Used only on the event loop."""
 
     checkpointer: Checkpointer  # set later, because it is made with this object's callbacks
 
@@ -276,15 +278,15 @@ class CheckpointKeeper:
         self._replica = replica
         self._metrics = metrics
         self._now = now
-        self._last_bytes = 0  # applied bytes at the start of the last checkpoint
-        self._last_s = now()
+        self._last_start_bytes = 0  # applied bytes at the start of the last checkpoint
+        self._last_start_s = now()
         self._failures = 0  # checkpoints that failed for lack of disk space
         self._not_before_s = 0.0
         self.wanted = False  # set it to get a checkpoint soon, for example to free space
         self.after_durable: Callable[[], None] = lambda: None
 
     def on_durable(self, base: Base, seconds: float) -> None:
-        """Handles a durable checkpoint: the journal may be cut at `base`."""
+        """Handles a durable checkpoint, which allows the journal to be compacted up to `base`."""
         self._metrics.add("checkpoints")
         self._metrics.checkpoint_duration.observe(seconds)
         self._metrics.set("checkpoint_index", base.index)
@@ -295,21 +297,20 @@ class CheckpointKeeper:
     async def run(self) -> None:
         """Takes checkpoints and frees the undo log's space, until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             self._check_failures()
             self.checkpointer.drop_undo()
             if self._can_start():
                 self.checkpointer.thin_undo()
             if self._is_due() and await self._prepare() and self.checkpointer.start():
-                self._last_bytes = self._machine.applied_bytes
-                self._last_s = self._now()
+                self._last_start_bytes = self._machine.applied_bytes
+                self._last_start_s = self._now()
                 self.wanted = False
 
     async def final_checkpoint(self, seconds: float) -> None:
-        """Waits for a checkpoint of the present state before a planned stop, so that the next start has almost nothing
-        to replay.
+        """Waits for a checkpoint of the current state before a clean shutdown, so that the next start replays little.
 
-        Waits for at most `seconds`, and not if no checkpoint can be taken.
+        It gives up after `seconds`, or as soon as the replica is closed.
         """
         index, until_s = self._machine.applied_index, self._now() + seconds
         while self._replica.is_open and self._now() < until_s:
@@ -317,11 +318,14 @@ class CheckpointKeeper:
             if base is not None and base.index >= index:
                 return
             self.wanted = True
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def _prepare(self) -> bool:
-        """Prepares the checkpoint of many changed spaces, some in each tick of the loop, so that the freeze itself
-        takes only one. Returns False if no checkpoint is due any more."""
+        """Prepares the changed spaces over many iterations of the event loop, so that freezing the state takes only
+        one.
+
+        Returns False if the checkpoint is no longer due.
+        """
         machine = self._machine
         for whole in (True, False) if self.checkpointer.wants_whole else (False,):
             while machine.prepare_freeze(whole=whole):
@@ -335,7 +339,7 @@ class CheckpointKeeper:
         if failures != self._failures:
             self._metrics.raft_snap_save_failures += failures - self._failures
             self._failures = failures
-            self._not_before_s = self._now() + NO_ROOM_RETRY_S
+            self._not_before_s = self._now() + DISK_FULL_RETRY_S
             log.warning("checkpoint.no_room", failures=failures)
 
     def _can_start(self) -> bool:
@@ -351,7 +355,9 @@ class CheckpointKeeper:
             return False
         if base is not None and base.index >= machine.applied_index and not self.checkpointer.anew:
             return False
-        grown = machine.applied_bytes - self._last_bytes  # bytes
-        late = (now_s - self._last_s) * 1000 >= self._config.checkpoint_interval_ms
-        much = grown >= due_bytes(self._config, machine.unsaved) or machine.unsaved >= CHANGED_MAX
-        return self.wanted or late or much
+        growth_bytes = machine.applied_bytes - self._last_start_bytes  # bytes
+        has_interval_elapsed = (now_s - self._last_start_s) * 1000 >= self._config.checkpoint_interval_ms
+        has_many_changes = (
+            growth_bytes >= due_bytes(self._config, machine.unsaved) or machine.unsaved >= CHANGED_SPACES_MAX
+        )
+        return self.wanted or has_interval_elapsed or has_many_changes

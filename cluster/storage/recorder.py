@@ -1,7 +1,16 @@
-"""Moves the changes from the undo log into the archive, a period at a time (node/archive/runs.py).
+"""Moves changes from the undo log into the archive (node/archive/runs.py), one *period* of about a minute at a time.
 
-The undo log keeps its segments until their period is durable, so a crash loses nothing: the records before the last
-checkpoint are still there, and the replay of the journal makes the others again. No write waits for this.
+The recorder's cursor keeps the undo log from dropping segments, and normally advances only once a period is durable. A
+crash therefore loses nothing: the records before the last checkpoint are still there, and replaying the journal
+regenerates the others. No write waits for the recorder.
+
+Changes can still be missed, for example through a snapshot transfer, or if the archive falls too far behind. To find
+these gaps, the recorder *reconciles* each space, comparing its version with the archived one. It has three states:
+
+- `_unreconciled` is None: changes may have been missed. This is the initial state, and the next period ends it.
+- `_unreconciled` contains uids: no change has been missed since `gapless_since_ms`, but these spaces may have older gaps.
+- `_unreconciled` is empty: all gaps are known. Only then does a period advance the time up to which the archived
+  versions are known to be current.
 """
 
 from __future__ import annotations
@@ -12,14 +21,14 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed, log_ms
+from lastgood_server.cluster.storage.archive_thread import ArchiveThread, ChangeTracker, log_ms
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, Gatherer, LogReader, Origins, Records
-from lastgood_server.node.archive.run import Newest
+from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, Gatherer, HeadReader, LogReader, Records
+from lastgood_server.node.archive.run import NewestVersion
 from lastgood_server.node.archive.run_lookup import newest_in
-from lastgood_server.node.archive.runs import Copied, Recorded, Runs, in_blocks
-from lastgood_server.node.archive.sampling import Room
+from lastgood_server.node.archive.runs import Recorded, Runs, StateCopy, split_into_blocks
+from lastgood_server.node.archive.sampling import DiskBudget
 from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import LEAST_BYTES, Archive
 from lastgood_server.node.machine import StateMachine
@@ -41,15 +50,15 @@ LAG_BYTES: Final = 256 << 20
 SHORT_DISK_LAG_BYTES: Final = 128 << 20
 RETRY_MS: Final = 3_000  # after a period has failed
 COPIED_BYTES_MAX: Final = 2 << 20  # of states, in one tick of the event loop
-ASKED_MS: Final = 1_000  # reads may end one period in this time,
-ASKED_AT_ONCE: Final = 16  # and so many after a pause: short periods take more disk space
-SPACES_AT_ONCE: Final = 256  # whose states are copied and written
-MET_AT_ONCE: Final = 512  # spaces whose versions are compared with the recorded ones
+EARLY_PERIOD_INTERVAL_MS: Final = 1_000  # reads may end one period in this time,
+EARLY_PERIOD_BURST: Final = 16  # and so many after a pause: short periods take more disk space
+SPACES_PER_BATCH: Final = 256  # whose states are copied and written
+SPACES_PER_RECONCILIATION: Final = 512  # spaces whose versions are compared with the recorded ones
 
 T = TypeVar("T")
 
 
-def _copied(registry: Registry, uid: int) -> Copied | None:
+def _copy_state(registry: Registry, uid: int) -> StateCopy | None:
     """Returns the present version of a space, and the beginning of its state."""
     if (found := registry.spaces.first_page(uid)) is None:
         return None
@@ -57,31 +66,34 @@ def _copied(registry: Registry, uid: int) -> Copied | None:
     with suppress(RottenSlot):
         if not is_receiving(registry.spaces.name_of(uid)):
             if (nbytes := min(space.size, prefix_bytes)) <= heap.page_size:
-                return Copied(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[:nbytes]), prefix_bytes)
+                return StateCopy(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[:nbytes]), prefix_bytes)
             present = registry.spaces.present(uid)
             leaves = registry.by_uid[uid].table.leaves if present is None else present[2]
-            return Copied(space.lvc, read_leaves(heap, leaves, 0, nbytes), prefix_bytes)
-    return Copied(space.lvc, None)
+            return StateCopy(space.lvc, read_leaves(heap, leaves, 0, nbytes), prefix_bytes)
+    return StateCopy(space.lvc, None)
 
 
-def _copies(registry: Registry, uids: list[int]) -> tuple[list[int], dict[int, Copied]]:
-    """Copies the states of the first of these spaces. Returns which spaces that were, and their copies."""
-    copies, nbytes = dict[int, Copied](), 0
-    for number, uid in enumerate(uids):
+def _copy_states(registry: Registry, uids: list[int]) -> tuple[list[int], dict[int, StateCopy]]:
+    """Copies states until COPIED_BYTES_MAX is exceeded. Returns the uids that were processed, and their copies."""
+    copies, nbytes = dict[int, StateCopy](), 0
+    for position, uid in enumerate(uids):
         if nbytes > COPIED_BYTES_MAX:
-            return uids[:number], copies
-        if (copied := _copied(registry, uid)) is not None:
-            copies[uid], nbytes = copied, nbytes + len(copied.state or b"")
+            return uids[:position], copies
+        if (copy := _copy_state(registry, uid)) is not None:
+            copies[uid], nbytes = copy, nbytes + len(copy.state or b"")
     return uids, copies
 
 
-def _parts(gatherer: Gatherer, uids: list[int], copies: Mapping[int, Copied]) -> list[Records]:
-    """Returns the changes of these spaces in parts. Beside the work on each, the event loop hardly gets the GIL."""
-    return [*in_blocks(gatherer.of(uids[0], uids[-1]), copies)]
+def _records_by_block(gatherer: Gatherer, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
+    """Returns the changes of these spaces in small parts, because the event loop rarely gets the GIL during a task."""
+    return [*split_into_blocks(gatherer.of(uids[0], uids[-1]), copies)]
 
 
 class Recorder:
-    """Loop thread only. Made before the first entry is applied."""
+    """Decides when a period ends, and writes its changes to the archive.
+
+    It must be created before the first entry is applied, and is used only on the event loop.
+    """
 
     def __init__(
         self,
@@ -89,79 +101,94 @@ class Recorder:
         undo: UndoLog,
         archive: Archive,
         thread: ArchiveThread,
-        changed: Changed,
+        change_tracker: ChangeTracker,
         wall_ms: Callable[[], int],
     ) -> None:
         self._machine, self._undo, self._archive, self._thread = machine, undo, archive, thread
-        self._changed, self._wall_ms = changed, wall_ms
-        self.watched_ms = FOREVER_MS  # no change since this time was missed
+        self._change_tracker, self._wall_ms = change_tracker, wall_ms
+        self.gapless_since_ms = FOREVER_MS  # no change since this time was missed
         self._registry = machine.registry  # that the next records lead to
-        self._distrusted: Registry | None = None  # none of its records is written
-        self._follower: UndoFollower | None = undo.follow(0)  # until the file tells from where on
-        self._first_position = undo.tail  # earlier records are of earlier runs of the node
+        self._invalid_registry: Registry | None = None  # none of its records is written
+        self._cursor: UndoFollower | None = undo.follow(0)  # until the file tells from where on
+        self._startup_position = undo.tail  # earlier records are of earlier runs of the node
         self._runs: Runs | None = None  # the file that the follower is for
         self._lock = asyncio.Lock()
-        self._looking = asyncio.Lock()  # one read at a time has the present period in memory
-        self._writing: set[int] | None = None  # spaces of the period that is being written; None: maybe any
-        self._unmet: set[int] | None = None  # spaces that may have changed in a gap; None: all
-        self._meeting: list[int] = []  # those that are compared next
-        self._ended_ms = self._asked_ms = self._failed_ms = 0  # by this node's clock
+        self._unwritten_read_lock = asyncio.Lock()  # one read at a time has the current period in memory
+        self._uids_being_written: set[int] | None = None  # spaces of the period that is being written; None: maybe any
+        self._unreconciled: set[int] | None = None  # spaces that may have changed in a gap; None: all
+        self._reconcile_queue: list[int] = []  # those that are compared next
+        self._period_ended_ms = self._early_period_ms = self._failed_ms = 0  # by this node's clock
         self._is_behind = False
-        self._waiting = 0  # reads, or a stop, that wait for a period
+        self._waiter_count = 0  # reads, or a stop, that wait for a period
 
     # ------------------------------------------------------------ when
 
-    def follow(self, room: Room) -> None:
-        """Takes note of the archive's file, which may have been opened or closed, and of the disk's room."""
+    def update(self, budget: DiskBudget) -> None:
+        """Adjusts the cursor to the disk budget and to the changes file, which may have been opened or closed."""
         runs, undo = self._archive.changes.opened, self._undo
-        if runs is None and room.nbytes < LEAST_BYTES:  # nothing is written, so nothing is held
-            self._follower, self._registry, self._changed.unwritten = None, self._machine.registry, set()
-            self._distrusted = self._distrusted if self._distrusted is self._registry else None
-        elif self._follower is None:
-            self._follower = undo.follow(undo.tail)
-        elif runs is not None and not self._follower.position:
-            self._follower.position = min(runs.recorded.position or self._first_position, self._first_position)
+        if runs is None and budget.nbytes < LEAST_BYTES:  # nothing is written, so nothing is held
+            self._cursor, self._registry, self._change_tracker.unwritten = None, self._machine.registry, set()
+            self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
+        elif self._cursor is None:
+            self._cursor = undo.follow(undo.tail)
+        elif runs is not None and not self._cursor.position:
+            self._cursor.position = min(runs.recorded.position or self._startup_position, self._startup_position)
         if runs is not self._runs:
             self._runs = runs
-            self._missed()
-        if self._follower is not None and not self._lock.locked():
-            nbytes = undo.bytes_since(self._follower.position or self._first_position)
-            is_stuck = room.free_bytes <= 0 and (runs is None or self._failed_ms > 0)
-            if nbytes > (min(room.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(room.nbytes, LAG_BYTES)):
-                self._follower.position, self._registry = undo.tail, self._machine.registry
-                self._distrusted = self._distrusted if self._distrusted is self._registry else None
-                self._missed()
+            self._note_possible_gap()
+        if self._cursor is not None and not self._lock.locked():
+            nbytes = undo.bytes_since(self._cursor.position or self._startup_position)
+            is_stuck = budget.free_bytes <= 0 and (runs is None or self._failed_ms > 0)
+            if nbytes > (min(budget.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(budget.nbytes, LAG_BYTES)):
+                self._cursor.position, self._registry = undo.tail, self._machine.registry
+                self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
+                self._note_possible_gap()
             period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_SHARE, PERIOD_BYTES_MAX)
-            self._is_behind = nbytes > (period_bytes if room.free_bytes > 0 else 0)
+            self._is_behind = nbytes > (period_bytes if budget.free_bytes > 0 else 0)
 
-    def _missed(self) -> None:
+    def _note_possible_gap(self) -> None:
         """Notes that changes may have been missed until now."""
-        self.watched_ms, self._writing, self._unmet, self._meeting = FOREVER_MS, None, None, []
+        self.gapless_since_ms, self._uids_being_written, self._unreconciled, self._reconcile_queue = (
+            FOREVER_MS,
+            None,
+            None,
+            [],
+        )
 
-    def distrust(self) -> None:
-        """Gives up the changes that are not written yet, because the node's state is damaged or differs from the
-        others'."""
-        self._distrusted = self._machine.registry
-        if self._follower is not None:
-            self._follower = self._undo.follow(self._undo.tail)
+    def discard_unwritten(self) -> None:
+        """Discards the unarchived changes, because the node's state is corrupt or has diverged from the other
+        members.
+        """
+        self._invalid_registry = self._machine.registry
+        if self._cursor is not None:
+            self._cursor = self._undo.follow(self._undo.tail)
 
     def stop(self) -> None:
         """Lets the undo log drop its segments."""
-        self._follower = None
+        self._cursor = None
 
     def is_due(self, offset_ms: int) -> bool:
-        """Tells whether the period should end. It does so long after each full minute: thinning will keep the states of
-        that moment, and has to undo the changes since."""
-        if self._follower is None or self._runs is None or not log_ms(self._machine):
+        """Returns whether the period should end, which it normally does `offset_ms` after each full minute.
+
+        Thinning keeps the state at the full minute, and then has only a few changes to undo to obtain it.
+        """
+        if self._cursor is None or self._runs is None or not log_ms(self._machine):
             return False
         if self._has_just_failed:
             return False
-        if self._unmet and not self._meeting and self._wall_ms() - self._ended_ms >= ASKED_MS:
+        if (
+            self._unreconciled
+            and not self._reconcile_queue
+            and self._wall_ms() - self._period_ended_ms >= EARLY_PERIOD_INTERVAL_MS
+        ):
             return True  # they changed before they were met, and the gaps are fetched only when they are known
-        if self._is_behind or self._unmet is None or self._registry is not self._machine.registry:
+        if self._is_behind or self._unreconciled is None or self._registry is not self._machine.registry:
             return True
-        is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unmet
-        return not is_idle and (self._wall_ms() - offset_ms) // MINUTE_MS != (self._ended_ms - offset_ms) // MINUTE_MS
+        is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unreconciled
+        return (
+            not is_idle
+            and (self._wall_ms() - offset_ms) // MINUTE_MS != (self._period_ended_ms - offset_ms) // MINUTE_MS
+        )
 
     @property
     def _has_just_failed(self) -> bool:
@@ -175,129 +202,146 @@ class Recorder:
     @property
     def knows_gaps(self) -> bool:
         """Whether every space has been compared with the archive since changes may last have been missed."""
-        return self._registry is self._machine.registry and (self._unmet == set() or not self._registry.by_uid)
+        return self._registry is self._machine.registry and (self._unreconciled == set() or not self._registry.by_uid)
 
-    def lacks(self, uid: int) -> bool:
-        """Tells whether a space may have changes that the next period will add."""
-        if self._writing is None or self._registry is not self._machine.registry:
+    def may_lack_changes(self, uid: int) -> bool:
+        """Returns whether a space may have changes that the next period will add."""
+        if self._uids_being_written is None or self._registry is not self._machine.registry:
             return True
-        return uid in self._writing or uid in self._changed.unwritten or self._machine.is_unrecorded(uid)
+        return (
+            uid in self._uids_being_written or uid in self._change_tracker.unwritten or self._machine.is_unrecorded(uid)
+        )
 
-    def has_watched(self, at_ms: int) -> bool:
-        """Tells whether no change since that time was missed."""
-        return self.watched_ms <= at_ms and self._registry is self._machine.registry
+    def is_gapless_since(self, at_ms: int) -> bool:
+        """Returns whether no change since that time was missed."""
+        return self.gapless_since_ms <= at_ms and self._registry is self._machine.registry
 
-    async def end_period(self, *, hurries: bool = False) -> None:
-        """Writes all changes so far. `hurries`: without pauses for the event loop."""
-        async with self._hurrying() if hurries else self._lock:
+    async def end_period(self, *, urgent: bool = False) -> None:
+        """Archives all changes so far. With `urgent`, the work is not throttled."""
+        async with self._lock_urgently() if urgent else self._lock:
             await self._end_period()
 
-    async def _lacks_any(self, versions: Mapping[int, int]) -> bool:
-        unsure = {uid: lvc for uid, lvc in versions.items() if self.lacks(uid)}
+    async def _lacks_any_version(self, versions: Mapping[int, int]) -> bool:
+        versions_to_check = {uid: lvc for uid, lvc in versions.items() if self.may_lack_changes(uid)}
 
-        def look(runs: Runs) -> bool:
-            return any((newest := runs.newest(uid)) is None or newest.lvc < lvc for uid, lvc in unsure.items())
+        def is_any_missing(runs: Runs) -> bool:
+            return any(
+                (newest := runs.newest(uid)) is None or newest.lvc < lvc for uid, lvc in versions_to_check.items()
+            )
 
-        return bool(unsure) and await self._thread.do(partial(self._archive.changes.do, look, False))
+        return bool(versions_to_check) and await self._thread.do(
+            partial(self._archive.changes.do, is_any_missing, False)
+        )
 
     async def catch_up(self, versions: Mapping[int, int]) -> None:
         """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
-        if self._has_just_failed or not await self._lacks_any(versions):
+        if self._has_just_failed or not await self._lacks_any_version(versions):
             return
-        async with self._hurrying():
-            if not await self._lacks_any(versions):  # another read has ended it meanwhile
+        async with self._lock_urgently():
+            if not await self._lacks_any_version(versions):  # another read has ended it meanwhile
                 return
             now_ms = self._wall_ms()
-            self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
-            await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
+            self._early_period_ms = (
+                min(now_ms, max(self._early_period_ms, now_ms - EARLY_PERIOD_BURST * EARLY_PERIOD_INTERVAL_MS))
+                + EARLY_PERIOD_INTERVAL_MS
+            )
+            await asyncio.sleep(max(0, self._early_period_ms - now_ms) / 1000)
             await self._end_period()
 
-    async def unwritten(self, uids: Iterable[int]) -> dict[int, Newest]:
-        """Returns by uid the newest versions of the present period, if it has any of these spaces. To end it, or to
-        wait while it is written, would take several times as long."""
-        if self._runs is None or not any(map(self.lacks, uids)):
+    async def unwritten(self, uids: Iterable[int]) -> dict[int, NewestVersion]:
+        """Returns the newest versions in the current period by uid, if any of these spaces may have changed in it.
+
+        It reads the undo log directly, which is several times faster than ending the period or waiting for it.
+        """
+        if self._runs is None or not any(map(self.may_lack_changes, uids)):
             return {}
         heads = await self.unwritten_heads()
         return await self._thread.do(partial(newest_in, heads))
 
     async def unwritten_heads(self) -> I64:
-        """Returns the space, version, time and author of each change of the present period, in order."""
+        """Returns the space, version, time and author of each change of the current period, in order."""
         if self._runs is None:
             return NO_RECORDS.heads
-        async with self._looking:
-            if self._follower is not None and self._undo.bytes_since(self._follower.position) > UNWRITTEN_BYTES_MAX:
-                await self.end_period(hurries=True)
+        async with self._unwritten_read_lock:
+            if self._cursor is not None and self._undo.bytes_since(self._cursor.position) > UNWRITTEN_BYTES_MAX:
+                await self.end_period(urgent=True)
             await self._thread.quiet()
-            if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
+            if (
+                self._cursor is None
+                or self._registry is not self._machine.registry
+                or self._invalid_registry is not None
+            ):
                 return NO_RECORDS.heads
-            own = self._undo.follow(self._follower.position)  # the period may end meanwhile
-            await self._read(origins := Origins(), own.position, self._thread.do)
+            held_cursor = self._undo.follow(self._cursor.position)  # the period may end meanwhile
+            await self._read(origins := HeadReader(), held_cursor.position, self._thread.do)
             return await self._thread.do(origins.heads)
 
     @asynccontextmanager
-    async def _hurrying(self) -> AsyncIterator[None]:
-        """Takes the lock. A period that has it goes on without pauses."""
-        self._waiting += 1
+    async def _lock_urgently(self) -> AsyncIterator[None]:
+        """Acquires the lock, and suspends throttling both while waiting for it and while holding it."""
+        self._waiter_count += 1
         try:
             async with self._lock:
                 yield
         finally:
-            self._waiting -= 1
+            self._waiter_count -= 1
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _run_on_thread(self, work: Callable[[], T]) -> T:
         """Pauses after the work, unless somebody waits or the undo log grows faster than it is archived."""
-        follower = self._follower
-        hurries = self._waiting or (follower and self._undo.bytes_since(follower.position) > UNWRITTEN_BYTES_MAX)
-        return await (self._thread.do if hurries else self._thread.do_gently)(work)
+        cursor = self._cursor
+        urgent = self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNWRITTEN_BYTES_MAX)
+        return await (self._thread.do if urgent else self._thread.do_gently)(work)
 
     # ------------------------------------------------------------ a period
 
     async def _end_period(self) -> None:
         await self._thread.quiet()
         if self._runs is not self._archive.changes.opened:  # it was reopened after an error
-            self.follow(self._archive.room)
+            self.update(self._archive.room)
         if self._registry is not self._machine.registry:  # the last records of the old state still lead to it
-            await self._write(self._registry)
+            await self._write_records(self._registry)
             self._registry = self._machine.registry
-            self._distrusted = self._distrusted if self._distrusted is self._registry else None
-            self._missed()
+            self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
+            self._note_possible_gap()
             await self._thread.quiet()
-        machine, follower, runs, registry = self._machine, self._follower, self._runs, self._registry
-        if follower is None or runs is None or registry is not machine.registry or registry is self._distrusted:
+        machine, cursor, runs, registry = self._machine, self._cursor, self._runs, self._registry
+        if cursor is None or runs is None or registry is not machine.registry or registry is self._invalid_registry:
             return
-        self._ended_ms, self._is_behind = self._wall_ms(), False
-        self._changed.collect()
-        if self._writing is not None:
-            self._writing |= self._changed.unwritten
-        self._changed.unwritten = set()
-        if log_ms(machine) and self._unmet is None:  # else the state was just loaded, and the next entry tells the time
-            self.watched_ms, self._unmet = log_ms(machine), set(registry.by_uid)
+        self._period_ended_ms, self._is_behind = self._wall_ms(), False
+        self._change_tracker.collect()
+        if self._uids_being_written is not None:
+            self._uids_being_written |= self._change_tracker.unwritten
+        self._change_tracker.unwritten = set()
+        if (
+            log_ms(machine) and self._unreconciled is None
+        ):  # else the state was just loaded, and the next entry tells the time
+            self.gapless_since_ms, self._unreconciled = log_ms(machine), set(registry.by_uid)
         # A bulk rollback has ended the states of spaces that are yet to follow it.
         tail, now, is_settled = self._undo.tail, (log_ms(machine), machine.applied_index), not registry.bulk.pending
         if not runs.recorded.position:  # a new file: a restart within its first period has to begin here again
-            await self._record(runs, follower.position, runs.recorded[1:])
-        written, has_gap = await self._write(registry)
-        if self._has_failed(runs) or registry is not machine.registry:
+            await self._commit_progress(runs, cursor.position, runs.recorded[1:])
+        reconciled_uids, has_gap = await self._write_records(registry)
+        if self._detect_rollback(runs) or registry is not machine.registry:
             return
         if has_gap:
-            self._missed()
-        elif self._unmet is not None:
-            self._unmet.difference_update(written)
-            self._meeting = [*self._unmet]
-        is_sure = is_settled and self._unmet == set()
-        await self._record(runs, tail, now if is_sure else runs.recorded[1:])
-        if not self._has_failed(runs):
-            follower.position, self._writing, self._failed_ms = tail, set(), 0
+            self._note_possible_gap()
+        elif self._unreconciled is not None:
+            self._unreconciled.difference_update(reconciled_uids)
+            self._reconcile_queue = [*self._unreconciled]
+        is_sure = is_settled and self._unreconciled == set()
+        await self._commit_progress(runs, tail, now if is_sure else runs.recorded[1:])
+        if not self._detect_rollback(runs):
+            cursor.position, self._uids_being_written, self._failed_ms = tail, set(), 0
 
-    def _has_failed(self, runs: Runs) -> bool:
-        """Tells whether an error has rolled the period back. The undo log then retains it for the next attempt."""
+    def _detect_rollback(self, runs: Runs) -> bool:
+        """Returns whether an error has rolled the period back, and if so schedules a retry from the same position."""
         has_failed = self._archive.changes.opened is not runs
         if has_failed:
             self._failed_ms = self._wall_ms()
-            self._missed()
+            self._note_possible_gap()
         return has_failed
 
-    async def _record(self, runs: Runs, position: int, until: tuple[int, int]) -> None:
+    async def _commit_progress(self, runs: Runs, position: int, until: tuple[int, int]) -> None:
         """Notes in the file from where on the undo log is read after a restart, and until when it lacks nothing."""
         # After a crash the positions from the last checkpoint on are used again.
         recorded = Recorded(max(1, min(position, self._undo.durable_tail)), *until)
@@ -308,68 +352,82 @@ class Recorder:
 
         await self._thread.do(partial(self._archive.changes.do, record, None))
 
-    async def _write(self, registry: Registry) -> tuple[list[int], bool]:
-        """Writes the records from the follower's position on, as far as they lead to this state. Returns the spaces
-        that need not be met any more, and whether some records were lost."""
-        if self._follower is None or registry is self._distrusted:
+    async def _write_records(self, registry: Registry) -> tuple[list[int], bool]:
+        """Archives the records from the cursor up to the versions in `registry`, in as many passes as memory requires.
+
+        Returns the uids that this has reconciled, and whether any records were lost.
+        """
+        if self._cursor is None or registry is self._invalid_registry:
             return [], True
-        written, has_gap, first_uid = list[int](), False, 0
-        own = self._undo.follow(self._follower.position)
-        while first_uid < NO_UID and self._follower is not None and registry is not self._distrusted:
+        reconciled_uids, has_gap, first_uid = list[int](), False, 0
+        held_cursor = self._undo.follow(self._cursor.position)
+        while first_uid < NO_UID and self._cursor is not None and registry is not self._invalid_registry:
             await self._thread.quiet()
-            written += await self._write_pass(registry, gatherer := Gatherer(first_uid), own.position)
+            reconciled_uids += await self._write_pass(registry, gatherer := Gatherer(first_uid), held_cursor.position)
             has_gap, first_uid = has_gap or gatherer.has_gap, gatherer.stop_uid
-        return written, has_gap
+        return reconciled_uids, has_gap
 
     async def _write_pass(self, registry: Registry, gatherer: Gatherer, position: int) -> list[int]:
-        """Writes the records of as many spaces as the gatherer can hold. Returns those that the file now knows."""
-        position = await self._read(gatherer, position, self._do)
-        uids, start, written = await self._do(gatherer.uids), 0, list[int]()
+        """Archives the records of as many spaces as the gatherer can hold. Returns the uids that this has
+        reconciled.
+        """
+        position = await self._read(gatherer, position, self._run_on_thread)
+        uids, start, reconciled_uids = await self._run_on_thread(gatherer.uids), 0, list[int]()
         while start < len(uids) and uids[start] < gatherer.stop_uid:
             await self._thread.quiet()
-            some, copies = _copies(registry, uids[start : start + SPACES_AT_ONCE])
-            start += len(some)
-            position = await self._read(gatherer, position, self._do)  # the states have moved on
+            batch_uids, copies = _copy_states(registry, uids[start : start + SPACES_PER_BATCH])
+            start += len(batch_uids)
+            position = await self._read(gatherer, position, self._run_on_thread)  # the states have moved on
             if gatherer.has_gap:
-                self._missed()
-            for records in await self._do(partial(_parts, gatherer, some, copies)):
+                self._note_possible_gap()
+            for records in await self._run_on_thread(partial(_records_by_block, gatherer, batch_uids, copies)):
                 add = partial(Runs.add, records=records, copies=copies, too_large=gatherer.too_large)
-                await self._noting_gaps(partial(add, watched_ms=self.watched_ms))
-            if self._unmet:  # the records of a space may all be from before a gap
-                newest = await self._do(partial(self._archive.changes.do, partial(Runs.newest_of, uids=copies), {}))
-                written += [uid for uid in newest if newest[uid].lvc >= copies[uid].lvc]
-        return written
+                await self._run_and_list_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
+            if self._unreconciled:  # the records of a space may all be from before a gap
+                newest = await self._run_on_thread(
+                    partial(self._archive.changes.do, partial(Runs.newest_of, uids=copies), {})
+                )
+                reconciled_uids += [uid for uid in newest if newest[uid].lvc >= copies[uid].lvc]
+        return reconciled_uids
 
-    async def _read(self, reader: LogReader, position: int, do: Callable[[Callable[[], Any]], Awaitable[Any]]) -> int:
-        """Reads the undo log from that position on, and returns its tail. No entry may be half applied."""
-        tail, follower = self._undo.tail, self._follower
-        for first in self._undo.extents(position):
-            extent: Extent | None = first
+    async def _read(
+        self, reader: LogReader, position: int, run_task: Callable[[Callable[[], Any]], Awaitable[Any]]
+    ) -> int:
+        """Feeds the undo log from `position` to the reader, and returns its tail. Call it only between log entries."""
+        tail, cursor = self._undo.tail, self._cursor
+        for full_extent in self._undo.extents(position):
+            extent: Extent | None = full_extent
             try:
-                while extent is not None and follower is self._follower:
-                    extent = await do(partial(reader.read, extent))
+                while extent is not None and cursor is self._cursor:
+                    extent = await run_task(partial(reader.read, extent))
             except Corrupt:  # or the end of a segment of an earlier run
-                reader.has_gap |= first.position >= self._first_position
+                reader.has_gap |= full_extent.position >= self._startup_position
         return tail
 
-    async def _noting_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
-        until_ms = min(self.watched_ms, log_ms(self._machine))
-        await self._do(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
+    async def _run_and_list_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
+        until_ms = min(self.gapless_since_ms, log_ms(self._machine))
+        await self._run_on_thread(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
 
     # ------------------------------------------------------------ after a gap
 
-    async def meet_some(self) -> bool:
-        """Records the versions of some spaces that have not changed since the last gap, so that they are known to be
-        unchanged after the next one too. Returns whether there were any."""
-        if not self._meeting:
+    async def reconcile_some(self) -> bool:
+        """Reconciles a batch of spaces that have not changed since the last gap. Returns whether there were any.
+
+        Recording their versions allows the archive to recognize them as unchanged after the next gap too.
+        """
+        if not self._reconcile_queue:
             return False
         async with self._lock:
             await self._thread.quiet()
-            some, unmet, watched_ms = self._meeting[-MET_AT_ONCE:], self._unmet, self.watched_ms
-            del self._meeting[-MET_AT_ONCE:]
-            spaces = {uid: self._registry.look_up(uid) for uid in some if not self.lacks(uid)}
+            batch_uids, unreconciled, gapless_since_ms = (
+                self._reconcile_queue[-SPACES_PER_RECONCILIATION:],
+                self._unreconciled,
+                self.gapless_since_ms,
+            )
+            del self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
+            spaces = {uid: self._registry.look_up(uid) for uid in batch_uids if not self.may_lack_changes(uid)}
             versions = {uid: space.lvc for uid, space in spaces.items() if space is not None and space.log_seq}
-            await self._noting_gaps(lambda runs: runs.meet(versions, watched_ms))
-            if unmet is not None:
-                unmet.difference_update(spaces)
+            await self._run_and_list_gaps(lambda runs: runs.reconcile(versions, gapless_since_ms))
+            if unreconciled is not None:
+                unreconciled.difference_update(spaces)
         return True

@@ -1,6 +1,7 @@
-"""Files about log entries that hit a bug in apply: `halted` names one, and each `skip-N` says to go on without one.
+"""Reads and writes the files about log entries that trigger a bug in apply.
 
-This file owns their text (docs/format.md, "Small files in the data directory").
+The file `halted` names such an entry, and each file `skip-N` tells the node to skip entry N. This module owns their
+format (docs/format.md, "Small files in the data directory").
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import Disk, install_file
 
 PREFIX: Final = "skip"
-STAGED: Final = ".new"  # ending of a file that `install_file` has not finished
-ORDER: Final = re.compile(r"^skip 1 (.*)$", re.MULTILINE)  # 1 is the version
+STAGED_SUFFIX: Final = ".new"  # ending of a file that `install_file` has not finished
+SKIP_LINE: Final = re.compile(r"^skip 1 (.*)$", re.MULTILINE)  # 1 is the version
 
 
 class Halt(NamedTuple):
@@ -31,38 +32,42 @@ class Halt(NamedTuple):
     replayed: bool = False
 
 
-def read_halt(disk: Disk, folder: str) -> Halt:
+def read_halt(disk: Disk, directory: str) -> Halt:
     """Returns the entry that `halted` names; 0 if there is no such file, or the node has halted for another reason."""
-    found = UNAPPLIABLE.search(text := _text(disk, f"{folder}/{HALTED}"))
+    found = UNAPPLIABLE.search(text := _read_text(disk, f"{directory}/{HALTED}"))
     return Halt() if found is None else Halt(int(found[1]), int(found[2] or 0), text.endswith(REPLAYED))
 
 
-def forget_halt(disk: Disk, folder: str) -> None:
+def forget_halt(disk: Disk, directory: str) -> None:
     with suppress(FileNotFoundError):
-        disk.unlink(f"{folder}/{HALTED}")
-    disk.fsync_dir(folder)
+        disk.unlink(f"{directory}/{HALTED}")
+    disk.fsync_dir(directory)
 
 
-def read_skips(disk: Disk, folder: str) -> dict[int, Skip]:
-    """Returns the skips of all files by entry. One of `lastgood skip` comes before a file that was renamed by hand.
-    Raises FailStop for a damaged one."""
-    names = [name for name in disk.listdir(folder) if name.startswith(PREFIX) and not name.endswith(STAGED)]
-    text = "\n".join(_text(disk, f"{folder}/{name}") for name in sorted(names))
-    by_hand = [Skip(int(entry)) for entry, _ in UNAPPLIABLE.findall(text)]
+def read_skips(disk: Disk, directory: str) -> dict[int, Skip]:
+    """Returns all stored skips by entry. Raises FailStop if a file is corrupt.
+
+    A skip written by `lastgood skip` takes precedence over a `halted` file that an operator has renamed.
+    """
+    names = [name for name in disk.listdir(directory) if name.startswith(PREFIX) and not name.endswith(STAGED_SUFFIX)]
+    text = "\n".join(_read_text(disk, f"{directory}/{name}") for name in sorted(names))
+    manual_skips = [Skip(int(entry)) for entry, _ in UNAPPLIABLE.findall(text)]
     try:
-        ordered = [msgspec.json.decode(order, type=Skip) for order in ORDER.findall(text)]
+        command_skips = [msgspec.json.decode(skip_line, type=Skip) for skip_line in SKIP_LINE.findall(text)]
     except msgspec.MsgspecError as error:
-        raise FailStop(f"a file {folder}/{PREFIX}-… is damaged ({error}): copy it from another node") from None
-    return {skip.entry: skip for skip in (*by_hand, *ordered)}
+        raise FailStop(f"a file {directory}/{PREFIX}-… is damaged ({error}): copy it from another node") from None
+    return {skip.entry: skip for skip in (*manual_skips, *command_skips)}
 
 
-def write_skip(disk: Disk, folder: str, skip: Skip) -> None:
+def write_skip(disk: Disk, directory: str, skip: Skip) -> None:
     """Writes the file durably. Releases before 0.6.0 read its first line. Raises OSError."""
-    order = f"skip 1 {msgspec.json.encode(skip).decode()}\n" if skip.term else ""
-    install_file(disk, f"{folder}/{PREFIX}-{skip.entry}", f"entry {skip.entry} can't be applied\n{order}".encode())
+    skip_line = f"skip 1 {msgspec.json.encode(skip).decode()}\n" if skip.term else ""
+    install_file(
+        disk, f"{directory}/{PREFIX}-{skip.entry}", f"entry {skip.entry} can't be applied\n{skip_line}".encode()
+    )
 
 
-def _text(disk: Disk, path: str) -> str:
+def _read_text(disk: Disk, path: str) -> str:
     if not disk.exists(path):
         return ""
     file = disk.open(path)

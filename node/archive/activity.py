@@ -13,7 +13,7 @@ import numpy as np
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.records import AT_MS, AUTHOR, LVC, UID
-from lastgood_server.node.archive.run import Newest, Run
+from lastgood_server.node.archive.run import NewestVersion, Run
 from lastgood_server.node.archive.step import ACTIVITY_ROWS_MAX, DAY_INTERVALS, INTERVAL_MS, Activity
 
 TABLE: Final = """
@@ -23,7 +23,7 @@ CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NO
 
 
 def count_runs(file: Database, runs: Iterable[Run]) -> None:
-    """Counts runs that are new to the file, and deletes the counts that are a day older."""
+    """Counts runs that are new to the file, and deletes the counts that precede them by more than a day."""
     rows = [
         (authored.last_ms // INTERVAL_MS, author, authored.changes, authored.first_ms, authored.last_ms)
         for run in runs
@@ -31,22 +31,22 @@ def count_runs(file: Database, runs: Iterable[Run]) -> None:
     ]
     if not rows:
         return
-    file.with_rows(
+    file.execute_with_rows(
         "INSERT INTO activity VALUES {} ON CONFLICT(interval, author) DO UPDATE SET (changes, first_ms, last_ms) = "
         "(changes + excluded.changes, min(first_ms, excluded.first_ms), max(last_ms, excluded.last_ms))",
         rows,
     )
     newest_interval = max(row[0] for row in rows)
-    file.ask("DELETE FROM activity WHERE interval < ?", (newest_interval - DAY_INTERVALS,))
+    file.execute("DELETE FROM activity WHERE interval < ?", (newest_interval - DAY_INTERVALS,))
 
 
-def archived(file: Database, since_ms: int) -> list[Activity]:
-    """Returns the counts of the intervals that begin after that time, newest first."""
+def archived_counts(file: Database, since_ms: int) -> list[Activity]:
+    """Returns the counts of the intervals that begin after `since_ms`, newest first."""
     query = "SELECT author, changes, first_ms, last_ms FROM activity WHERE interval > ? ORDER BY interval DESC LIMIT ?"
-    return [*map(Activity._make, file.ask(query, (since_ms // INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
+    return [*map(Activity._make, file.execute(query, (since_ms // INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
 
 
-def unarchived(heads: I64, newest: Mapping[int, Newest]) -> list[Activity]:
+def unarchived_counts(heads: I64, newest: Mapping[int, NewestVersion]) -> list[Activity]:
     """Counts the changes from the undo log that follow the `newest` archived version of their space."""
     uids, positions = np.unique(heads[:, UID], return_inverse=True)
     archived_lvcs = np.array([newest[uid].lvc if uid in newest else 0 for uid in uids.tolist()], np.int64)

@@ -1,4 +1,4 @@
-"""Base of both SQLite files of the archive, which give disk space back and survive a power cut."""
+"""The base class of the archive's two SQLite files, which survive power failures and shrink when rows are deleted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 PAGE_BYTES: Final = 4096
 PAGES_MAX: Final = (1 << 30) - 1  # the default limit of SQLite
 WAL_BYTES: Final = 4 << 20
-VALUES_AT_ONCE: Final = 32  # each number of them makes a statement that SQLite keeps
+VALUES_PER_STATEMENT: Final = 32  # each number of them makes a statement that SQLite keeps
 VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
 
 
@@ -19,48 +19,50 @@ class UnknownFormat(ValueError):
 
 
 class Database:
-    """One file. All calls on one thread. Each may raise sqlite3.Error, ZstdError, ValueError or struct.error, which
-    node/archive/file.py handles."""
+    """An open SQLite file of the archive. All calls must be made on one thread.
+
+    Any method may raise sqlite3.Error, ZstdError, ValueError or struct.error, which node/archive/file.py handles.
+    """
 
     def __init__(self, connection: sqlite3.Connection, tables: str, version: int) -> None:
-        """Makes the tables if the file is new. Raises sqlite3.Error or UnknownFormat."""
+        """Creates the tables if the file is new. Raises sqlite3.Error or UnknownFormat."""
         self._sql = connection  # a change begins a transaction
-        ask = self.ask = connection.execute
-        ask("PRAGMA busy_timeout=0")  # a locked file is tried again later, so that reads do not queue behind it
-        ask("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
-        ask(f"PRAGMA page_size={PAGE_BYTES}")
-        ask("PRAGMA auto_vacuum=INCREMENTAL")
-        ask("PRAGMA journal_mode=WAL")
-        ask("PRAGMA synchronous=NORMAL")
-        ask("PRAGMA temp_store=MEMORY")  # for the journal of a statement with several rows
-        ask(f"PRAGMA journal_size_limit={WAL_BYTES}")
-        (found,) = ask("PRAGMA user_version").fetchone()
-        if found not in (0, version):
-            raise UnknownFormat(f"the file is of format {found}, known is {version}")
-        self.is_new = not found
-        if not found:
+        execute = self.execute = connection.execute
+        execute("PRAGMA busy_timeout=0")  # a locked file is tried again later, so that reads do not queue behind it
+        execute("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
+        execute(f"PRAGMA page_size={PAGE_BYTES}")
+        execute("PRAGMA auto_vacuum=INCREMENTAL")
+        execute("PRAGMA journal_mode=WAL")
+        execute("PRAGMA synchronous=NORMAL")
+        execute("PRAGMA temp_store=MEMORY")  # for the journal of a statement with several rows
+        execute(f"PRAGMA journal_size_limit={WAL_BYTES}")
+        (stored_version,) = execute("PRAGMA user_version").fetchone()
+        if stored_version not in (0, version):
+            raise UnknownFormat(f"the file is of format {stored_version}, known is {version}")
+        self.is_new = not stored_version
+        if not stored_version:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
 
-    def among(self, asked: str, values: Iterable[int]) -> Iterator[Any]:
-        """Yields the rows of a query that ends with a column, where that has one of these values."""
-        left = iter(values)
-        while some := [*islice(left, VALUES_AT_ONCE)]:
-            yield from self.ask(f"{asked} IN ({','.join('?' * len(some))})", some).fetchall()
+    def select_in(self, query: str, values: Iterable[int]) -> Iterator[Any]:
+        """Appends `IN (values)` to a query that ends with a column name, and yields the matching rows."""
+        remaining = iter(values)
+        while batch := [*islice(remaining, VALUES_PER_STATEMENT)]:
+            yield from self.execute(f"{query} IN ({','.join('?' * len(batch))})", batch).fetchall()
 
-    def with_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> list[Any]:
+    def execute_with_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> list[Any]:
         """Executes a statement with these rows in the place of `{}`, and returns its results. `executemany` would hand
         the GIL to the event loop and back for each row."""
         left, found = iter(rows), list[Any]()
-        while some := [*islice(left, VALUES_AT_ONCE)]:
+        while some := [*islice(left, VALUES_PER_STATEMENT)]:
             while some:
                 many = 1 << (len(some).bit_length() - 1)  # so that there are few statements to compile
                 values = ",".join([f"({','.join('?' * len(some[0]))})"] * many)
-                found += self.ask(statement.format(values), [*chain(*some[:many])])
+                found += self.execute(statement.format(values), [*chain(*some[:many])])
                 del some[:many]
         return found
 
     def commit(self) -> None:
-        """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages."""
+        """Commits all writes, so that they survive a crash. Call it rarely, because each commit writes whole pages."""
         self._sql.commit()
 
     def close(self) -> None:
@@ -69,26 +71,27 @@ class Database:
         finally:
             self._sql.close()
 
-    def erase_log(self) -> None:
+    def truncate_wal(self) -> None:
         """Commits and empties the write-ahead log, which still holds the pages of deleted rows."""
         self._sql.commit()
-        self.ask("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        self.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def limit_growth(self, nbytes: int) -> None:
         """Makes writes fail with SQLITE_FULL if they would enlarge the file by more than that."""
-        self.ask(f"PRAGMA max_page_count={min((self.sizes()[1] + nbytes) // PAGE_BYTES, PAGES_MAX)}").fetchall()
+        self.execute(f"PRAGMA max_page_count={min((self.sizes()[1] + nbytes) // PAGE_BYTES, PAGES_MAX)}").fetchall()
 
     def sizes(self) -> tuple[int, int]:
-        """Returns the bytes in use, and those of the file. `give_back` can free the difference."""
-        pages, free = self.ask("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
-        return int(pages - free) * PAGE_BYTES, int(pages) * PAGE_BYTES
+        """Returns the bytes in use and the size of the file. `release_free_pages` can free the difference."""
+        pages, free_pages = self.execute("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
+        return int(pages - free_pages) * PAGE_BYTES, int(pages) * PAGE_BYTES
 
-    def give_back(self) -> None:
-        """Returns some of the file's free space to the disk."""
+    def release_free_pages(self) -> None:
+        """Shrinks the file by some of its unused pages."""
         self._sql.executescript(f"PRAGMA incremental_vacuum({VACUUM_PAGES})")  # `execute` would free only one page
 
     def uids(self, after_uid: int, limit: int) -> list[int]:
-        """Returns the next spaces that the file knows."""
+        """Returns up to `limit` uids of the spaces in the file that follow `after_uid`, in ascending order."""
         return [
-            uid for (uid,) in self.ask("SELECT uid FROM space WHERE uid > ? ORDER BY uid LIMIT ?", (after_uid, limit))
+            uid
+            for (uid,) in self.execute("SELECT uid FROM space WHERE uid > ? ORDER BY uid LIMIT ?", (after_uid, limit))
         ]

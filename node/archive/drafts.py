@@ -1,4 +1,8 @@
-"""Drafts: runs with their content, before they are encoded in a block. They are created, cut and thinned here."""
+"""Creates, slices and thins drafts: runs of changes with their content, before they are encoded in a block.
+
+A run stores a prefix of its last state, of SMALL_BYTES or MEDIUM_BYTES. Its earlier states that fit into the prefix are
+rebuilt by undoing changes. A thinned run has lost its individual changes, and stores only the state before them.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +30,20 @@ from lastgood_server.node.archive.records import (
     UNDOES_SMALL,
     WRITTEN,
     Records,
-    joined,
+    concatenate,
     prefix_bytes_of,
-    undo_small,
+    undo_in_prefix,
 )
 from lastgood_server.node.archive.run import (
     ALL_IMAGES,
     ALL_STATES,
     HAS_IMAGES,
     HAS_STATE,
-    Newest,
+    NewestVersion,
     Run,
 )
 from lastgood_server.node.archive.shelves import (
-    IMAGES,
+    IMAGES_TIER,
     SPANS_MS,
 )
 from lastgood_server.node.archive.step import Authored, add_authors
@@ -50,8 +54,10 @@ RUN_BYTES: Final = 4 << 20  # a run with more images is split, because a read de
 
 
 class Draft(NamedTuple):
-    """A run with its content. `state`: the leading bytes of the state after its changes, or the state before them if
-    the run is thinned."""
+    """A run with its decoded content.
+
+    `state` holds the leading bytes of the state after its changes, or the state before them if the run is thinned.
+    """
 
     run: Run
     epoch: int
@@ -59,9 +65,9 @@ class Draft(NamedTuple):
     records: Records = NO_RECORDS
 
     @classmethod
-    def read(cls, run: Run, block: Block, number: int) -> Draft:
-        entry = block.entry(number)
-        return cls(run, entry.epoch, entry.state, block.records(number) if entry.changes else NO_RECORDS)
+    def read(cls, run: Run, block: Block, position: int) -> Draft:
+        entry = block.entry(position)
+        return cls(run, entry.epoch, entry.state, block.records(position) if entry.changes else NO_RECORDS)
 
     @property
     def nbytes(self) -> int:
@@ -70,10 +76,10 @@ class Draft(NamedTuple):
         return len(self.state or b"") + sum(map(len, images)) + CHANGE_BYTES * (1 + len(images))
 
 
-def encoded(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor) -> Encoded:
-    """Encodes runs of one level as one block."""
+def encode_drafts(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor) -> Encoded:
+    """Encodes runs of the same tier as one block."""
     entries = [Entry(run.uid, run.lvc, len(records.heads), epoch, state) for run, epoch, state, records in drafts]
-    changes = joined([draft.records for draft in drafts if draft.records is not NO_RECORDS])
+    changes = concatenate([draft.records for draft in drafts if draft.records is not NO_RECORDS])
     return blocks.encode(entries, changes, compressor)
 
 
@@ -88,39 +94,40 @@ def draft_of(run: Run, records: Records, state: bytes | None, *, has_images: boo
         heads[:, FLAGS] &= ~UNDOES_MEDIUM
     fits = max(sizes) <= prefix_bytes
     state = state[:prefix_bytes] if state is not None and min(sizes) <= prefix_bytes else None
-    run.level, run.flags = 0, 0 if state is None else HAS_STATE
+    run.tier, run.flags = 0, 0 if state is None else HAS_STATE
     if state is None and (fits or not has_images):
         return Draft(run, epoch, None, records.without_images())
     if fits:
         run.flags |= HAS_IMAGES | (ALL_STATES | ALL_IMAGES) * all(map(UNDOES_SMALL.__and__, flags))
     elif has_images:
         wanted = (UNDOES_SMALL if size <= prefix_bytes and state is not None else UNDOES_ALL for size in sizes)
-        run.level = IMAGES
+        run.tier = IMAGES_TIER
         run.flags |= HAS_IMAGES | ALL_IMAGES * all(map(int.__and__, flags, wanted))
     else:
-        for number in range(len(heads)):
-            records.clip(number, prefix_bytes)
+        for position in range(len(heads)):
+            records.clip(position, prefix_bytes)
     return Draft(run, epoch, state, records)
 
 
 def without_large_images(draft: Draft) -> Draft:
+    """Drops the before-images that lie beyond the stored prefix of the state."""
     prefix_bytes = prefix_bytes_of(draft.records.heads)
     return draft_of(draft.run, draft.records, draft.state, has_images=False, prefix_bytes=prefix_bytes)
 
 
-def part_of(draft: Draft, low: int, high: int) -> Draft:
+def slice_draft(draft: Draft, low: int, high: int) -> Draft:
     """Returns the changes of a run after the version `low`, up to `high`. Raises BrokenDelta."""
     run, _, state, records = draft
-    if (low, high) == (run.lvc, run.last):
+    if (low, high) == (run.lvc, run.last_lvc):
         return draft
-    if not run.has_heads:
-        return _part_of_thinned(draft, low, high)
+    if not run.has_individual_changes:
+        return _slice_thinned(draft, low, high)
     start, stop, heads = low - run.lvc, high - run.lvc, records.heads
     prefix_bytes = prefix_bytes_of(heads)
     if state is not None and (heads[stop:, FLAGS] & UNDOES_SMALL).all():
         older = memoryview(bytearray(state.ljust(prefix_bytes, b"\0")))
-        for number in range(len(heads) - 1, stop - 1, -1):
-            undo_small(older, records.ranges[number], records.images[number])
+        for position in range(len(heads) - 1, stop - 1, -1):
+            undo_in_prefix(older, records.ranges[position], records.images[position])
         state = bytes(older[: int(heads[stop - 1, SIZE])])
     else:
         state = None
@@ -130,20 +137,27 @@ def part_of(draft: Draft, low: int, high: int) -> Draft:
     return draft_of(part, changes, state, has_images=bool(run.flags & HAS_IMAGES), prefix_bytes=prefix_bytes)
 
 
-def _part_of_thinned(draft: Draft, low: int, high: int) -> Draft:
-    """A thinned run has no single changes, so its part keeps the times of the whole run as bounds. Changes that cannot
-    be attributed to either side of the cut get the unknown author 0."""
+def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
+    """Returns a part of a thinned run.
+
+    The individual changes are unknown, so the part keeps the times of the whole run as bounds. Changes that cannot be
+    attributed to either side of a boundary get the unknown author 0.
+    """
     run = draft.run
-    authors = {author: own for author, own in run.authors.items() if low < own.oldest and own.newest <= high}
-    if unknown := high - low - sum(own.changes for own in authors.values()):
+    authors = {
+        author: authored
+        for author, authored in run.authors.items()
+        if low < authored.oldest and authored.newest <= high
+    }
+    if unattributed_changes := high - low - sum(authored.changes for authored in authors.values()):
         author = next(iter(run.authors)) if len(run.authors) == 1 else 0
-        add_authors(authors, [(author, Authored(unknown, low + 1, high, run.first_ms, run.last_ms))])
-    part = msgspec.structs.replace(run, lvc=low, last=high, authors=authors, streak=0)
+        add_authors(authors, [(author, Authored(unattributed_changes, low + 1, high, run.first_ms, run.last_ms))])
+    part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, streak=0)
     if low == run.lvc:
         if high == low + 1:
             part.last_ms, part.last_index = run.first_ms, run.first_index
         return draft._replace(run=part)
-    if low + 1 == run.last:
+    if low + 1 == run.last_lvc:
         part.first_ms, part.first_index = run.last_ms, run.last_index
     part.flags, part.since_ms = 0, part.first_ms
     return Draft(part, draft.epoch, None)
@@ -157,51 +171,55 @@ def split(draft: Draft) -> list[Draft]:
     parts, first = list[Draft](), draft.run.lvc
     with suppress(BrokenDelta):  # the rest stays in one piece, and the read that meets the change reports it
         for middle in (first + 1 + np.flatnonzero(np.diff(units)))[::-1].tolist():
-            newer, draft = part_of(draft, middle, draft.run.last), part_of(draft, first, middle)
+            newer, draft = slice_draft(draft, middle, draft.run.last_lvc), slice_draft(draft, first, middle)
             parts.append(newer)
     return [draft, *parts[::-1]]
 
 
-def _unit(at_ms: Any, level: int) -> Any:
-    """Returns the minute, hour or day at whose beginning a change at that time had not happened yet."""
-    return (at_ms - 1) // SPANS_MS[level]
+def _interval_of(at_ms: Any, tier: int) -> Any:
+    """Returns the last minute, hour or day that began strictly before `at_ms`, which may be an array."""
+    return (at_ms - 1) // SPANS_MS[tier]
 
 
-def coarser(run: Run, block: Block, number: int) -> list[Run]:
+def coarsen(run: Run, block: Block, position: int) -> list[Run]:
     """Returns a run as runs of the next level: one for each minute that it touches."""
-    if not run.has_heads or _unit(run.first_ms, 1) == _unit(run.last_ms, 1):
-        run.level, run.block = run.level + 1, 0
+    if not run.has_individual_changes or _interval_of(run.first_ms, 1) == _interval_of(run.last_ms, 1):
+        run.tier, run.block_id = run.tier + 1, 0
         return [run]
-    heads = block.heads[block.changes(number)]
-    units, found = _unit(heads[:, AT_MS], 1), []
-    before = Newest(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
+    heads = block.heads[block.changes(position)]
+    units, found = _interval_of(heads[:, AT_MS], 1), []
+    before = NewestVersion(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
     for start, stop in pairwise([0, *((units[1:] != units[:-1]).nonzero()[0] + 1).tolist(), len(heads)]):
         found.append(part := Run.of(heads[start:stop], 0))
-        part.follow(before)
-        part.level, before = 1, part.newest()
+        part.set_predecessor(before)
+        part.tier, before = 1, part.newest()
     return found
 
 
-def with_states(parts: Sequence[Run], block: Block, number: int) -> list[Draft]:
+def with_states(parts: Sequence[Run], block: Block, position: int) -> list[Draft]:
     """Gives the thinned parts of a run the state before each, if the run has it."""
     states, wanted = dict[int, bytes](), {part.lvc for part in parts}
-    if 0 in wanted and block.begins_empty(number):  # a short game: none of its changes has to be undone
+    if 0 in wanted and block.begins_empty(position):  # a short game: none of its changes has to be undone
         states[0] = b""
         wanted.remove(0)
     with suppress(BrokenDelta):
-        for lvc, size, state in block.small_states(number, min(wanted)) if wanted else ():
+        for lvc, size, state in block.states_newest_first(position, min(wanted)) if wanted else ():
             if lvc in wanted and size <= len(state):
                 states[lvc] = bytes(state[:size])
     for part in parts:
         part.flags = HAS_STATE * (part.lvc in states)
-    return [Draft(part, block.epoch(number, part.lvc), states.get(part.lvc)) for part in parts]
+    return [Draft(part, block.epoch(position, part.lvc), states.get(part.lvc)) for part in parts]
 
 
-def joins(before: Run, run: Run) -> bool:
+def try_append(previous: Run, run: Run) -> bool:
     """Makes a thinned run a part of the one before it, if that begins in the same minute, hour or day."""
-    level = run.level
-    if before.level < level or before.last != run.lvc or _unit(before.first_ms, level) != _unit(run.first_ms, level):
+    tier = run.tier
+    if (
+        previous.tier < tier
+        or previous.last_lvc != run.lvc
+        or _interval_of(previous.first_ms, tier) != _interval_of(run.first_ms, tier)
+    ):
         return False
-    before.last, before.last_ms, before.last_index = run.last, run.last_ms, run.last_index
-    add_authors(before.authors, run.authors.items())
+    previous.last_lvc, previous.last_ms, previous.last_index = run.last_lvc, run.last_ms, run.last_index
+    add_authors(previous.authors, run.authors.items())
     return True

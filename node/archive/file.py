@@ -35,8 +35,12 @@ D = TypeVar("D", bound=Database)
 Connect = Callable[[str], sqlite3.Connection]
 
 
-class File(Generic[D]):
-    """One file of the archive, which may be closed. `on_damage` is called with each error that has cost history."""
+class ArchiveFile(Generic[D]):
+    """Opens one file of the archive, and runs tasks on it without letting their storage errors escape.
+
+    `opened` is None while the file is closed, and is a new object each time the file is reopened. `on_damage` is called
+    with each error through which history was lost.
+    """
 
     def __init__(
         self,
@@ -44,20 +48,24 @@ class File(Generic[D]):
         directory: str,
         name: str,
         connect: Connect,
-        make: Callable[[sqlite3.Connection], D],
+        create_database: Callable[[sqlite3.Connection], D],
         on_damage: Callable[[Exception], None],
     ) -> None:
         self.name = name
         self.opened: D | None = None
         self.nbytes = 0
-        self.beginnings = 0  # how often it has started empty again
+        self.resets = 0  # how often it has started empty again
         self.failures = 0  # errors that rolled a transaction back or prevented opening
         self.error = ""  # the last of them
         self.growth_bytes_max = 0  # since the file was opened or last fitted
-        self.erases = False  # whether deleted rows are overwritten with zeros
+        self.secure_delete = False  # whether deleted rows are overwritten with zeros
         self.now_ms = 0  # wall time, for the names of files that are set aside
-        self._disk, self._connect, self._make, self._on_damage = disk, connect, make, on_damage
-        self._directory, self._path, self._aside = directory, f"{directory}/{name}", f"{directory}/{DAMAGED_DIRECTORY}"
+        self._disk, self._connect, self._create_database, self._on_damage = disk, connect, create_database, on_damage
+        self._directory, self._path, self._damaged_directory = (
+            directory,
+            f"{directory}/{name}",
+            f"{directory}/{DAMAGED_DIRECTORY}",
+        )
         self._connection: sqlite3.Connection | None = None
 
     def open(self) -> None:
@@ -65,22 +73,22 @@ class File(Generic[D]):
             try:
                 self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
                 self._connection = self._connect(self._path)
-                self.opened = self._make(self._connection)
+                self.opened = self._create_database(self._connection)
                 self.opened.limit_growth(self.growth_bytes_max)
-                if self.erases:
-                    self.opened.ask("PRAGMA secure_delete=ON")
+                if self.secure_delete:
+                    self.opened.execute("PRAGMA secure_delete=ON")
             except ERRORS as error:
-                self._fail(error)
+                self._handle_error(error)
 
-    def do(self, work: Callable[[D], T], otherwise: Any) -> T:
-        """Runs a task with the file. Returns `otherwise` if the file is closed or the task fails."""
-        fallback: T = otherwise
+    def do(self, work: Callable[[D], T], default: Any) -> T:
+        """Runs a task on the database. Returns `default` if the file is closed or the task fails."""
+        fallback: T = default
         try:
             return fallback if self.opened is None else work(self.opened)
         except (DamagedBlock, BrokenDelta) as error:
             self._on_damage(error)
         except ERRORS as error:
-            self._fail(error)
+            self._handle_error(error)
             self.open()  # at once, because reads still work on a full disk
         return fallback
 
@@ -96,7 +104,7 @@ class File(Generic[D]):
             with suppress(sqlite3.Error):
                 connection.close()
 
-    def _fail(self, error: Exception) -> None:
+    def _handle_error(self, error: Exception) -> None:
         self.failures, self.error = self.failures + 1, f"{self.name}: {error}"
         error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
         self._disconnect()
@@ -106,26 +114,27 @@ class File(Generic[D]):
                 self._on_damage(error)
 
     def _set_aside(self) -> None:
+        """Moves the corrupt file to DAMAGED_DIRECTORY, with a unique timestamp as the prefix of its name."""
         disk = self._disk
-        disk.makedirs(self._aside)
-        times_ms = self._set_aside_at()
+        disk.makedirs(self._damaged_directory)
+        times_ms = self._set_aside_times_ms()
         at_ms = max([self.now_ms, *(earlier_ms + 1 for earlier_ms in times_ms)])
         for suffix in SUFFIXES:
             if disk.exists(self._path + suffix):
-                disk.rename(self._path + suffix, f"{self._aside}/{at_ms}-{self.name}{suffix}")
-        self.beginnings, self.nbytes = self.beginnings + 1, 0
-        for directory in (self._aside, self._directory):
+                disk.rename(self._path + suffix, f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}")
+        self.resets, self.nbytes = self.resets + 1, 0
+        for directory in (self._damaged_directory, self._directory):
             disk.fsync_dir(directory)
         self.delete_set_aside([*times_ms, at_ms][-SET_ASIDE_MAX:][0])
 
-    def _set_aside_at(self) -> list[int]:
-        names = self._disk.listdir(self._aside) if self._disk.exists(self._aside) else []
+    def _set_aside_times_ms(self) -> list[int]:
+        names = self._disk.listdir(self._damaged_directory) if self._disk.exists(self._damaged_directory) else []
         parts = (name.partition("-") for name in names)
         return sorted({int(at_ms) for at_ms, _, name in parts if at_ms.isdecimal() and name.startswith(self.name)})
 
     def delete_set_aside(self, before_ms: int) -> None:
         """Deletes the corrupt copies that were set aside before that time. Raises OSError."""
-        for at_ms in self._set_aside_at():
-            for path in (f"{self._aside}/{at_ms}-{self.name}{suffix}" for suffix in SUFFIXES):
+        for at_ms in self._set_aside_times_ms():
+            for path in (f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}" for suffix in SUFFIXES):
                 if at_ms < before_ms and self._disk.exists(path):
                     self._disk.unlink(path)

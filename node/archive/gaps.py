@@ -15,7 +15,7 @@ from lastgood_server.node.archive.run import is_same_state
 from lastgood_server.node.archive.shelves import MINUTE_MS
 
 GAP_MS: Final = 2_000  # between two states that are further apart, some second has none
-APART_MS_MAX: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
+GAP_TOLERANCES_MS: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
 # Release 0.6.0 ignores these tables. `listed` repeats the checksum of `recorded`, and so shows whether that release has
 # written to the file in the meantime.
 TABLES: Final = (
@@ -33,7 +33,7 @@ class Kind(IntEnum):
 
 
 class Gap(NamedTuple):
-    """The changes of a space after the version `low`, up to `high`. They were made between the two times."""
+    """The missing changes of a space after the version `low`, up to `high`, made between `since_ms` and `until_ms`."""
 
     uid: int
     low: int
@@ -47,83 +47,91 @@ class Summary(NamedTuple):
 
     open: int = 0
     lost: int = 0
-    until_ms: Sequence[int] = (0,) * len(APART_MS_MAX)
+    until_ms: Sequence[int] = (0,) * len(GAP_TOLERANCES_MS)
 
 
 class Gaps:
-    """The table `gap` of the file of changes. Runs on the archive's thread; other threads may read the attributes."""
+    """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes."""
 
     def __init__(self, file: Database, recorded_crc: int | None) -> None:
-        self._file, self._recorded_crc, self._is_summed = file, recorded_crc, False
+        self._file, self._recorded_crc, self._is_summary_current = file, recorded_crc, False
         for table in TABLES:
-            file.ask(table)
+            file.execute(table)
         # False if an older release may have left gaps without a row.
-        self.is_complete = file.is_new or file.ask("SELECT crc FROM listed").fetchone() == (recorded_crc,)
+        self.is_complete = file.is_new or file.execute("SELECT crc FROM listed").fetchone() == (recorded_crc,)
         self.additions = 0  # how often gaps were added since the file was opened
         self.summary = Summary()
         self.sum_up()
 
-    def follow(self, recorded_crc: int | None) -> None:
-        """Notes that a period has ended."""
+    def note_period_end(self, recorded_crc: int | None) -> None:
+        """Stores the new checksum of the table `recorded`, to certify that the list is still complete."""
         self._recorded_crc = recorded_crc
         if self.is_complete:
-            self._file.ask("INSERT OR REPLACE INTO listed VALUES(1, ?)", (recorded_crc,))
+            self._file.execute("INSERT OR REPLACE INTO listed VALUES(1, ?)", (recorded_crc,))
 
-    def complete(self) -> None:
+    def mark_complete(self) -> None:
         """Notes that the whole file has been searched for gaps."""
         self.is_complete = True
-        self.follow(self._recorded_crc)
+        self.note_period_end(self._recorded_crc)
 
     def add(self, gaps: Sequence[Gap], kinds: Iterable[Kind] = (Kind.CHANGES,)) -> None:
         if gaps := [gap for gap in gaps if not is_same_state(gap.low, gap.high)]:
             self.additions += 1
             ends_ms = [
-                max(end_ms, *(gap.until_ms * (gap.until_ms - gap.since_ms > apart_ms) for gap in gaps))
-                for end_ms, apart_ms in zip(self.summary.until_ms, APART_MS_MAX, strict=True)
+                max(end_ms, *(gap.until_ms * (gap.until_ms - gap.since_ms > tolerance_ms) for gap in gaps))
+                for end_ms, tolerance_ms in zip(self.summary.until_ms, GAP_TOLERANCES_MS, strict=True)
             ]
             self.summary = Summary(self.summary.open + len(gaps), self.summary.lost, ends_ms)
             for kind in kinds:
                 self.put(kind, gaps)
 
     def put(self, kind: Kind, gaps: Iterable[Gap]) -> None:
-        self._is_summed = False
-        self._file.with_rows(
+        """Writes the rows of gaps. A listed gap that begins at the same version is extended."""
+        self._is_summary_current = False
+        self._file.execute_with_rows(
             "INSERT INTO gap VALUES {} ON CONFLICT(kind, uid, low) DO UPDATE SET "
             "(high, until_ms) = (max(high, excluded.high), max(until_ms, excluded.until_ms))",
             [(kind, *gap) for gap in gaps],
         )
 
     def remove(self, kind: Kind, gaps: Iterable[Gap]) -> None:
-        self._is_summed = False
+        self._is_summary_current = False
         keys = [(kind, gap.uid, gap.low, gap.high) for gap in gaps]
-        self._file.with_rows("DELETE FROM gap WHERE (kind, uid, low, high) IN (SELECT * FROM (VALUES {}))", keys)
+        self._file.execute_with_rows(
+            "DELETE FROM gap WHERE (kind, uid, low, high) IN (SELECT * FROM (VALUES {}))", keys
+        )
 
     def purge(self, uids: Iterable[int]) -> None:
-        self._is_summed = False
+        self._is_summary_current = False
         keys = [(kind, uid) for uid in uids for kind in Kind]
-        self._file.with_rows("DELETE FROM gap WHERE (kind, uid) IN (SELECT * FROM (VALUES {}))", keys)
+        self._file.execute_with_rows("DELETE FROM gap WHERE (kind, uid) IN (SELECT * FROM (VALUES {}))", keys)
 
     def page(self, kind: Kind, after: Gap | None, limit: int) -> list[Gap]:
-        """Returns the next gaps, by uid and version."""
-        asked = "SELECT * FROM gap WHERE kind = ? AND (uid, low) > (?, ?) ORDER BY uid, low LIMIT ?"
-        return [Gap(*row[1:]) for row in self._file.ask(asked, (kind, *(after or (0, 0))[:2], limit))]
+        """Returns up to `limit` gaps that follow `after`, ordered by uid and version."""
+        query = "SELECT * FROM gap WHERE kind = ? AND (uid, low) > (?, ?) ORDER BY uid, low LIMIT ?"
+        return [Gap(*row[1:]) for row in self._file.execute(query, (kind, *(after or (0, 0))[:2], limit))]
 
     def overlap(self, kind: Kind, gap: Gap) -> bool:
-        """Tells whether a listed gap has versions in common with this one."""
-        asked = "SELECT 1 FROM gap WHERE kind = ? AND uid = ? AND low < ? AND high > ?"
-        return self._file.ask(asked, (kind, gap.uid, gap.high, gap.low)).fetchone() is not None
+        """Returns whether a listed gap has versions in common with this one."""
+        query = "SELECT 1 FROM gap WHERE kind = ? AND uid = ? AND low < ? AND high > ?"
+        return self._file.execute(query, (kind, gap.uid, gap.high, gap.low)).fetchone() is not None
 
     def expire(self, before_ms: int) -> None:
-        """Forgets lost ranges that would have expired by now."""
-        if self._file.ask("DELETE FROM gap WHERE kind = ? AND until_ms < ?", (Kind.LOST, before_ms)).rowcount:
-            self._is_summed = False
+        """Deletes the lost ranges that ended before `before_ms`, whose history would have expired anyway."""
+        if self._file.execute("DELETE FROM gap WHERE kind = ? AND until_ms < ?", (Kind.LOST, before_ms)).rowcount:
+            self._is_summary_current = False
 
     def sum_up(self) -> None:
         """Updates `summary`, if the table has changed."""
-        if not self._is_summed:
-            lasts = "max(0, until_ms - since_ms) >"
-            ends = ", ".join(f"ifnull(max(until_ms * ({lasts} {apart_ms})), 0)" for apart_ms in APART_MS_MAX)
-            gaps, lost, *until_ms = self._file.ask(
-                f"SELECT count(*), total(kind = ?), {ends} FROM gap", (Kind.LOST,)
+        if not self._is_summary_current:
+            is_longer_than = "max(0, until_ms - since_ms) >"
+            end_columns = ", ".join(
+                f"ifnull(max(until_ms * ({is_longer_than} {tolerance_ms})), 0)" for tolerance_ms in GAP_TOLERANCES_MS
+            )
+            gap_count, lost_count, *until_ms = self._file.execute(
+                f"SELECT count(*), total(kind = ?), {end_columns} FROM gap", (Kind.LOST,)
             ).fetchone()
-            self.summary, self._is_summed = Summary(gaps - int(lost), int(lost), until_ms), True
+            self.summary, self._is_summary_current = (
+                Summary(gap_count - int(lost_count), int(lost_count), until_ms),
+                True,
+            )

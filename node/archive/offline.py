@@ -24,7 +24,9 @@ DAMAGES_MAX: Final = 100  # reported for each file
 
 
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
-    """Returns the size of the archive's files and their damage. Raises OSError if one cannot be read."""
+    """Returns the total size of the archive's files, and any corruption in them. Raises OSError if one is
+    unreadable.
+    """
     nbytes, damages = 0, list[Corrupt]()
     for path in filter(Path.exists, (directory / CHANGES_FILE, directory / SAMPLES_FILE)):
         nbytes += path.stat().st_size
@@ -41,7 +43,10 @@ def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
 
 @contextmanager
 def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
-    """After a crash, the newest commits are in the write-ahead log. SQLite needs a temporary index file to read it."""
+    """Opens a file without modifying it.
+
+    After a crash, the newest commits are in the write-ahead log. SQLite needs a temporary index file to read that.
+    """
     path = path.resolve()
     index = Path(f"{path}-shm")
     has_log, had_index = Path(f"{path}-wal").exists() and path.stat().st_size > 0, index.exists()
@@ -66,16 +71,16 @@ def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:
 
 def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
     decompressor = zstandard.ZstdDecompressor()
-    for key, *parts in connection.execute("SELECT id, heads, ids, ranges, images FROM block"):
+    for block_id, *parts in connection.execute("SELECT id, heads, ids, ranges, images FROM block"):
         try:
-            Block(Encoded(*parts), decompressor, key).check()
+            Block(Encoded(*parts), decompressor, block_id).check()
         except (DamagedBlock, *UNDECODABLE) as error:
-            yield f"corrupt block {key}: {error}"
+            yield f"corrupt block {block_id}: {error}"
     for row in connection.execute("SELECT * FROM run"):
         if not facts_of(row):
             yield f"a wrong checksum in a row of the space with uid {row[0]}"
-    for (key,) in connection.execute("SELECT block FROM run WHERE block > 0 EXCEPT SELECT id FROM block"):
-        yield f"a reference to the missing block {key}"
+    for (block_id,) in connection.execute("SELECT block FROM run WHERE block > 0 EXCEPT SELECT id FROM block"):
+        yield f"a reference to the missing block {block_id}"
 
 
 def _check_samples(connection: sqlite3.Connection) -> Iterator[str]:

@@ -1,4 +1,8 @@
-"""Levels of the archive, and the terms in which forgetting.py asks both of its files to free disk space."""
+"""The archive's retention tiers, and the interface through which eviction.py frees disk space in both files.
+
+Each tier holds history at one resolution. *Thinning* replaces history with that of the next coarser tier, or deletes it
+from the last tier. The SQL tables store the tier in the column `level`.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +14,16 @@ MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
 FOREVER_MS: Final = 1 << 62
 
-IMAGES: Final = -1  # level of the single changes of large states
-LEVELS: Final = range(4)  # changes and seconds, minutes, hours, days
-DAYS: Final = LEVELS[-1]
+IMAGES_TIER: Final = -1  # level of the single changes of large states
+TIERS: Final = range(4)  # changes and seconds, minutes, hours, days
+DAY_TIER: Final = TIERS[-1]
 SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # between two states of each level
 KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)
 # Changes and seconds that are older than KEPT_MS[0] are *extra detail*, which occupies only spare space. By default, it
 # is retained up to this age.
 CHANGES_MS: Final = 7 * DAY_MS
-DETAIL_LEVELS: Final = (IMAGES, LEVELS[0])
-FINENESS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
+DETAIL_TIERS: Final = (IMAGES_TIER, TIERS[0])
+RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
 # Why retention is shorter than configured; see docs/history.md.
 Reason = Literal[
     "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
@@ -34,7 +38,7 @@ class Fate(Enum):
     PURGED = 3
 
 
-class Shares(NamedTuple):
+class TierUsage(NamedTuple):
     """Bytes of one level in one file. `spared_bytes`: those that earlier cuts have left to quiet spaces."""
 
     nbytes: int = 0
@@ -44,10 +48,10 @@ class Shares(NamedTuple):
     largest_uid: int = 0
 
 
-class Cut(NamedTuple):
+class ThinningRule(NamedTuple):
     """The rows of one level that are thinned, oldest first."""
 
-    level: int
+    tier: int
     uid: int = 0  # of this space only
     spared: bool = False  # what earlier cuts have spared, instead of the rest
     quiet_bytes: int = 0  # spares living spaces that have at most so many bytes at this level
@@ -56,26 +60,28 @@ class Cut(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """The oldest part of a cut: its age, its size, its spaces, and the keys of its rows."""
+    """The oldest rows that match a rule. `keys` holds their IDs, and `until_ms` is the time of the first."""
 
-    cut: Cut
+    rule: ThinningRule
     until_ms: int
     nbytes: int
     uids: list[int]
     keys: list[int]
 
 
-class Shelves(Protocol):
-    """One file of the archive."""
+class ThinnableFile(Protocol):
+    """The operations that eviction needs from each file of the archive."""
 
     def sizes(self) -> tuple[int, int]:
-        """Returns the bytes in use, and those of the file."""
+        """Returns the bytes in use and the size of the file."""
 
-    def shares(self, level: int) -> Shares: ...
+    def usage(self, tier: int) -> TierUsage: ...
 
-    def oldest(self, cut: Cut) -> Batch | None:
-        """Returns the next batch, None if nothing is left."""
+    def oldest_batch(self, rule: ThinningRule) -> Batch | None:
+        """Returns the next batch, or None if no rows match the rule."""
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
-        """Thins a batch, so that `oldest` does not return it again. Returns until when a living space has lost states,
-        0 if none has."""
+        """Thins a batch, so that `oldest_batch` does not return it again.
+
+        Returns the time up to which an existing space has lost states, or 0 if none has.
+        """

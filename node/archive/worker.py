@@ -1,7 +1,10 @@
-"""The archive as its thread has it: two files, which share one limit of disk space and answer together.
+"""Combines the archive's two files, which share one disk budget and serve reads together. Runs on the archive's thread.
 
-The file of changes (node/archive/runs.py) has each change of all spaces, and the states up to `exact_bytes_max`. The
-file of samples (node/archive/store.py) has larger states, one of each second.
+The changes file (node/archive/runs.py) has each change of all spaces, and the states up to `exact_bytes_max`. The
+samples file (node/archive/store.py) has larger states, about one per second.
+
+Either file may be closed at any time, because of an error or because the budget is below LEAST_BYTES. Its operations
+then return a default value. The changes file also stores the gaps to fetch and the retention limits of both files.
 """
 
 from __future__ import annotations
@@ -18,28 +21,28 @@ from msgspec.structs import replace
 from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
-from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
-from lastgood_server.node.archive.file import Connect, File
-from lastgood_server.node.archive.forgetting import STEP_SHARE, Forgetting
-from lastgood_server.node.archive.gaps import APART_MS_MAX, Gap, Kind
+from lastgood_server.node.archive.deltas import BrokenDelta, DeltaMerger, SamplePair, StateRef
+from lastgood_server.node.archive.eviction import STEP_SHARE, EvictionPlanner
+from lastgood_server.node.archive.file import ArchiveFile, Connect
+from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, Kind
 from lastgood_server.node.archive.rebuild import Rebuild
 from lastgood_server.node.archive.run import HAS_STATE
 from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sampling import Room, Samples
+from lastgood_server.node.archive.sampling import DiskBudget, Samples
 from lastgood_server.node.archive.shelves import (
-    DAYS,
-    FINENESS,
+    DAY_TIER,
     FOREVER_MS,
-    IMAGES,
+    IMAGES_TIER,
     KEPT_MS,
-    LEVELS,
     MINUTE_MS,
+    RESOLUTIONS,
+    TIERS,
     Batch,
-    Cut,
     Fate,
     Reason,
-    Shares,
-    Shelves,
+    ThinnableFile,
+    ThinningRule,
+    TierUsage,
 )
 from lastgood_server.node.archive.step import Authored, Back, OlderState, add_authors
 from lastgood_server.node.archive.store import Place
@@ -51,15 +54,16 @@ SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # with a lower limit the node keeps no archive
 SLACK: Final = 8  # one part in this many of a file may stay free for new rows
 COMMIT_BYTES: Final = 2 << 20  # thinned for one commit, which writes whole pages and syncs them
-EXTRA_MEASURED_MS: Final = 10 * MINUTE_MS  # measuring the extra detail scans an index, so the result is reused
-NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
+EXTRA_MEASUREMENT_INTERVAL_MS: Final = (
+    10 * MINUTE_MS
+)  # measuring the extra detail scans an index, so the result is reused
+NO_NEIGHBOURS: Final[tuple[Place | None, Place | None]] = (None, None)
 
 T = TypeVar("T")
 
 
 class Loss(NamedTuple):
-    """History that was lost before its time: that of a space, or with uid 0 of all. Times are 0 where open or
-    unknown."""
+    """History that was lost before it expired. The uid 0 stands for any space, and the time 0 for an unknown bound."""
 
     reason: Literal["gap", "no_room", "damaged"]
     uid: int = 0
@@ -82,22 +86,22 @@ class Coverage(NamedTuple):
 class Archive:
     """The archive of one node. All calls run on one thread; others may read the attributes."""
 
-    def __init__(self, disk: Disk, folder: str, connect: Connect = sqlite3.connect) -> None:
+    def __init__(self, disk: Disk, directory: str, connect: Connect = sqlite3.connect) -> None:
         self.losses = 0  # how often history was lost before its time
         self.last_loss: Loss | None = None
         self.last_damage = ""
-        self.changes = File(disk, folder, CHANGES_FILE, connect, Runs, self._damaged)
-        self.samples = File(disk, folder, SAMPLES_FILE, connect, Samples, self._damaged)
+        self.changes = ArchiveFile(disk, directory, CHANGES_FILE, connect, Runs, self._on_damage)
+        self.samples = ArchiveFile(disk, directory, SAMPLES_FILE, connect, Samples, self._on_damage)
         self.files = self.changes, self.samples
-        self._shelves = _Guarded(self.changes), _Guarded(self.samples)
-        self._forgetting = Forgetting()
-        self.room = Room(0, 0)
+        self._thinnable_files = _GuardedFile(self.changes), _GuardedFile(self.samples)
+        self._eviction = EvictionPlanner()
+        self.room = DiskBudget(0, 0)
         self.changes_ms = KEPT_MS[0]  # the age at which extra detail expires
         self._extra_bytes = 0
         self._extra_measured_ms = 0
         self._changes_bytes = 0  # in use, when it was last looked at
-        self._owed_bytes = 0  # to be thinned for the last period
-        self._thinning: Shelves | None = None  # the file of the last batch
+        self._thinning_backlog_bytes = 0  # to be thinned for the last period
+        self._batch_file: ThinnableFile | None = None  # the file of the last batch
         self._uncommitted_bytes = 0  # thinned since the last commit
 
     def lose(self, loss: Loss) -> None:
@@ -105,11 +109,11 @@ class Archive:
         self.last_loss = loss
         self.losses += 1
 
-    def _damaged(self, error: Exception) -> None:
+    def _on_damage(self, error: Exception) -> None:
         self.last_damage = str(error)
         self.lose(Loss("damaged"))
-        if isinstance(error, DamagedBlock) and error.key:
-            self.changes.do(partial(Runs.discard, key=error.key), None)
+        if isinstance(error, DamagedBlock) and error.block_id:
+            self.changes.do(partial(Runs.discard, block_id=error.block_id), None)
 
     @property
     def failures(self) -> int:
@@ -126,36 +130,42 @@ class Archive:
 
     @property
     def is_behind(self) -> bool:
-        """Whether thinning must go on before the next period is written, or the files would grow and grow."""
-        return self._owed_bytes > 0 and self.nbytes > self.room.nbytes
+        """Whether thinning must continue before more changes are written, to keep the files from growing
+        without limit.
+        """
+        return self._thinning_backlog_bytes > 0 and self.nbytes > self.room.nbytes
 
-    def fit(self, room: Room, now_ms: int = 0, *, erases: bool = False) -> None:
-        """Opens the files if necessary, and takes note of their size limit. `erases`: overwrite deleted rows."""
-        self.room = room
-        if room.nbytes < LEAST_BYTES:
+    def apply_budget(self, budget: DiskBudget, now_ms: int = 0, *, secure_delete: bool = False) -> None:
+        """Opens the files if necessary, and updates their size limits. With `secure_delete`, deleted rows are
+        zeroed.
+        """
+        self.room = budget
+        if budget.nbytes < LEAST_BYTES:
             return
         for file in self.files:
-            file.now_ms, file.erases = now_ms, erases
-            file.growth_bytes_max = room.growth_bytes_max // (2 * len(self.files))  # a page goes to the log first
+            file.now_ms, file.secure_delete = now_ms, secure_delete
+            file.growth_bytes_max = budget.growth_bytes_max // (2 * len(self.files))  # a page goes to the log first
             file.open()
             file.do(partial(Database.limit_growth, nbytes=file.growth_bytes_max), None)
-            if room.free_bytes <= 0:
-                file.do(_empty_log, None)
+            if budget.free_bytes <= 0:
+                file.do(_try_truncate_wal, None)
         if self.samples.opened is not None and self.samples.opened.is_new:
             self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
         self.changes.do(lambda runs: runs.gaps.sum_up(), None)
-        used, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
-        self._owed_bytes += len(LEVELS) * max(0, used - self._changes_bytes) if self._changes_bytes else 0
-        self._changes_bytes = used
+        used_bytes, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
+        self._thinning_backlog_bytes += (
+            len(TIERS) * max(0, used_bytes - self._changes_bytes) if self._changes_bytes else 0
+        )
+        self._changes_bytes = used_bytes
         _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
         if self.samples.opened is not None:
-            self.samples.opened.room, self.samples.opened.others_bytes = room, used
+            self.samples.opened.budget, self.samples.opened.changes_file_bytes = budget, used_bytes
             self.samples.opened.changes_ms = self.changes_ms
             self.samples.opened.extra_bytes = partial(self._measure_extra_bytes, now_ms)
 
     def _measure_extra_bytes(self, now_ms: int) -> int:
-        """Returns the approximate size of the extra detail. Runs within a task of the file of samples."""
-        if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASURED_MS:
+        """Returns the approximate size of the extra detail. Runs within a task of the samples file."""
+        if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASUREMENT_INTERVAL_MS:
             before_ms = now_ms - KEPT_MS[0]
             self._extra_bytes = self.samples.opened.detail_bytes(before_ms)
             self._extra_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
@@ -163,35 +173,38 @@ class Archive:
         return self._extra_bytes
 
     def close(self) -> None:
-        """Writes what waits, and closes the files."""
+        """Writes the pending deltas, and closes the files."""
         self.samples.do(Samples.flush_all, None)
         for file in self.files:
             file.close()
 
     # ------------------------------------------------------------ gaps
 
-    def sample(self, pairs: list[Pair], exact_bytes_max: int) -> None:
-        """See `Samples.record`."""
+    def sample(self, pairs: list[SamplePair], exact_bytes_max: int) -> None:
+        """Records samples (see `Samples.record`), and handles any gaps before them."""
 
-        def with_end(samples: Samples, first: Pair) -> Pair:
-            """Adds until when the last sample before a new chain has lasted."""
-            uid, newest = first.newer.uid, samples.newest(first.newer.uid)
-            if newest is None or newest.lvc == first.newer.lvc:
-                return first
-            return first._replace(until_ms=self.changes.do(partial(run_lookup.lasted_ms, uid=uid, lvc=newest.lvc), 0))
+        def with_previous_end(samples: Samples, first_of_chain: SamplePair) -> SamplePair:
+            """Fills in the time until which the last sample of the previous chain was current."""
+            uid, newest = first_of_chain.newer.uid, samples.newest(first_of_chain.newer.uid)
+            if newest is None or newest.lvc == first_of_chain.newer.lvc:
+                return first_of_chain
+            return first_of_chain._replace(
+                until_ms=self.changes.do(partial(run_lookup.current_until_ms, uid=uid, lvc=newest.lvc), 0)
+            )
 
-        def work(samples: Samples) -> list[Gap]:
+        def record(samples: Samples) -> list[Gap]:
             samples.exact_bytes_max = exact_bytes_max
-            samples.record([pair if pair.older is not None else with_end(samples, pair) for pair in pairs])
+            samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
             gaps, samples.gaps = samples.gaps, []
             return gaps
 
-        for gap in self.samples.do(work, []):
+        for gap in self.samples.do(record, []):
             self.note_unsampled(gap)
 
     def note_unsampled(self, gap: Gap) -> None:
-        if gap.until_ms - gap.since_ms > APART_MS_MAX[-1]:
-            self.changes.do(partial(_list, gaps=[gap], kinds=[Kind.SAMPLES]), None)
+        """Lists a range without samples to be fetched, unless it is shorter than about a minute."""
+        if gap.until_ms - gap.since_ms > GAP_TOLERANCES_MS[-1]:
+            self.changes.do(partial(_add_gaps, gaps=[gap], kinds=[Kind.SAMPLES]), None)
             self._commit()
         else:  # a few seconds are not worth the anchor that filling them may cost
             self.give_up(gap, Kind.SAMPLES)
@@ -202,15 +215,15 @@ class Archive:
             self.list_gaps([gap._replace(since_ms=runs.recorded.until_ms, until_ms=until_ms) for gap in gaps])
 
     def list_gaps(self, gaps: list[Gap]) -> None:
-        """Lists gaps in both files, so that they are fetched."""
+        """Lists gaps, so that both their changes and their samples are fetched."""
 
         def without_sampled_time(samples: Samples) -> list[Gap]:
             """Releases before 0.6.0 recorded only samples, which are complete until their end or the last change."""
             older_ms, runs = samples.recorded_ms, self.changes.opened
             if not older_ms or runs is None or all(gap.low for gap in gaps):
                 return gaps
-            for fineness in FINENESS[1:]:
-                self._shorten(0, [fineness], samples.complete_since_ms(fineness - 1), "upgrade")
+            for resolution in RESOLUTIONS[1:]:
+                self._limit_retention(0, [resolution], samples.complete_since_ms(resolution - 1), "upgrade")
             sampled = [(gap, None if gap.low else samples.newest(gap.uid)) for gap in gaps]
             return [
                 gap._replace(since_ms=gap.until_ms)
@@ -220,19 +233,26 @@ class Archive:
             ]
 
         gaps = self.samples.do(without_sampled_time, gaps)
-        self.changes.do(partial(_list, gaps=gaps, kinds=[Kind.CHANGES, Kind.SAMPLES]), None)
+        self.changes.do(partial(_add_gaps, gaps=gaps, kinds=[Kind.CHANGES, Kind.SAMPLES]), None)
 
     def give_up(self, gap: Gap, kind: Kind) -> None:
         """Notes that a gap will not be filled."""
         span_ms = gap.until_ms - gap.since_ms
         if kind is Kind.SAMPLES:  # lost changes stay listed instead
-            self._shorten(0, [level for level in FINENESS[1:] if span_ms > APART_MS_MAX[level]], gap.until_ms, "gap")
-        if gap.low >= 0 and span_ms > APART_MS_MAX[-1]:
+            self._limit_retention(
+                0,
+                [resolution for resolution in RESOLUTIONS[1:] if span_ms > GAP_TOLERANCES_MS[resolution]],
+                gap.until_ms,
+                "gap",
+            )
+        if gap.low >= 0 and span_ms > GAP_TOLERANCES_MS[-1]:
             self.lose(Loss("gap", gap.uid, gap.since_ms, gap.until_ms))
 
-    def _shorten(self, uid: int, levels: list[int], since_ms: int, reason: Reason) -> None:
-        for level in levels:
-            self.changes.do(partial(Runs.shorten, uid=uid, level=level, since_ms=since_ms, reason=reason), None)
+    def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: Reason) -> None:
+        for resolution in resolutions:
+            self.changes.do(
+                partial(Runs.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason), None
+            )
 
     def coverage(self, uid: int, low: int, high: int) -> Coverage:
         """Tells which changes after the version `low`, up to `high`, this node knows nothing about."""
@@ -243,7 +263,7 @@ class Archive:
             if self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span):
                 needs_samples = f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}"
                 first = runs.run(uid, "lvc <= ? ORDER BY lvc DESC", low)
-                if runs.run(uid, needs_samples, first.lvc if first and first.last > low else low, high):
+                if runs.run(uid, needs_samples, first.lvc if first and first.last_lvc > low else low, high):
                     # Split at the holes between runs, so that each part's authors can come from another member.
                     edges = sorted({low, high, *(lvc for hole in runs.holes(uid, low, high) for lvc in hole[1:3])})
                     unknown = unknown._replace(holes=[*pairwise(edges)][::-1])
@@ -268,100 +288,106 @@ class Archive:
 
     # ------------------------------------------------------------ forgetting
 
-    def next_batch(self, now_ms: int, living: int) -> Batch | None:
-        """Returns what is to be thinned next, for `thin`. `living`: the number of living spaces."""
-        room_bytes = self.room.nbytes
+    def next_batch(self, now_ms: int, space_count: int) -> Batch | None:
+        """Returns the batch to pass to `thin` next, if any. `space_count` excludes deleted spaces."""
+        capacity_bytes = self.room.nbytes
         if not self.is_open:
             return None
         # Extra detail must leave the disk space that the largest delta needs, and that the copy of history waits for.
-        extra_limit_bytes = self.nbytes + self.room.free_bytes - room_bytes // 2
+        extra_limit_bytes = self.nbytes + self.room.free_bytes - capacity_bytes // 2
         choose = partial(
-            self._forgetting.next_batch,
-            self._shelves,
+            self._eviction.next_batch,
+            self._thinnable_files,
             now_ms,
-            room_bytes,
-            living,
+            capacity_bytes,
+            space_count,
             changes_ms=self.changes_ms,
             extra_limit_bytes=extra_limit_bytes,
         )
         choice = choose()
-        has_expendable = choice is not None and choice[1].cut.expired_ms
-        if not has_expendable and self._is_over_limit() and self.samples.do(Samples.give_anchor, False):
+        is_expired_or_extra = choice is not None and choice[1].rule.expired_ms
+        if not is_expired_or_extra and self._is_over_limit() and self.samples.do(Samples.evict_anchor, False):
             choice = choose()
-        self._thinning, batch = choice or (None, None)
-        self._owed_bytes = 0 if batch is None else max(0, self._owed_bytes - batch.nbytes)
+        self._batch_file, batch = choice or (None, None)
+        self._thinning_backlog_bytes = 0 if batch is None else max(0, self._thinning_backlog_bytes - batch.nbytes)
         if batch is None and self._uncommitted_bytes:
             self._commit()
         return batch
 
     def _is_over_limit(self) -> bool:
         limit_bytes = self.room.nbytes
-        return self.nbytes > limit_bytes and sum(shelves.sizes()[0] for shelves in self._shelves) > limit_bytes
+        return self.nbytes > limit_bytes and sum(file.sizes()[0] for file in self._thinnable_files) > limit_bytes
 
-    def _reason_for(self, cut: Cut) -> Reason:
-        if cut.is_extra:
+    def _reason_for(self, rule: ThinningRule) -> Reason:
+        if rule.is_extra:
             return "no_spare_space"
-        if cut.expired_ms:
+        if rule.expired_ms:
             return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
         return "disk_full" if self.room.is_reduced else "archive_full"
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
-        lost_ms, cut = 0 if self._thinning is None else self._thinning.thin(batch, fates, now_ms), batch.cut
-        if cut.expired_ms and cut.level <= 0:
+        lost_until_ms, rule = 0 if self._batch_file is None else self._batch_file.thin(batch, fates, now_ms), batch.rule
+        if rule.expired_ms and rule.tier <= 0:
             self._extra_bytes = max(0, self._extra_bytes - batch.nbytes)
-        if lost_ms:
-            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms, self._reason_for(cut))
-            if cut.level == DAYS and not cut.expired_ms:
-                self.lose(Loss("no_room", cut.uid, 0, lost_ms))
+        if lost_until_ms:
+            self._limit_retention(
+                rule.uid, [*RESOLUTIONS[: rule.tier - IMAGES_TIER + 1]], lost_until_ms, self._reason_for(rule)
+            )
+            if rule.tier == DAY_TIER and not rule.expired_ms:
+                self.lose(Loss("no_room", rule.uid, 0, lost_until_ms))
         self._uncommitted_bytes += batch.nbytes
-        is_of_samples = self._thinning is self._shelves[1]  # their reach is in the other file, which must not lag
+        is_of_samples = (
+            self._batch_file is self._thinnable_files[1]
+        )  # their reach is in the other file, which must not lag
         if is_of_samples or self._uncommitted_bytes >= min(COMMIT_BYTES, self.room.nbytes // STEP_SHARE):
             self._commit()
         if self.nbytes > self.room.nbytes + self.room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
-            self.give_back()
+            self.release_free_pages()
 
     def _commit(self) -> None:
         self._uncommitted_bytes = 0
         for file in self.files:
             file.do(Database.commit, None)
 
-    def give_back(self) -> bool:
-        """Returns some free space of a file to the disk, if there is much. Returns whether it did."""
+    def release_free_pages(self) -> bool:
+        """Shrinks a file that has many unused pages, or any if the archive is too large. Returns whether it did."""
         for file in self.files:
             used, file.nbytes = file.do(Database.sizes, (0, 0))
             if file.nbytes > used and (self.nbytes > self.room.nbytes or file.nbytes > used + used // SLACK):
-                file.do(Database.give_back, None)
+                file.do(Database.release_free_pages, None)
                 return True
         return False
 
     # ------------------------------------------------------------ looking back
 
-    def of_samples(self, uid: int, ask: Callable[[Samples], T], otherwise: Any) -> T:
-        """Looks something up in the samples, after the waiting deltas of that space are written."""
+    def of_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
+        """Flushes the pending deltas of a space, and runs a task on the samples file. Returns `default` if
+        that fails.
+        """
 
-        def work(samples: Samples) -> T:
+        def flush_and_run(samples: Samples) -> T:
             samples.flush(uid)
-            return ask(samples)
+            return task(samples)
 
-        return self.samples.do(work, otherwise)
+        return self.samples.do(flush_and_run, default)
 
-    def beside(self, uid: int, lvc: int) -> list[Place | None]:
+    def states_around(self, uid: int, lvc: int) -> list[Place | None]:
         """Returns the nearest states before and after that version, of each file."""
-        sampled = self.of_samples(uid, lambda samples: lookup.beside(samples, uid, lvc), NOWHERE)
-        return [*sampled, *self.changes.do(lambda runs: run_lookup.beside(runs, uid, lvc, lvc), NOWHERE)]
+        sampled = self.of_samples(uid, lambda samples: lookup.samples_around_version(samples, uid, lvc), NO_NEIGHBOURS)
+        return [*sampled, *self.changes.do(lambda runs: run_lookup.states_around(runs, uid, lvc, lvc), NO_NEIGHBOURS)]
 
     def origin(self, uid: int, lvc: int) -> tuple[int | None, int]:
-        """Returns when the change that made a version came, and its author; None and 0 if that is unknown."""
+        """Returns the time and author of the change that created a version, or (None, 0) if they are unknown."""
 
-        def sampled(samples: Samples) -> tuple[int | None, int]:
-            before, _ = lookup.beside(samples, uid, lvc + 1)
+        def origin_of_sample(samples: Samples) -> tuple[int | None, int]:
+            before, _ = lookup.samples_around_version(samples, uid, lvc + 1)
             if before is None or before.lvc != lvc:
                 return None, 0
-            return before.made_ms or None, lookup.author(samples, uid, lvc)
+            return before.made_ms or None, lookup.legacy_author(samples, uid, lvc)
 
-        exact = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
-        return exact or self.of_samples(uid, sampled, (None, 0))
+        exact_origin = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
+        return exact_origin or self.of_samples(uid, origin_of_sample, (None, 0))
 
     def authors(self, uid: int, after: int, upto: int) -> dict[int, Authored]:
         """Counts the changes after one version, up to another, by author. Leaves out those of unknown authors."""
@@ -376,35 +402,42 @@ class Archive:
         if before <= after:
             return exact
         found: dict[int, Authored] = {}
-        sampled = self.of_samples(uid, lambda samples: lookup.authored(samples, uid, after, before), [])
+        sampled = self.of_samples(uid, lambda samples: lookup.legacy_authors(samples, uid, after, before), [])
         add_authors(found, ((author, Authored(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in sampled))
         add_authors(found, exact.items())
         return found
 
-    def signed(self, uid: int, step: Back) -> Back:
-        """Gives a step over any number of changes the time of the last one, and their author if all have the same."""
+    def with_origin(self, uid: int, step: Back) -> Back:
+        """Returns a delta with the time of its last change, and with the author of its changes if all have the same
+        one.
+        """
         at_ms, _ = self.changes.do(lambda runs: run_lookup.origin(runs, uid, step.newer_lvc), None) or (0, 0)
         changes = step.newer_lvc - step.lvc
         authors = self.changes.do(lambda runs: run_lookup.authors(runs, uid, step.lvc, step.newer_lvc), {})
-        author = next((author for author, one in authors.items() if one.changes == changes), 0)
+        author = next((author for author, authored in authors.items() if authored.changes == changes), 0)
         return replace(step, newer_ms=at_ms or step.newer_ms, author=author if authors or changes > 1 else step.author)
 
-    def reach(self, uid: int, lvc: int) -> list[int | None]:
-        """Returns since when the states before that version are kept: each one, and one of each second, minute, hour
-        and day."""
-        nothing: list[int | None] = [None] * len(LEVELS)
+    def retained_since(self, uid: int, lvc: int) -> list[int | None]:
+        """Returns since when the history before `lvc` is retained at each resolution: change, second, minute, hour and
+        day.
+        """
+        no_samples: list[int | None] = [None] * len(TIERS)
 
-        def of_samples(samples: Samples) -> tuple[list[int | None], int]:
+        def retention_of_samples(samples: Samples) -> tuple[list[int | None], int]:
             newest = samples.newest(uid)
             if newest is None:
-                return nothing, -1
-            return [min(newest.made_ms, since or newest.made_ms) for since in lookup.reach(samples, uid)], newest.lvc
+                return no_samples, -1
+            return [
+                min(newest.made_ms, since_ms or newest.made_ms) for since_ms in lookup.retained_since(samples, uid)
+            ], newest.lvc
 
-        sampled = self.of_samples(uid, of_samples, (nothing, -1))
-        return self.changes.do(lambda runs: run_lookup.reach(runs, uid, lvc, *sampled), [None, *nothing])
+        sample_retention = self.of_samples(uid, retention_of_samples, (no_samples, -1))
+        return self.changes.do(
+            lambda runs: run_lookup.retained_since(runs, uid, lvc, *sample_retention), [None, *no_samples]
+        )
 
     def step(self, rebuild: Rebuild) -> OlderState | None:
-        """Returns the next step; None if no deltas lead to the state, or a checksum is wrong. Raises RottenSlot."""
+        """Advances a rebuild. Returns None if no deltas lead to the state or a checksum is wrong. Raises RottenSlot."""
 
         def work(samples: Samples) -> OlderState | None:
             try:
@@ -415,46 +448,46 @@ class Archive:
         return self.of_samples(rebuild.base.uid, work, None)
 
     def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[Back]:
-        """Returns the shortest steps from `base` on, as far as one file has them. Raises RottenSlot."""
+        """Returns the finest consecutive deltas back from `base`, all from the same file. Raises RottenSlot."""
         uid = base.uid
-        found = self.changes.do(lambda runs: some_steps(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
-        if found:
-            return found
+        steps = self.changes.do(lambda runs: take_steps(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
+        if steps:
+            return steps
         if self.changes.do(lambda runs: run_lookup.has_images(runs, uid, base.lvc), False):
             steps_max = 1  # behind one change that can't be undone, the next ones are finer than the samples
-        sampled = self.of_samples(
-            uid, lambda samples: some_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
+        sampled_steps = self.of_samples(
+            uid, lambda samples: take_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
         )
-        return [self.signed(uid, step) for step in sampled]
+        return [self.with_origin(uid, step) for step in sampled_steps]
 
 
-class _Guarded:
-    """A file as `Shelves`, which has nothing if it fails."""
+class _GuardedFile:
+    """Adapts a file to `ThinnableFile`. The file appears empty while it is closed or failing."""
 
-    def __init__(self, file: File[Runs] | File[Samples]) -> None:
+    def __init__(self, file: ArchiveFile[Runs] | ArchiveFile[Samples]) -> None:
         self._file = file
 
     def sizes(self) -> tuple[int, int]:
         return self._file.do(Database.sizes, (0, 0))
 
-    def shares(self, level: int) -> Shares:
-        return self._file.do(lambda shelves: shelves.shares(level), Shares())
+    def usage(self, tier: int) -> TierUsage:
+        return self._file.do(lambda file: file.usage(tier), TierUsage())
 
-    def oldest(self, cut: Cut) -> Batch | None:
-        return self._file.do(lambda shelves: shelves.oldest(cut), None)
+    def oldest_batch(self, rule: ThinningRule) -> Batch | None:
+        return self._file.do(lambda file: file.oldest_batch(rule), None)
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
-        return self._file.do(lambda shelves: shelves.thin(batch, fates, now_ms), 0)
+        return self._file.do(lambda file: file.thin(batch, fates, now_ms), 0)
 
 
-def _empty_log(database: Database) -> None:
+def _try_truncate_wal(database: Database) -> None:
     """Returns the space of the write-ahead log to the disk. Without space for a checkpoint, the log simply stays."""
     database.commit()
     with suppress(sqlite3.OperationalError):
-        database.erase_log()
+        database.truncate_wal()
 
 
-def _list(runs: Runs, gaps: list[Gap], kinds: list[Kind]) -> None:
+def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[Kind]) -> None:
     runs.gaps.add(gaps, kinds)
 
 
@@ -470,32 +503,33 @@ def _list_all_samples(runs: Runs) -> bool:
 
 
 def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
-    now: dict[int, bytes] = {}
+    """Yields the pages of consecutive samples before `base`, until a delta is missing or corrupt."""
+    rebuilt_pages: dict[int, bytes] = {}
 
     def read(page: int) -> Buffer:
-        return now[page] if page in now else base.page(page)
+        return rebuilt_pages[page] if page in rebuilt_pages else base.page(page)
 
-    for _, delta in lookup.leveled_steps_from(samples, base.uid, base.lvc):
-        one = Chain(base.heap.page_size)
-        one.add(delta.differences)
+    for _, delta in lookup.finest_deltas_from(samples, base.uid, base.lvc):
+        merger = DeltaMerger(base.heap.page_size)
+        merger.add(delta.differences)
         try:
-            pages = one.pages(read)
+            pages = merger.pages(read)
         except BrokenDelta:
             return
-        now |= pages
-        author = lookup.author(samples, base.uid, delta.newer_lvc)
+        rebuilt_pages |= pages
+        author = lookup.legacy_author(samples, base.uid, delta.newer_lvc)
         yield Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
 
 
 Step = TypeVar("Step", bound=Back)
 
 
-def some_steps(steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:
-    """Takes steps until a bound is reached."""
-    found = []
+def take_steps(steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:
+    """Takes at most `steps_max` steps, ending with the one that exceeds `bytes_max`."""
+    batch = []
     for step in islice(steps, steps_max):
-        found.append(step)
+        batch.append(step)
         bytes_max -= step.nbytes
         if bytes_max < 0:
             break
-    return found
+    return batch

@@ -14,7 +14,7 @@ TABLES = "CREATE TABLE space(uid INTEGER PRIMARY KEY, body BLOB);"
 
 
 def add(file: Database, uid: int, nbytes: int = 0) -> None:
-    file.ask("INSERT INTO space VALUES(?, zeroblob(?))", (uid, nbytes))
+    file.execute("INSERT INTO space VALUES(?, zeroblob(?))", (uid, nbytes))
 
 
 @pytest.mark.parametrize("kind", ["real", "killed", "power cut"])
@@ -23,12 +23,12 @@ def test_only_committed_rows_survive_and_free_pages_are_given_back(tmp_path, kin
     for life in range(1, 4):
         connection = sqlite3.connect(tmp_path / "file") if kind == "real" else SimConnection(disk, "/file")
         file = Database(connection, TABLES, 1)
-        file.ask("PRAGMA synchronous=FULL")
+        file.execute("PRAGMA synchronous=FULL")
         assert file.uids(0, 10) == [*range(1, life)]
         add(file, 9, 100_000)
         file.commit()
-        file.ask("DELETE FROM space WHERE uid = 9")
-        file.give_back()
+        file.execute("DELETE FROM space WHERE uid = 9")
+        file.release_free_pages()
         assert file.sizes()[1] < 20_000 and disk.used_bytes() < 20_000
         add(file, life)
         file.commit()

@@ -100,7 +100,7 @@ async def test_damaged_rows_are_found_and_refilled(cluster_of, file, damage, is_
     member = members.all[0]
     await members.play(5, seconds=61)
     assert await member.archivist.passes.verify() == []
-    assert getattr(member.archive, file).opened.ask(damage).rowcount
+    assert getattr(member.archive, file).opened.execute(damage).rowcount
     await member.stop()
     member.open()
     await members.wait(1)

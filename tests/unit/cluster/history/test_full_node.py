@@ -60,7 +60,7 @@ async def test_state_before_the_last_change_is_readable_whenever_small_rooms_are
         save_rooms(members)
         await members.wait(10)
         if all([await member.has(name, before_ms) for name in ("room-0", "room-15")]):
-            member.archivist.forget()
+            member.archivist.clear_cache()
             assert await member.has("world", before_ms)
             compared += 1
     world = member.rig.machine.space("world")

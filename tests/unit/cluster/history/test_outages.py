@@ -62,7 +62,7 @@ async def test_failed_request_is_not_mistaken_for_thinned_history(cluster_of, re
         members.tamper = lambda _, answer, numbers=numbers: (
             UNREACHABLE if next(numbers) in range(failed_requests) else answer
         )
-        lagging.archivist.forget()
+        lagging.archivist.clear_cache()
         try:
             assert await read(lagging) == expected, f"after a failure of request {first_failure}"
         except ProblemError as refused:

@@ -133,7 +133,7 @@ async def test_read_is_complete_or_refused(cluster_of, monkeypatch, seed, has_ou
     async def check_read(member, *, is_filled=False):
         read = random_read(rng, members.versions["room"])
         expected, context = await read(reference), f"{read} on {member.id}, {room_bytes=}, {is_filled=}"
-        member.archivist.forget()
+        member.archivist.clear_cache()
         try:
             result = await read(member)
         except ProblemError as refused:

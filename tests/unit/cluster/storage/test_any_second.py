@@ -71,7 +71,7 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
 
 
 async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(sampler, "KNOWN_MAX", 2)
+    monkeypatch.setattr(sampler, "CACHED_SAMPLES_MAX", 2)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
     world.rig.machine.registry.spaces.objects_max = 3
     world.create(*names)
@@ -106,7 +106,7 @@ async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_pa
 @pytest.mark.parametrize("seed", range(2))
 async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
     """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
-    monkeypatch.setattr(sampler, "KNOWN_MAX", known_max)
+    monkeypatch.setattr(sampler, "CACHED_SAMPLES_MAX", known_max)
     rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
     world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
     world.create(*names)
@@ -207,7 +207,7 @@ async def test_power_fails_while_the_archive_commits(tmp_path, seed, name):
         await play()
     world.change("room", *(Tx("room", [(20_000, bytes([part]) * 400_000)]) for part in range(4)))  # fills the window
     lost = [at_ms for at_ms in range(start_ms + 5_000, cut_ms + 15_000, 3_000) if not await world.check("room", at_ms)]
-    assert not lost and not world.archive.changes.beginnings + world.archive.samples.beginnings
+    assert not lost and not world.archive.changes.resets + world.archive.samples.resets
     world.archivist.stop()
 
 
@@ -326,7 +326,7 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
 
 
 async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monkeypatch):
-    monkeypatch.setattr(sampling, "ANCHOR_BYTES_FEW", -1)
+    monkeypatch.setattr(sampling, "SMALL_ANCHOR_BYTES_MAX", -1)
     monkeypatch.setattr(sampling, "ANCHOR_BYTES_MAX", -1)
     world = World(tmp_path)
     world.create("room")
@@ -402,15 +402,15 @@ async def test_damage_is_never_returned(tmp_path):
 
 async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
     """Jobs that raise do."""
-    monkeypatch.setattr(archivist, "LOOK_MS", 1)
-    monkeypatch.setattr(archivist, "FAILED_S", 0.001)
+    monkeypatch.setattr(archivist, "TICK_MS", 1)
+    monkeypatch.setattr(archivist, "ERROR_PAUSE_S", 0.001)
     world, tried = World(tmp_path), []
 
     async def tick() -> None:
         tried.append(1)
         raise OSError(f"no good, {len(tried)}")
 
-    world.archivist._keep = world.archivist.sampler.tick = tick
+    world.archivist._maintain = world.archivist.sampler.tick = tick
     job = asyncio.ensure_future(world.archivist.run())
     async with asyncio.timeout(20):
         while len(tried) < 6:

@@ -121,7 +121,7 @@ class Play:
 @pytest.mark.parametrize("seed", slow_after(3, range(20)))
 async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_path, monkeypatch, seed):
     """Also of a space that is small only at times. Nodes are killed, and writes come in the middle of a period."""
-    monkeypatch.setattr(recorder, "SPACES_AT_ONCE", 2)
+    monkeypatch.setattr(recorder, "SPACES_PER_BATCH", 2)
     monkeypatch.setattr(window, "CHUNK_BYTES", 300 if seed % 2 else 1 << 20)
     monkeypatch.setattr(records, "READ_BYTES", 2_000)
     play, sizes = Play(tmp_path, seed), {"small": 4_000, "both": 9_000, "wide": 6_000}
@@ -170,14 +170,14 @@ def test_a_rollback_keeps_its_image_when_the_compactor_has_copied_its_record(ima
     heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.objects([b"", b""])
     heads[:, records.FLAGS] = [records.ROLLBACK | records.UNDOES_SMALL * bool(image) for image in images]
     both = records.Records(heads, nothing, nothing, records.objects(images))
-    assert records.in_order(both).images.tolist() == [b"before"]
+    assert records.sort_and_deduplicate(both).images.tolist() == [b"before"]
 
 
 def test_a_period_is_written_in_parts_of_a_block_that_split_no_space():
     uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.objects([b""] * 8)
     heads = np.zeros((len(uids), records.COLUMNS), np.int64)
     heads[:, records.UID], heads[:, records.WRITTEN] = uids, runs.BLOCK_BYTES // 2
-    parts = runs.in_blocks(records.Records(heads, nothing, nothing, nothing), {})
+    parts = runs.split_into_blocks(records.Records(heads, nothing, nothing, nothing), {})
     assert [part.heads[:, records.UID].tolist() for part in parts] == [[1, 2, 2], [3, 4, 4, 4], [5]]
 
 
@@ -314,13 +314,13 @@ async def test_a_block_of_quiet_spaces_is_spared_as_it_is(tmp_path, monkeypatch,
         play.save(*names, size=1_000)
         await play.pass_time(2 * MINUTE_MS)
     file = play.world.archive.changes.opened
-    *quiet, oldest = [key for (key,) in file.ask("SELECT id FROM block ORDER BY id")]
+    *quiet, oldest = [key for (key,) in file.execute("SELECT id FROM block ORDER BY id")]
     if damaged:
-        file.ask(f"UPDATE block SET {damaged} = zeroblob(9) WHERE id = ?", (oldest,))
+        file.execute(f"UPDATE block SET {damaged} = zeroblob(9) WHERE id = ?", (oldest,))
     for _ in range(120):
         play.save(*busy, size=1_000)
         await play.world.go_on(5)
-    left = dict(file.ask("SELECT id, spared FROM block"))
+    left = dict(file.execute("SELECT id, spared FROM block"))
     assert [left.get(key) for key in (*quiet, oldest)] == [1, 1, None]
     assert all([await play.has("quiet", made.at_ms) for made in play.made["quiet"][1:]])
     assert await play.has("room-0", play.made["room-0"][-20].at_ms)

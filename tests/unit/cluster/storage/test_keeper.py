@@ -11,7 +11,7 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.storage.node_storage import CHANGED_MAX, CheckpointKeeper, due_bytes
+from lastgood_server.cluster.storage.node_storage import CHANGED_SPACES_MAX, CheckpointKeeper, due_bytes
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
@@ -51,7 +51,7 @@ async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, m
 
 def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
-    machine = SimpleNamespace(unsaved=CHANGED_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
+    machine = SimpleNamespace(unsaved=CHANGED_SPACES_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
     keeper = CheckpointKeeper(CONFIG, machine, replica, SimpleNamespace(), lambda: 0.0)
     keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)

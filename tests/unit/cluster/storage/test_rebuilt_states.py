@@ -13,7 +13,7 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.archive import deltas, sampling
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
-from lastgood_server.node.archive.store import Store
+from lastgood_server.node.archive.store import SampleStore
 from lastgood_server.node.log.commands import Tx
 from lastgood_server.node.tables.log_clock import shown
 from tests.unit.cluster.storage.archiving import HOUR_MS, World
@@ -50,12 +50,12 @@ async def test_a_whole_state_has_the_pages_that_did_not_change(tmp_path):
 @pytest.mark.parametrize("release", ["this", "0.4.0"])
 async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypatch, release):
     """Rows of 0.4.0 have no checksums. Its deltas are right, so they give the state."""
-    add_whole = Store.add_whole
+    add_complete_state = SampleStore.add_complete_state
 
-    def add_without_pages(store: Store, uid: int, whole: Delta, before_ms: int) -> None:
-        add_whole(store, uid, whole._replace(differences=NO_DIFFERENCES), before_ms)
+    def add_without_pages(store: SampleStore, uid: int, whole: Delta, before_ms: int) -> None:
+        add_complete_state(store, uid, whole._replace(differences=NO_DIFFERENCES), before_ms)
 
-    monkeypatch.setattr(Store, "add_whole", add_without_pages)
+    monkeypatch.setattr(SampleStore, "add_complete_state", add_without_pages)
     world = World(tmp_path, undo_bytes=50_000)
     then_ms, good = await pause_after_a_busy_minute(world)
     world.archivist.stop()
@@ -128,10 +128,10 @@ async def test_a_crash_between_the_pieces_of_a_large_change_leaves_none_of_them(
         await world.go_on(10)
         times.append(world.wall_ms - 5_000)
 
-    def pieces(store: Store) -> int:
-        return store.ask("SELECT count(*) FROM piece").fetchone()[0]
+    def pieces(store: SampleStore) -> int:
+        return store.execute("SELECT count(*) FROM piece").fetchone()[0]
 
-    def commit(store: Store) -> None:
+    def commit(store: SampleStore) -> None:
         Database.commit(store)
         if pieces(store) == before + written and not crashed:
             crashed.append(world.files())
@@ -139,10 +139,10 @@ async def test_a_crash_between_the_pieces_of_a_large_change_leaves_none_of_them(
     world.create("world")
     await change()
     before = pieces(world.archive.samples.opened)
-    monkeypatch.setattr(Store, "commit", commit)
+    monkeypatch.setattr(SampleStore, "commit", commit)
     await change()
     world.kill(*crashed)
-    with closing(Store(sqlite3.connect(world.path))) as store:
+    with closing(SampleStore(sqlite3.connect(world.path))) as store:
         assert pieces(store) == before
     world.open()
     await world.go_on(10)

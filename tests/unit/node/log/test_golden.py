@@ -462,5 +462,5 @@ def test_a_block_of_the_archive():
     golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
     block = blocks.Block(encoded, zstandard.ZstdDecompressor())
     assert [block.entry(0), block.entry(1)] == entries and block.ids(block.changes(0))[0] == b"first"
-    states = [(lvc, bytes(state[:size])) for lvc, size, state in block.small_states(0)]
+    states = [(lvc, bytes(state[:size])) for lvc, size, state in block.states_newest_first(0)]
     assert states == [(4, b"0123456789"), (3, b""), (2, b"0ab34"), (1, b"0123456789"), (0, b"")]
