@@ -23,7 +23,7 @@ from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.network.links import LISTENERS, BaseFabric
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece
-from lastgood_server.cluster.storage.folder_lock import HALTED
+from lastgood_server.cluster.storage.halt_file import HALTED
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask, cluster_view
 

@@ -15,7 +15,8 @@ from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.integrity.logs import LogDamages
 from lastgood_server.cluster.integrity.pages import Repairer, fetch_pages, has_state
 from lastgood_server.cluster.service.status.feed import EventFeed
-from lastgood_server.cluster.storage.node_storage import CheckpointKeeper, NodeStorage
+from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointKeeper
+from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Pool, Post, Threads, in_thread

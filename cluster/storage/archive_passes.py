@@ -8,7 +8,7 @@ from typing import Final
 
 from lastgood_server.cluster.storage.archive_thread import REST, ArchiveThread
 from lastgood_server.cluster.telemetry.logs import get_log
-from lastgood_server.node.archive import inspection
+from lastgood_server.node.archive import erasure, inspection
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.sampling import Samples
 from lastgood_server.node.archive.shelves import DAY_MS, KEPT_MS, MINUTE_MS
@@ -21,13 +21,15 @@ log = get_log("cluster.archivist")
 
 HOUR_MS: Final = 60 * MINUTE_MS
 ERASURES_PER_AGE: Final = 24  # old history is erased this often within its maximum age, and at least every hour
-SET_ASIDE_MS_MAX: Final = DAY_MS  # with a maximum age; the content of a corrupt file cannot be erased selectively
+# If history has a maximum age, corrupt files are deleted after this time, because they cannot be erased selectively.
+SET_ASIDE_MS_MAX: Final = DAY_MS
 DAMAGES_MAX: Final = 100  # in one report
 
 
 def _anchor_at_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
     """Replaces the anchor of a chain of deltas with `state`, the content of its head, unless the head has changed."""
-    if samples.head(state.uid, "lvc = ?", head.lvc) == head and samples.try_anchor(state._replace(at_ms=head.made_ms)):
+    is_unchanged = samples.head(state.uid, "lvc = ?", head.lvc) == head
+    if is_unchanged and samples.try_anchor(state._replace(at_ms=head.made_ms)):
         samples.delete_former_anchor(state.uid, head)
 
 
@@ -47,8 +49,12 @@ class ArchivePasses:
         age_ms_max: int | None,
         drop_cached_states: Callable[[], None],
     ) -> None:
-        self._machine, self._archive, self._thread = machine, archive, thread
-        self._state_of, self._wall_ms, self.age_ms_max = state_of, wall_ms, age_ms_max
+        self._machine = machine
+        self._archive = archive
+        self._thread = thread
+        self._state_of = state_of
+        self._wall_ms = wall_ms
+        self.age_ms_max = age_ms_max
         self._drop_cached_states = drop_cached_states
         self._erased_ms = 0
         self._scrubbed_ms = wall_ms() - DAY_MS + HOUR_MS  # the first scrub begins an hour after the start
@@ -61,29 +67,33 @@ class ArchivePasses:
         return max(0, self._wall_ms() - min(self.age_ms_max or KEPT_MS[-1], KEPT_MS[-1]))
 
     async def tick(self) -> None:
-        archive, runs = self._archive, self._archive.changes.opened
+        archive = self._archive
+        runs = self._archive.changes.opened
         if runs is None:
             return
         if not runs.gaps.is_complete:
             await self._thread.do_steps(inspection.list_old_gaps(archive))
         interval_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_AGE)
         if abs((now_ms := self._wall_ms()) - self._erased_ms) >= interval_ms:
-            self._erased_ms, horizon_ms = now_ms, self.horizon_ms
+            self._erased_ms = now_ms
+            horizon_ms = self.horizon_ms
             await self._thread.do(partial(archive.changes.do, lambda runs: runs.gaps.expire(horizon_ms), None))
             if self.age_ms_max is not None:
                 await self._erase(now_ms - self.age_ms_max, now_ms - min(self.age_ms_max, SET_ASIDE_MS_MAX))
 
     async def _erase(self, before_ms: int, set_aside_before_ms: int) -> None:
         """Erases the history before `before_ms`, after giving a new anchor to each chain that would lose its own."""
-        archive, thread, bytes_max = self._archive, self._thread, exact_bytes_max(self._machine.registry.level)
-        find_heads = partial(inspection.heads_losing_anchor, before_ms=before_ms, exact_bytes_max=bytes_max)
+        archive = self._archive
+        thread = self._thread
+        bytes_max = exact_bytes_max(self._machine.registry.level)
+        find_heads = partial(erasure.heads_losing_anchor, before_ms=before_ms, exact_bytes_max=bytes_max)
         heads: list[tuple[int, ChainHead]] = await thread.do(partial(archive.samples.do, find_heads, []))
         for uid, head in heads:
             if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
                 await thread.do_gently(
                     partial(archive.samples.do, partial(_anchor_at_head, head=head, state=state), None)
                 )
-        await thread.do_steps(inspection.erase(archive, before_ms, bytes_max))
+        await thread.do_steps(erasure.erase(archive, before_ms, bytes_max))
         self._drop_cached_states()  # an erased state would otherwise stay readable for as long as it is being read
         for file in archive.files:
             await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
@@ -97,7 +107,7 @@ class ArchivePasses:
 
     async def verify(self, pause_factor: int = 0) -> list[str]:
         """Reads the whole archive and returns the damage that was found."""
-        damages: dict[str, None] = {}
+        damages: dict[str, None] = {}  # used as an ordered set
         self._scrubbed_ms = self._wall_ms()
         await self._thread.do_steps(inspection.check(self._archive, damages.setdefault), pause_factor)
         if damages:

@@ -10,11 +10,12 @@ from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
 from lastgood_server.node.machine import StateMachine
 
 BUSY_POLL_S: Final = 0.002
-# After its work the thread pauses for this many times as long, because the event loop needs the GIL.
+# Background work is throttled, because the event loop needs the GIL: each task is followed by a pause of this multiple
+# of its CPU time.
 REST: Final = 20
-SHORT_PAUSE_FACTOR: Final = 3  # if it would fall behind otherwise
+SHORT_PAUSE_FACTOR: Final = 3  # for work that would otherwise fall behind
 PAUSE_S_MAX: Final = 1.0
-SLICE_S: Final = 0.01
+SLICE_S: Final = 0.01  # the CPU time that a long scan may use between pauses
 
 T = TypeVar("T")
 
@@ -36,7 +37,10 @@ class ArchiveThread:
     def __init__(
         self, machine: StateMachine, threads: Threads, post: Post, now: Callable[[], float], work_s: Callable[[], float]
     ) -> None:
-        self._machine, self._post, self._now, self._work_s = machine, post, now, work_s
+        self._machine = machine
+        self._post = post
+        self._now = now
+        self._work_s = work_s
         self._pool = threads.pool(1, name="archive")
 
     async def do(self, work: Callable[[], T]) -> T:
@@ -89,8 +93,8 @@ class ChangeTracker:
         self._machine = machine
         self._unsampled: set[int] = set()
         self._first_unsampled_ms = 0
-        self.unwritten: set[int] = set()  # in no period yet, as of the last `collect`; the recorder empties it
-        machine.take_changes()  # counts changes from here on
+        self.unwritten: set[int] = set()  # uids to archive, as of the last `collect`; the recorder empties the set
+        machine.take_changes()  # starts the tracking of changes
 
     def collect(self) -> None:
         self._first_unsampled_ms = self.first_unsampled_ms
@@ -105,5 +109,7 @@ class ChangeTracker:
 
     def take_unsampled(self) -> set[int]:
         self.collect()
-        uids, self._unsampled, self._first_unsampled_ms = self._unsampled, set(), 0
+        uids = self._unsampled
+        self._unsampled = set()
+        self._first_unsampled_ms = 0
         return uids

@@ -19,14 +19,17 @@ import msgspec
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.node.checkpoint.recovery import CHECKPOINT_FOLDER, HEAP_FOLDER, JOURNAL_FOLDER, UNDO_FOLDER
-from lastgood_server.wal.checks import Corrupt
+from lastgood_server.node.checkpoint.recovery import CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER
 from lastgood_server.wal.disk import Disk, install_file
 
 log = get_log("cluster.state")
 
 DIVERGED: Final = "diverged"  # names of checks in /readyz
 DAMAGED: Final = "damaged"
+
+SET_ASIDE_DIRECTORY: Final = "damaged"
+INVALID_MARKER_FILE: Final = "void"
+STATE_FOLDERS: Final = (CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER, "transfer")
 
 
 class LostState:
@@ -49,18 +52,21 @@ class LostState:
 
         In that case, the marker file already exists, and the old files are in the subdirectory `damaged`.
         """
-        self._replica, self._metrics = replica, metrics
-        self._disk, self._directory, self._submit = disk, folder, submit
-        self._marker_lock = (
-            threading.Lock()
-        )  # the clean-up after an earlier loss must not remove the mark of a newer one
+        self._replica = replica
+        self._metrics = metrics
+        self._disk = disk
+        self._directory = folder
+        self._submit = submit
+        # The cleanup after an earlier loss must not remove the marker of a newer one.
+        self._marker_lock = threading.Lock()
         self._losses = 0
-        self.kind, self.reason = DAMAGED, at_start or ""
+        self.kind = DAMAGED
+        self.reason = at_start or ""
         self.on_lost: Callable[[], None] = lambda: None
         self.on_fetched: Callable[[], None] = lambda: None
         replica.on_state_fetched = self._on_state_fetched
         replica.core.on_state_lost = lambda error: self.lose(DAMAGED, str(error))
-        # The journal has every entry and is applied from the first one.
+        # No snapshot transfer is needed if the journal is complete, because replaying it rebuilds the state.
         if at_start is not None and not replica.state_invalid:
             self._clean_up()
 
@@ -68,7 +74,8 @@ class LostState:
         """Discards the state. Does nothing if it is already invalid."""
         if self._replica.state_invalid:
             return
-        self.kind, self.reason = kind, reason
+        self.kind = kind
+        self.reason = reason
         log.error("state.void", kind=kind, reason=reason)
         self._metrics.add("states_lost")
         try:
@@ -99,64 +106,6 @@ class LostState:
                     log.error("state.mark_stays", error=error)
 
         self._submit(clean)
-
-
-# ------------------------------------------------------------------
-# Damaged data folders at start: decides what is repaired from peers and what is refused, and explains it.
-#
-# The journal has the node's promises to others (term, vote, acknowledged entries). No peer can restore these, so a node
-# without it must not continue under its identity. Everything else follows from the log, so it can be copied.
-
-SET_ASIDE_DIRECTORY: Final = "damaged"
-INVALID_MARKER_FILE: Final = "void"
-STATE_FOLDERS: Final = (CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER, "transfer")
-REJOIN_ADVICE: Final = (
-    "Put the undamaged file back if there is one (only the newest copy will do), or let the member join anew: "
-    "`lastgood members remove {node}`, move {folder} away, `lastgood members add {node} …`, and start it with an empty "
-    "directory: it fetches everything from the others."
-)
-
-
-class FolderDamaged(Exception):
-    """Raised if a data directory is unusable and no peer can repair it. The message gives the cause and the remedy."""
-
-
-def journal_damaged(node: str, directory: str, damage: Corrupt) -> FolderDamaged:
-    return FolderDamaged(
-        f"The journal is damaged: {damage}. It holds the votes that {node} gave and the entries that it acknowledged; "
-        f"without all of them it could help to elect a leader that lacks acknowledged writes, so it does not start. "
-        f"Nothing is lost as long as a majority of the members is whole. {REJOIN_ADVICE.format(node=node, folder=directory)}"
-    )
-
-
-def journal_missing(node: str, directory: str) -> FolderDamaged:
-    """Returns the error for a directory that has an identity, and must therefore once have had a journal."""
-    return FolderDamaged(
-        f"{directory}/{JOURNAL_FOLDER} has no segment, though {directory} has been in use as {node}: the votes that {node} "
-        "gave and the entries that it acknowledged are gone, so it does not start. Nothing is lost as long as a "
-        f"majority of the members is whole. {REJOIN_ADVICE.format(node=node, folder=directory)}"
-    )
-
-
-def identity_damaged(node: str, directory: str, reason: str) -> FolderDamaged:
-    """Returns the error for a journal whose owner is unknown."""
-    return FolderDamaged(
-        f"{reason}. It says to which node and incarnation the journal in {directory} belongs; with it the right to vote and "
-        f"to acknowledge is lost, so {node} does not start. The file never changes: any copy of this directory's own "
-        f"`identity` will do. {REJOIN_ADVICE.format(node=node, folder=directory)}"
-    )
-
-
-def only_copy_damaged(node: str, directory: str, damage: str) -> FolderDamaged:
-    """Returns the error for a corrupt state in a single-node cluster, which has no peer to fetch a state from."""
-    return FolderDamaged(
-        f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal gave up "
-        f"what the checkpoint covered, so it is lost and {node} does not start. `lastgood verify {directory}` names all "
-        "that is damaged; put a copy of the directory back, or start with an empty one and import what was exported."
-    )
-
-
-# ---------------------------------------------------------------- an invalid state
 
 
 def mark_invalid(disk: Disk, directory: str, reason: str) -> None:

@@ -6,7 +6,6 @@ A corrupt state is set aside at startup. The node then replays its journal, or f
 
 from __future__ import annotations
 
-import asyncio
 import posixpath
 import struct
 from collections.abc import Callable
@@ -17,11 +16,9 @@ from typing import Any, Final
 
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.identity import Identity
-from lastgood_server.cluster.storage import lost_state
+from lastgood_server.cluster.storage import lost_state, startup_errors
 from lastgood_server.cluster.telemetry.logs import get_log
-from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Pool, Post
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer, Storage
 from lastgood_server.node.checkpoint.recovery import (
@@ -57,7 +54,7 @@ class StorageSystem:
 
     disk: Disk
     now: Callable[[], float]  # monotonic seconds
-    work_ms: Callable[[], float]  # measures how long a slice of apply takes; from any origin
+    work_ms: Callable[[], float]  # a clock with an arbitrary origin, which times the slices of apply
     open_store: Callable[..., CheckpointTarget]
     heap_options: dict[str, Any]
     build: Build = THIS
@@ -69,21 +66,22 @@ def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post)
     At the first start, the identity is staged, and renamed into place only after the journal exists. A directory with
     an identity but no journal has therefore lost its journal. Raises WrongFolder, FolderDamaged, FailStop or OSError.
     """
-    directory, disk = posixpath.normpath(config.data), system.disk
+    directory = posixpath.normpath(config.data)
+    disk = system.disk
     ids = {"cluster_id": config.cluster_id, "node_id": config.id}
     try:
         identity = identities.load(disk, directory, **ids)
     except Corrupt as damage:
-        raise lost_state.identity_damaged(config.id, directory, f"The identity is damaged: {damage}") from damage
+        raise startup_errors.identity_damaged(config.id, directory, f"The identity is damaged: {damage}") from damage
     had_identity = identity is not None
     has_journal = any(
         name.endswith(SUFFIX) for name in lost_state.list_if_exists(disk, f"{directory}/{JOURNAL_FOLDER}")
     )
     if had_identity and not has_journal:
-        raise lost_state.journal_missing(config.id, directory)
+        raise startup_errors.journal_missing(config.id, directory)
     if identity is None:
         if has_journal and not disk.exists(f"{directory}/{identities.STAGED}"):
-            raise lost_state.identity_damaged(config.id, directory, f"{directory}/{identities.NAME} is missing")
+            raise startup_errors.identity_damaged(config.id, directory, f"{directory}/{identities.NAME} is missing")
         identity = identities.stage(disk, directory, **ids)
     storage = NodeStorage(config, system, pool, post, owner=bytes.fromhex(identity.incarnation))
     if not had_identity:
@@ -103,17 +101,20 @@ class NodeStorage:
     ) -> None:
         """`post` runs a call on the event loop, and `owner` is the incarnation of the data directory."""
         directory = self._directory = posixpath.normpath(config.data)
-        self._config, self._system, self._disk, self._owner = config, system, system.disk, owner
+        self._config = config
+        self._system = system
+        self._disk = system.disk
+        self._owner = owner
         self._now = system.now
         segment_bytes = config.journal_segment_bytes()
         journal_config = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
         try:
             self.journal = RaftJournal.open(self._disk, f"{directory}/{JOURNAL_FOLDER}", journal_config, owner)
         except Corrupt as damage:
-            raise lost_state.journal_damaged(config.id, directory, damage) from damage
+            raise startup_errors.journal_damaged(config.id, directory, damage) from damage
         undo_config = UndoConfig(segment_bytes=config.undo_segment_bytes())
         self._undo_config = undo_config
-        self.damage: str | None = None  # why the state in the folder is not used
+        self.damage: str | None = None  # why the stored state is not used
         self._open_state()
         self.machine = StateMachine(
             heaps=self.heaps,
@@ -157,14 +158,15 @@ class NodeStorage:
                 self.damage = f"{self._directory}/{CHECKPOINT_FOLDER} does not fit together: {error}"
             self._close_files()
         if not self._config.others and self._is_journal_compacted:
-            raise lost_state.only_copy_damaged(self._config.id, self._directory, self.damage)
+            raise startup_errors.only_copy_damaged(self._config.id, self._directory, self.damage)
         log.error("node.state_damaged", damage=self.damage, fetches=self._is_journal_compacted)
         lost_state.mark_invalid(self._disk, self._directory, self.damage)
         lost_state.set_aside(self._disk, self._directory)
         self._open_files()
 
     def _open_files(self) -> None:
-        disk, directory = self._disk, self._directory
+        disk = self._disk
+        directory = self._directory
         disk.makedirs(f"{directory}/{HEAP_FOLDER}")
         self.heaps = HeapSet(disk, f"{directory}/{HEAP_FOLDER}", **self._system.heap_options)
         self.stored = open_storage(
@@ -189,7 +191,9 @@ class NodeStorage:
 
     def _require_current_checkpoint(self) -> None:
         """Raises Corrupt if the checkpoint is a stale copy, older than the one that the journal knows to be durable."""
-        base, journal, path = self.stored.base, self.journal, self.stored.store.path
+        base = self.stored.base
+        journal = self.journal
+        path = self.stored.store.path
         index_min = max(journal.base, journal.first_index)
         if base is None:
             if journal.first_index > 1:
@@ -237,127 +241,3 @@ class NodeStorage:
             closing.callback(self.stored.store.close)
             closing.callback(self.stored.undo.close)
             self.journal.close()
-
-
-# ------------------------------------------------------------------
-# Decides when to take a checkpoint: when so much was applied that a restart would take long, after some time, or for
-# lack of disk space.
-
-CHECK_INTERVAL_S: Final = 0.05
-DISK_FULL_RETRY_S: Final = 1.0
-# Spaces that changed since the last checkpoint. Each adds 0.1 ms to the recovery from a crash.
-CHANGED_SPACES_MAX: Final = 32_768
-# To store a changed space costs as much as several saves. So `checkpoint_bytes` counts once for each so many of them,
-SPACES_PER_MULTIPLE: Final = 1_024
-MULTIPLE_MAX: Final = 3  # but at most so often
-
-
-def due_bytes(config: NodeConfig, spaces: int) -> float:
-    """Returns the growth of the journal after which a checkpoint of so many changed spaces is due."""
-    room = config.journal_bytes_max - config.journal_segment_bytes()  # that the journal takes anyway
-    return max(
-        config.checkpoint_bytes, min(config.checkpoint_bytes * min(spaces / SPACES_PER_MULTIPLE, MULTIPLE_MAX), room)
-    )
-
-
-class CheckpointKeeper:
-    """Starts checkpoints, and notifies consensus when they are durable. Used only on the event loop."""
-
-    checkpointer: Checkpointer  # set later, because it is made with this object's callbacks
-
-    def __init__(
-        self,
-        config: NodeConfig,
-        machine: StateMachine,
-        replica: Replica,
-        metrics: Metrics,
-        now: Callable[[], float],
-    ) -> None:
-        self._config = config
-        self._machine = machine
-        self._replica = replica
-        self._metrics = metrics
-        self._now = now
-        self._last_start_bytes = 0  # applied bytes at the start of the last checkpoint
-        self._last_start_s = now()
-        self._failures = 0  # checkpoints that failed for lack of disk space
-        self._not_before_s = 0.0
-        self.wanted = False  # set it to get a checkpoint soon, for example to free space
-        self.after_durable: Callable[[], None] = lambda: None
-
-    def on_durable(self, base: Base, seconds: float) -> None:
-        """Handles a durable checkpoint, which allows the journal to be compacted up to `base`."""
-        self._metrics.add("checkpoints")
-        self._metrics.checkpoint_duration.observe(seconds)
-        self._metrics.set("checkpoint_index", base.index)
-        log.debug("checkpoint.durable", index=base.index, seconds=round(seconds, 4))
-        self._replica.checkpointed(base)
-        self.after_durable()
-
-    async def run(self) -> None:
-        """Takes checkpoints and frees the undo log's space, until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            self._check_failures()
-            self.checkpointer.drop_undo()
-            if self._can_start():
-                self.checkpointer.thin_undo()
-            if self._is_due() and await self._prepare() and self.checkpointer.start():
-                self._last_start_bytes = self._machine.applied_bytes
-                self._last_start_s = self._now()
-                self.wanted = False
-
-    async def final_checkpoint(self, seconds: float) -> None:
-        """Waits for a checkpoint of the current state before a clean shutdown, so that the next start replays little.
-
-        It gives up after `seconds`, or as soon as the replica is closed.
-        """
-        index, until_s = self._machine.applied_index, self._now() + seconds
-        while self._replica.is_open and self._now() < until_s:
-            base = self.checkpointer.base
-            if base is not None and base.index >= index:
-                return
-            self.wanted = True
-            await asyncio.sleep(CHECK_INTERVAL_S)
-
-    async def _prepare(self) -> bool:
-        """Prepares the changed spaces over many iterations of the event loop, so that freezing the state takes only
-        one.
-
-        Returns False if the checkpoint is no longer due.
-        """
-        machine = self._machine
-        for whole in (True, False) if self.checkpointer.wants_whole else (False,):
-            while machine.prepare_freeze(whole=whole):
-                await asyncio.sleep(0)
-                if not self._is_due():
-                    return False
-        return True
-
-    def _check_failures(self) -> None:
-        failures = self.checkpointer.failures
-        if failures != self._failures:
-            self._metrics.raft_snap_save_failures += failures - self._failures
-            self._failures = failures
-            self._not_before_s = self._now() + DISK_FULL_RETRY_S
-            log.warning("checkpoint.no_room", failures=failures)
-
-    def _can_start(self) -> bool:
-        replica = self._replica
-        return not (self.checkpointer.running or self._machine.busy or replica.installing) and replica.is_open
-
-    def _is_due(self) -> bool:
-        machine, base = self._machine, self.checkpointer.base
-        if not self._can_start():
-            return False
-        now_s = self._now()
-        if now_s < self._not_before_s:
-            return False
-        if base is not None and base.index >= machine.applied_index and not self.checkpointer.anew:
-            return False
-        growth_bytes = machine.applied_bytes - self._last_start_bytes  # bytes
-        has_interval_elapsed = (now_s - self._last_start_s) * 1000 >= self._config.checkpoint_interval_ms
-        has_many_changes = (
-            growth_bytes >= due_bytes(self._config, machine.unsaved) or machine.unsaved >= CHANGED_SPACES_MAX
-        )
-        return self.wanted or has_interval_elapsed or has_many_changes

@@ -8,7 +8,8 @@ Changes can still be missed, for example through a snapshot transfer, or if the 
 these gaps, the recorder *reconciles* each space, comparing its version with the archived one. It has three states:
 
 - `_unreconciled` is None: changes may have been missed. This is the initial state, and the next period ends it.
-- `_unreconciled` contains uids: no change has been missed since `gapless_since_ms`, but these spaces may have older gaps.
+- `_unreconciled` contains uids: no change has been missed since `gapless_since_ms`, but these spaces may have older
+  gaps.
 - `_unreconciled` is empty: all gaps are known. Only then does a period advance the time up to which the archived
   versions are known to be current.
 """
@@ -40,47 +41,54 @@ from lastgood_server.node.writes.catalogue import is_receiving
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import Extent, UndoFollower, UndoLog
 
-PERIOD_SHARE: Final = 4  # a period also ends when its records take one part in so many of `undo_bytes_total`
+PERIOD_SHARE: Final = 4  # a period also ends when its records exceed 1/4 of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
-UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX  # that a search reads: a period that is being written, and the next
+# The most unarchived bytes that a search reads from the undo log: the period that is being written, and the next.
+UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX
 # The undo log retains this much for an archive that is behind or unavailable, or the archive's size limit if that is
 # larger. Beyond it a gap is recorded.
 LAG_BYTES: Final = 256 << 20
 # For an unavailable archive on a nearly full disk it retains this much, or the size limit if that is smaller.
 SHORT_DISK_LAG_BYTES: Final = 128 << 20
 RETRY_MS: Final = 3_000  # after a period has failed
-COPIED_BYTES_MAX: Final = 2 << 20  # of states, in one tick of the event loop
-EARLY_PERIOD_INTERVAL_MS: Final = 1_000  # reads may end one period in this time,
-EARLY_PERIOD_BURST: Final = 16  # and so many after a pause: short periods take more disk space
-SPACES_PER_BATCH: Final = 256  # whose states are copied and written
-SPACES_PER_RECONCILIATION: Final = 512  # spaces whose versions are compared with the recorded ones
+COPIED_BYTES_MAX: Final = 2 << 20  # bytes of states that are copied in one iteration of the event loop
+# Reads may end a period early. This is rate-limited, because short periods take more disk space.
+EARLY_PERIOD_INTERVAL_MS: Final = 1_000
+EARLY_PERIOD_BURST: Final = 16
+SPACES_PER_BATCH: Final = 256  # spaces whose states are copied and written together
+SPACES_PER_RECONCILIATION: Final = 512
 
 T = TypeVar("T")
 
 
 def _copy_state(registry: Registry, uid: int) -> StateCopy | None:
-    """Returns the present version of a space, and the beginning of its state."""
-    if (found := registry.spaces.first_page(uid)) is None:
+    """Returns the current version of a space and the leading bytes of its state, or None if there is no such space."""
+    if (first_page := registry.spaces.first_page(uid)) is None:
         return None
-    (space, heap, slot), prefix_bytes = found, exact_bytes_max(registry.level)
+    space, heap, slot = first_page
+    prefix_bytes = exact_bytes_max(registry.level)
     with suppress(RottenSlot):
         if not is_receiving(registry.spaces.name_of(uid)):
             if (nbytes := min(space.size, prefix_bytes)) <= heap.page_size:
                 return StateCopy(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[:nbytes]), prefix_bytes)
-            present = registry.spaces.present(uid)
-            leaves = registry.by_uid[uid].table.leaves if present is None else present[2]
+            if (current_state := registry.spaces.present(uid)) is None:
+                leaves = registry.by_uid[uid].table.leaves
+            else:
+                _, _, leaves = current_state
             return StateCopy(space.lvc, read_leaves(heap, leaves, 0, nbytes), prefix_bytes)
     return StateCopy(space.lvc, None)
 
 
 def _copy_states(registry: Registry, uids: list[int]) -> tuple[list[int], dict[int, StateCopy]]:
     """Copies states until COPIED_BYTES_MAX is exceeded. Returns the uids that were processed, and their copies."""
-    copies, nbytes = dict[int, StateCopy](), 0
+    copies: dict[int, StateCopy] = {}
+    nbytes = 0
     for position, uid in enumerate(uids):
         if nbytes > COPIED_BYTES_MAX:
             return uids[:position], copies
         if (copy := _copy_state(registry, uid)) is not None:
-            copies[uid], nbytes = copy, nbytes + len(copy.state or b"")
+            copies[uid] = copy
+            nbytes += len(copy.state or b"")
     return uids, copies
 
 
@@ -104,31 +112,41 @@ class Recorder:
         change_tracker: ChangeTracker,
         wall_ms: Callable[[], int],
     ) -> None:
-        self._machine, self._undo, self._archive, self._thread = machine, undo, archive, thread
-        self._change_tracker, self._wall_ms = change_tracker, wall_ms
+        self._machine = machine
+        self._undo = undo
+        self._archive = archive
+        self._thread = thread
+        self._change_tracker = change_tracker
+        self._wall_ms = wall_ms
         self.gapless_since_ms = FOREVER_MS  # no change since this time was missed
-        self._registry = machine.registry  # that the next records lead to
-        self._invalid_registry: Registry | None = None  # none of its records is written
-        self._cursor: UndoFollower | None = undo.follow(0)  # until the file tells from where on
-        self._startup_position = undo.tail  # earlier records are of earlier runs of the node
-        self._runs: Runs | None = None  # the file that the follower is for
-        self._lock = asyncio.Lock()
-        self._unwritten_read_lock = asyncio.Lock()  # one read at a time has the current period in memory
-        self._uids_being_written: set[int] | None = None  # spaces of the period that is being written; None: maybe any
-        self._unreconciled: set[int] | None = None  # spaces that may have changed in a gap; None: all
-        self._reconcile_queue: list[int] = []  # those that are compared next
-        self._period_ended_ms = self._early_period_ms = self._failed_ms = 0  # by this node's clock
-        self._is_behind = False
-        self._waiter_count = 0  # reads, or a stop, that wait for a period
+        self._registry = machine.registry  # the state that the unarchived records belong to
+        self._invalid_registry: Registry | None = None  # a corrupt or diverged state, whose records are discarded
+        # Position 0 retains the whole undo log until the file reveals where to resume. None means no archiving.
+        self._cursor: UndoFollower | None = undo.follow(0)
+        self._startup_position = undo.tail  # earlier records were written before this process started
+        self._runs: Runs | None = None  # the open file that the cursor belongs to
+        self._lock = asyncio.Lock()  # held while a period is written or spaces are reconciled
+        self._unwritten_read_lock = asyncio.Lock()  # only one read at a time holds the current period in memory
+        self._uids_being_written: set[int] | None = None  # None means that any space may have unarchived changes
+        self._unreconciled: set[int] | None = None
+        self._reconcile_queue: list[int] = []
+        # These three times come from this node's clock.
+        self._period_ended_ms = 0
+        self._early_period_ms = 0  # the slot that the rate limit assigned to the last early period
+        self._failed_ms = 0
+        self._is_behind = False  # so many records have accumulated that the period should end
+        self._waiter_count = 0  # the reads, and any shutdown, that are waiting for a period
 
-    # ------------------------------------------------------------ when
+    # ------------------------------------------------------------ scheduling
 
     def update(self, budget: DiskBudget) -> None:
         """Adjusts the cursor to the disk budget and to the changes file, which may have been opened or closed."""
-        runs, undo = self._archive.changes.opened, self._undo
-        if runs is None and budget.nbytes < LEAST_BYTES:  # nothing is written, so nothing is held
-            self._cursor, self._registry, self._change_tracker.unwritten = None, self._machine.registry, set()
-            self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
+        runs = self._archive.changes.opened
+        undo = self._undo
+        if runs is None and budget.nbytes < LEAST_BYTES:  # there is no archive, so the undo log need not be retained
+            self._cursor = None
+            self._change_tracker.unwritten = set()
+            self._adopt_current_registry()
         elif self._cursor is None:
             self._cursor = undo.follow(undo.tail)
         elif runs is not None and not self._cursor.position:
@@ -137,23 +155,32 @@ class Recorder:
             self._runs = runs
             self._note_possible_gap()
         if self._cursor is not None and not self._lock.locked():
-            nbytes = undo.bytes_since(self._cursor.position or self._startup_position)
-            is_stuck = budget.free_bytes <= 0 and (runs is None or self._failed_ms > 0)
-            if nbytes > (min(budget.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(budget.nbytes, LAG_BYTES)):
-                self._cursor.position, self._registry = undo.tail, self._machine.registry
-                self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
-                self._note_possible_gap()
-            period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_SHARE, PERIOD_BYTES_MAX)
-            self._is_behind = nbytes > (period_bytes if budget.free_bytes > 0 else 0)
+            self._limit_lag(self._cursor, budget)
+
+    def _limit_lag(self, cursor: UndoFollower, budget: DiskBudget) -> None:
+        """Makes the period due if many records are unarchived, and abandons them if there are too many to retain."""
+        lag_bytes = self._undo.bytes_since(cursor.position or self._startup_position)
+        is_stuck = budget.free_bytes <= 0 and (self._runs is None or self.is_failing)
+        lag_bytes_max = min(budget.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(budget.nbytes, LAG_BYTES)
+        if lag_bytes > lag_bytes_max:
+            cursor.position = self._undo.tail
+            self._adopt_current_registry()
+            self._note_possible_gap()
+        period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_SHARE, PERIOD_BYTES_MAX)
+        self._is_behind = lag_bytes > (period_bytes if budget.free_bytes > 0 else 0)
+
+    def _adopt_current_registry(self) -> None:
+        """Switches to the machine's registry, which a snapshot transfer may have replaced."""
+        self._registry = self._machine.registry
+        if self._invalid_registry is not self._registry:
+            self._invalid_registry = None
 
     def _note_possible_gap(self) -> None:
         """Notes that changes may have been missed until now."""
-        self.gapless_since_ms, self._uids_being_written, self._unreconciled, self._reconcile_queue = (
-            FOREVER_MS,
-            None,
-            None,
-            [],
-        )
+        self.gapless_since_ms = FOREVER_MS
+        self._uids_being_written = None
+        self._unreconciled = None
+        self._reconcile_queue = []
 
     def discard_unwritten(self) -> None:
         """Discards the unarchived changes, because the node's state is corrupt or has diverged from the other
@@ -181,14 +208,14 @@ class Recorder:
             and not self._reconcile_queue
             and self._wall_ms() - self._period_ended_ms >= EARLY_PERIOD_INTERVAL_MS
         ):
-            return True  # they changed before they were met, and the gaps are fetched only when they are known
+            return True  # spaces changed before they were reconciled, and their gaps cannot be fetched until known
         if self._is_behind or self._unreconciled is None or self._registry is not self._machine.registry:
             return True
         is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unreconciled
-        return (
-            not is_idle
-            and (self._wall_ms() - offset_ms) // MINUTE_MS != (self._period_ended_ms - offset_ms) // MINUTE_MS
-        )
+        if is_idle:
+            return False
+        current_minute = (self._wall_ms() - offset_ms) // MINUTE_MS
+        return current_minute != (self._period_ended_ms - offset_ms) // MINUTE_MS
 
     @property
     def _has_just_failed(self) -> bool:
@@ -241,10 +268,8 @@ class Recorder:
             if not await self._lacks_any_version(versions):  # another read has ended it meanwhile
                 return
             now_ms = self._wall_ms()
-            self._early_period_ms = (
-                min(now_ms, max(self._early_period_ms, now_ms - EARLY_PERIOD_BURST * EARLY_PERIOD_INTERVAL_MS))
-                + EARLY_PERIOD_INTERVAL_MS
-            )
+            burst_start_ms = now_ms - EARLY_PERIOD_BURST * EARLY_PERIOD_INTERVAL_MS
+            self._early_period_ms = min(now_ms, max(self._early_period_ms, burst_start_ms)) + EARLY_PERIOD_INTERVAL_MS
             await asyncio.sleep(max(0, self._early_period_ms - now_ms) / 1000)
             await self._end_period()
 
@@ -272,9 +297,10 @@ class Recorder:
                 or self._invalid_registry is not None
             ):
                 return NO_RECORDS.heads
-            held_cursor = self._undo.follow(self._cursor.position)  # the period may end meanwhile
-            await self._read(origins := HeadReader(), held_cursor.position, self._thread.do)
-            return await self._thread.do(origins.heads)
+            held_cursor = self._undo.follow(self._cursor.position)  # retains the records even if the period ends
+            reader = HeadReader()
+            await self._read(reader, held_cursor.position, self._thread.do)
+            return await self._thread.do(reader.heads)
 
     @asynccontextmanager
     async def _lock_urgently(self) -> AsyncIterator[None]:
@@ -287,53 +313,62 @@ class Recorder:
             self._waiter_count -= 1
 
     async def _run_on_thread(self, work: Callable[[], T]) -> T:
-        """Pauses after the work, unless somebody waits or the undo log grows faster than it is archived."""
+        """Runs work on the archive's thread, throttled unless a caller is waiting or the backlog is too large."""
         cursor = self._cursor
-        urgent = self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNWRITTEN_BYTES_MAX)
-        return await (self._thread.do if urgent else self._thread.do_gently)(work)
+        if self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNWRITTEN_BYTES_MAX):
+            return await self._thread.do(work)
+        return await self._thread.do_gently(work)
 
-    # ------------------------------------------------------------ a period
+    # ------------------------------------------------------------ writing a period
 
     async def _end_period(self) -> None:
         await self._thread.quiet()
         if self._runs is not self._archive.changes.opened:  # it was reopened after an error
             self.update(self._archive.room)
-        if self._registry is not self._machine.registry:  # the last records of the old state still lead to it
+        if self._registry is not self._machine.registry:
+            # A snapshot transfer has replaced the state. The old one is still needed to archive its last records.
             await self._write_records(self._registry)
-            self._registry = self._machine.registry
-            self._invalid_registry = self._invalid_registry if self._invalid_registry is self._registry else None
+            self._adopt_current_registry()
             self._note_possible_gap()
             await self._thread.quiet()
-        machine, cursor, runs, registry = self._machine, self._cursor, self._runs, self._registry
+        machine = self._machine
+        cursor = self._cursor
+        runs = self._runs
+        registry = self._registry
         if cursor is None or runs is None or registry is not machine.registry or registry is self._invalid_registry:
             return
-        self._period_ended_ms, self._is_behind = self._wall_ms(), False
+        self._period_ended_ms = self._wall_ms()
+        self._is_behind = False
         self._change_tracker.collect()
         if self._uids_being_written is not None:
             self._uids_being_written |= self._change_tracker.unwritten
         self._change_tracker.unwritten = set()
-        if (
-            log_ms(machine) and self._unreconciled is None
-        ):  # else the state was just loaded, and the next entry tells the time
-            self.gapless_since_ms, self._unreconciled = log_ms(machine), set(registry.by_uid)
-        # A bulk rollback has ended the states of spaces that are yet to follow it.
-        tail, now, is_settled = self._undo.tail, (log_ms(machine), machine.applied_index), not registry.bulk.pending
+        # A freshly loaded state may have no log time until the next entry.
+        if log_ms(machine) and self._unreconciled is None:
+            self.gapless_since_ms = log_ms(machine)
+            self._unreconciled = set(registry.by_uid)
+        tail = self._undo.tail
+        period_end = log_ms(machine), machine.applied_index
+        # A pending bulk rollback has already replaced the states of spaces that have no record of it yet.
+        has_pending_rollback = bool(registry.bulk.pending)
         if not runs.recorded.position:  # a new file: a restart within its first period has to begin here again
-            await self._commit_progress(runs, cursor.position, runs.recorded[1:])
+            await self._commit_progress(runs, cursor.position)
         reconciled_uids, has_gap = await self._write_records(registry)
-        if self._detect_rollback(runs) or registry is not machine.registry:
+        if self._detect_failure(runs) or registry is not machine.registry:
             return
         if has_gap:
             self._note_possible_gap()
         elif self._unreconciled is not None:
             self._unreconciled.difference_update(reconciled_uids)
             self._reconcile_queue = [*self._unreconciled]
-        is_sure = is_settled and self._unreconciled == set()
-        await self._commit_progress(runs, tail, now if is_sure else runs.recorded[1:])
-        if not self._detect_rollback(runs):
-            cursor.position, self._uids_being_written, self._failed_ms = tail, set(), 0
+        is_complete = not has_pending_rollback and self._unreconciled == set()
+        await self._commit_progress(runs, tail, period_end if is_complete else None)
+        if not self._detect_failure(runs):
+            cursor.position = tail
+            self._uids_being_written = set()
+            self._failed_ms = 0
 
-    def _detect_rollback(self, runs: Runs) -> bool:
+    def _detect_failure(self, runs: Runs) -> bool:
         """Returns whether an error has rolled the period back, and if so schedules a retry from the same position."""
         has_failed = self._archive.changes.opened is not runs
         if has_failed:
@@ -341,10 +376,14 @@ class Recorder:
             self._note_possible_gap()
         return has_failed
 
-    async def _commit_progress(self, runs: Runs, position: int, until: tuple[int, int]) -> None:
-        """Notes in the file from where on the undo log is read after a restart, and until when it lacks nothing."""
-        # After a crash the positions from the last checkpoint on are used again.
-        recorded = Recorded(max(1, min(position, self._undo.durable_tail)), *until)
+    async def _commit_progress(self, runs: Runs, position: int, complete_until: tuple[int, int] | None = None) -> None:
+        """Stores the position at which reading of the undo log resumes after a restart, and commits.
+
+        `complete_until` advances the (time, log index) up to which all archived versions are known to be current.
+        """
+        until_ms, until_index = complete_until or (runs.recorded.until_ms, runs.recorded.until_index)
+        # After a crash, the undo log reuses the positions that follow the last checkpoint.
+        recorded = Recorded(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
 
         def record(opened: Runs) -> None:
             if opened is runs:
@@ -359,12 +398,16 @@ class Recorder:
         """
         if self._cursor is None or registry is self._invalid_registry:
             return [], True
-        reconciled_uids, has_gap, first_uid = list[int](), False, 0
+        reconciled_uids: list[int] = []
+        has_gap = False
+        first_uid = 0
         held_cursor = self._undo.follow(self._cursor.position)
         while first_uid < NO_UID and self._cursor is not None and registry is not self._invalid_registry:
             await self._thread.quiet()
-            reconciled_uids += await self._write_pass(registry, gatherer := Gatherer(first_uid), held_cursor.position)
-            has_gap, first_uid = has_gap or gatherer.has_gap, gatherer.stop_uid
+            gatherer = Gatherer(first_uid)
+            reconciled_uids += await self._write_pass(registry, gatherer, held_cursor.position)
+            has_gap = has_gap or gatherer.has_gap
+            first_uid = gatherer.stop_uid
         return reconciled_uids, has_gap
 
     async def _write_pass(self, registry: Registry, gatherer: Gatherer, position: int) -> list[int]:
@@ -372,12 +415,15 @@ class Recorder:
         reconciled.
         """
         position = await self._read(gatherer, position, self._run_on_thread)
-        uids, start, reconciled_uids = await self._run_on_thread(gatherer.uids), 0, list[int]()
+        uids = await self._run_on_thread(gatherer.uids)
+        start = 0
+        reconciled_uids: list[int] = []
         while start < len(uids) and uids[start] < gatherer.stop_uid:
             await self._thread.quiet()
             batch_uids, copies = _copy_states(registry, uids[start : start + SPACES_PER_BATCH])
             start += len(batch_uids)
-            position = await self._read(gatherer, position, self._run_on_thread)  # the states have moved on
+            # The copies may include changes that were applied after the previous read.
+            position = await self._read(gatherer, position, self._run_on_thread)
             if gatherer.has_gap:
                 self._note_possible_gap()
             for records in await self._run_on_thread(partial(_records_by_block, gatherer, batch_uids, copies)):
@@ -394,13 +440,14 @@ class Recorder:
         self, reader: LogReader, position: int, run_task: Callable[[Callable[[], Any]], Awaitable[Any]]
     ) -> int:
         """Feeds the undo log from `position` to the reader, and returns its tail. Call it only between log entries."""
-        tail, cursor = self._undo.tail, self._cursor
+        tail = self._undo.tail
+        cursor = self._cursor
         for full_extent in self._undo.extents(position):
             extent: Extent | None = full_extent
             try:
                 while extent is not None and cursor is self._cursor:
                     extent = await run_task(partial(reader.read, extent))
-            except Corrupt:  # or the end of a segment of an earlier run
+            except Corrupt:  # in a segment from before the restart, this may only mean that its end was reached
                 reader.has_gap |= full_extent.position >= self._startup_position
         return tail
 
@@ -419,11 +466,9 @@ class Recorder:
             return False
         async with self._lock:
             await self._thread.quiet()
-            batch_uids, unreconciled, gapless_since_ms = (
-                self._reconcile_queue[-SPACES_PER_RECONCILIATION:],
-                self._unreconciled,
-                self.gapless_since_ms,
-            )
+            batch_uids = self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
+            unreconciled = self._unreconciled
+            gapless_since_ms = self.gapless_since_ms
             del self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
             spaces = {uid: self._registry.look_up(uid) for uid in batch_uids if not self.may_lack_changes(uid)}
             versions = {uid: space.lvc for uid, space in spaces.items() if space is not None and space.log_seq}

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from lastgood_server.cluster.consensus.applying import REPLAYED
-from lastgood_server.cluster.storage.folder_lock import HALTED, UNAPPLIABLE
+from lastgood_server.cluster.storage.halt_file import HALTED, UNAPPLIABLE
 from lastgood_server.node.log.commands import Skip
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import Disk, install_file
@@ -24,18 +24,20 @@ SKIP_LINE: Final = re.compile(r"^skip 1 (.*)$", re.MULTILINE)  # 1 is the versio
 
 
 class Halt(NamedTuple):
-    """Entry at which a node has halted. `update`: the one whose rollback failed, 0 if the bug is elsewhere.
-    `replayed`: an earlier run of the node, perhaps of another release, may have applied the entry."""
+    """The log entry at which a node has halted."""
 
     entry: int = 0
-    update: int = 0
-    replayed: bool = False
+    update: int = 0  # the update whose rollback failed, or 0 if the bug is elsewhere
+    replayed: bool = False  # an earlier run of the node, perhaps of another release, may have applied the entry
 
 
 def read_halt(disk: Disk, directory: str) -> Halt:
-    """Returns the entry that `halted` names; 0 if there is no such file, or the node has halted for another reason."""
-    found = UNAPPLIABLE.search(text := _read_text(disk, f"{directory}/{HALTED}"))
-    return Halt() if found is None else Halt(int(found[1]), int(found[2] or 0), text.endswith(REPLAYED))
+    """Parses the file `halted`. The entry is 0 if there is no such file, or if the node halted for another reason."""
+    text = _read_text(disk, f"{directory}/{HALTED}")
+    match = UNAPPLIABLE.search(text)
+    if match is None:
+        return Halt()
+    return Halt(entry=int(match[1]), update=int(match[2] or 0), replayed=text.endswith(REPLAYED))
 
 
 def forget_halt(disk: Disk, directory: str) -> None:

@@ -36,7 +36,7 @@ def count_runs(file: Database, runs: Iterable[Run]) -> None:
         "(changes + excluded.changes, min(first_ms, excluded.first_ms), max(last_ms, excluded.last_ms))",
         rows,
     )
-    newest_interval = max(row[0] for row in rows)
+    newest_interval = max(interval for interval, *_ in rows)
     file.execute("DELETE FROM activity WHERE interval < ?", (newest_interval - DAY_INTERVALS,))
 
 
@@ -50,8 +50,10 @@ def unarchived_counts(heads: I64, newest: Mapping[int, NewestVersion]) -> list[A
     """Counts the changes from the undo log that follow the `newest` archived version of their space."""
     uids, positions = np.unique(heads[:, UID], return_inverse=True)
     archived_lvcs = np.array([newest[uid].lvc if uid in newest else 0 for uid in uids.tolist()], np.int64)
-    changes = heads[:, [AUTHOR, AT_MS]][heads[:, LVC] > archived_lvcs[positions]]
-    authors, times_ms = changes[np.lexsort((changes[:, 1], changes[:, 0]))].T
-    numbers, starts, counts = np.unique(authors, return_index=True, return_counts=True)
-    rows = np.column_stack((numbers, counts, times_ms[starts], times_ms[starts + counts - 1]))
+    is_unarchived = heads[:, LVC] > archived_lvcs[positions]
+    changes = heads[:, [AUTHOR, AT_MS]][is_unarchived]
+    by_author_and_time = np.lexsort((changes[:, 1], changes[:, 0]))
+    authors, times_ms = changes[by_author_and_time].T
+    distinct_authors, starts, counts = np.unique(authors, return_index=True, return_counts=True)
+    rows = np.column_stack((distinct_authors, counts, times_ms[starts], times_ms[starts + counts - 1]))
     return [*map(Activity._make, rows.tolist())]

@@ -10,8 +10,8 @@ from typing import Any, Final
 PAGE_BYTES: Final = 4096
 PAGES_MAX: Final = (1 << 30) - 1  # the default limit of SQLite
 WAL_BYTES: Final = 4 << 20
-VALUES_PER_STATEMENT: Final = 32  # each number of them makes a statement that SQLite keeps
-VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
+VALUES_PER_STATEMENT: Final = 32  # SQLite caches a separate statement for each count up to this
+VACUUM_PAGES: Final = 1_024  # pages that one call returns to the file system
 
 
 class UnknownFormat(ValueError):
@@ -26,10 +26,10 @@ class Database:
 
     def __init__(self, connection: sqlite3.Connection, tables: str, version: int) -> None:
         """Creates the tables if the file is new. Raises sqlite3.Error or UnknownFormat."""
-        self._sql = connection  # a change begins a transaction
+        self._sql = connection  # the first write implicitly begins a transaction
         execute = self.execute = connection.execute
         execute("PRAGMA busy_timeout=0")  # a locked file is tried again later, so that reads do not queue behind it
-        execute("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
+        execute("PRAGMA locking_mode=EXCLUSIVE")  # avoids the shared-memory index file
         execute(f"PRAGMA page_size={PAGE_BYTES}")
         execute("PRAGMA auto_vacuum=INCREMENTAL")
         execute("PRAGMA journal_mode=WAL")
@@ -50,16 +50,19 @@ class Database:
             yield from self.execute(f"{query} IN ({','.join('?' * len(batch))})", batch).fetchall()
 
     def execute_with_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> list[Any]:
-        """Executes a statement with these rows in the place of `{}`, and returns its results. `executemany` would hand
-        the GIL to the event loop and back for each row."""
-        left, found = iter(rows), list[Any]()
-        while some := [*islice(left, VALUES_PER_STATEMENT)]:
-            while some:
-                many = 1 << (len(some).bit_length() - 1)  # so that there are few statements to compile
-                values = ",".join([f"({','.join('?' * len(some[0]))})"] * many)
-                found += self.execute(statement.format(values), [*chain(*some[:many])])
-                del some[:many]
-        return found
+        """Executes a statement with `rows` substituted for `{}`, and returns its results.
+
+        `executemany` would release the GIL to the event loop and wait for it again for every row.
+        """
+        remaining = iter(rows)
+        result_rows: list[Any] = []
+        while batch := [*islice(remaining, VALUES_PER_STATEMENT)]:
+            while batch:
+                row_count = 1 << (len(batch).bit_length() - 1)  # powers of two need few distinct statements
+                placeholders = ",".join([f"({','.join('?' * len(batch[0]))})"] * row_count)
+                result_rows += self.execute(statement.format(placeholders), [*chain(*batch[:row_count])])
+                del batch[:row_count]
+        return result_rows
 
     def commit(self) -> None:
         """Commits all writes, so that they survive a crash. Call it rarely, because each commit writes whole pages."""
@@ -77,8 +80,9 @@ class Database:
         self.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def limit_growth(self, nbytes: int) -> None:
-        """Makes writes fail with SQLITE_FULL if they would enlarge the file by more than that."""
-        self.execute(f"PRAGMA max_page_count={min((self.sizes()[1] + nbytes) // PAGE_BYTES, PAGES_MAX)}").fetchall()
+        """Makes writes fail with SQLITE_FULL if they would enlarge the file by more than `nbytes`."""
+        _, file_bytes = self.sizes()
+        self.execute(f"PRAGMA max_page_count={min((file_bytes + nbytes) // PAGE_BYTES, PAGES_MAX)}").fetchall()
 
     def sizes(self) -> tuple[int, int]:
         """Returns the bytes in use and the size of the file. `release_free_pages` can free the difference."""

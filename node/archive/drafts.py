@@ -32,7 +32,6 @@ from lastgood_server.node.archive.records import (
     Records,
     concatenate,
     prefix_bytes_of,
-    undo_in_prefix,
 )
 from lastgood_server.node.archive.run import (
     ALL_IMAGES,
@@ -44,12 +43,14 @@ from lastgood_server.node.archive.run import (
 )
 from lastgood_server.node.archive.shelves import (
     IMAGES_TIER,
+    MINUTE_TIER,
     SPANS_MS,
 )
 from lastgood_server.node.archive.step import Authored, add_authors
+from lastgood_server.node.archive.undoing import undo_in_prefix
 from lastgood_server.node.undo.record import MEDIUM_BYTES, SMALL_BYTES
 
-CHANGE_BYTES: Final = 64  # counted for a change, in addition to its images
+CHANGE_BYTES: Final = 64  # the estimated size of a change without its before-images
 RUN_BYTES: Final = 4 << 20  # a run with more images is split, because a read decompresses all of them
 
 
@@ -84,25 +85,36 @@ def encode_drafts(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor)
 
 
 def draft_of(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> Draft:
-    """Decides what is kept of these changes. `state`: the first `prefix_bytes` of the state after them. `has_images`:
-    the images of larger states are kept too."""
-    heads, epoch = records.heads, int(records.heads[-1, EPOCH])
-    sizes, flags = [*heads[:, SIZE_BEFORE].tolist(), int(heads[-1, SIZE])], heads[:, FLAGS].tolist()
-    is_medium = max(sizes) > SMALL_BYTES and all(map(UNDOES_MEDIUM.__and__, flags))
+    """Creates the draft of a run from the before-images that are worth storing, and sets the run's tier and flags.
+
+    `state` holds the first `prefix_bytes` of the state after the changes. With `has_images`, the before-images beyond
+    that prefix are stored too.
+    """
+    heads = records.heads
+    epoch = int(records.heads[-1, EPOCH])
+    sizes = [*heads[:, SIZE_BEFORE].tolist(), int(heads[-1, SIZE])]
+    change_flags = heads[:, FLAGS].tolist()
+    # `map` tests a flag of every change without running Python code for each.
+    is_medium = max(sizes) > SMALL_BYTES and all(map(UNDOES_MEDIUM.__and__, change_flags))
     if not (is_medium and prefix_bytes == MEDIUM_BYTES):
         prefix_bytes = SMALL_BYTES
         heads[:, FLAGS] &= ~UNDOES_MEDIUM
-    fits = max(sizes) <= prefix_bytes
+    all_states_fit = max(sizes) <= prefix_bytes
     state = state[:prefix_bytes] if state is not None and min(sizes) <= prefix_bytes else None
-    run.tier, run.flags = 0, 0 if state is None else HAS_STATE
-    if state is None and (fits or not has_images):
+    run.tier = 0
+    run.flags = 0 if state is None else HAS_STATE
+    if state is None and (all_states_fit or not has_images):
         return Draft(run, epoch, None, records.without_images())
-    if fits:
-        run.flags |= HAS_IMAGES | (ALL_STATES | ALL_IMAGES) * all(map(UNDOES_SMALL.__and__, flags))
+    if all_states_fit:
+        run.flags |= HAS_IMAGES
+        if all(map(UNDOES_SMALL.__and__, change_flags)):
+            run.flags |= ALL_STATES | ALL_IMAGES
     elif has_images:
-        wanted = (UNDOES_SMALL if size <= prefix_bytes and state is not None else UNDOES_ALL for size in sizes)
+        required_flags = (UNDOES_SMALL if size <= prefix_bytes and state is not None else UNDOES_ALL for size in sizes)
         run.tier = IMAGES_TIER
-        run.flags |= HAS_IMAGES | ALL_IMAGES * all(map(int.__and__, flags, wanted))
+        run.flags |= HAS_IMAGES
+        if all(map(int.__and__, change_flags, required_flags)):
+            run.flags |= ALL_IMAGES
     else:
         for position in range(len(heads)):
             records.clip(position, prefix_bytes)
@@ -122,7 +134,9 @@ def slice_draft(draft: Draft, low: int, high: int) -> Draft:
         return draft
     if not run.has_individual_changes:
         return _slice_thinned(draft, low, high)
-    start, stop, heads = low - run.lvc, high - run.lvc, records.heads
+    start = low - run.lvc
+    stop = high - run.lvc
+    heads = records.heads
     prefix_bytes = prefix_bytes_of(heads)
     if state is not None and (heads[stop:, FLAGS] & UNDOES_SMALL).all():
         older = memoryview(bytearray(state.ljust(prefix_bytes, b"\0")))
@@ -155,11 +169,14 @@ def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
     part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, streak=0)
     if low == run.lvc:
         if high == low + 1:
-            part.last_ms, part.last_index = run.first_ms, run.first_index
+            part.last_ms = run.first_ms
+            part.last_index = run.first_index
         return draft._replace(run=part)
     if low + 1 == run.last_lvc:
-        part.first_ms, part.first_index = run.last_ms, run.last_index
-    part.flags, part.since_ms = 0, part.first_ms
+        part.first_ms = run.last_ms
+        part.first_index = run.last_index
+    part.flags = 0
+    part.since_ms = part.first_ms
     return Draft(part, draft.epoch, None)
 
 
@@ -167,11 +184,14 @@ def split(draft: Draft) -> list[Draft]:
     """Splits a run into parts of about RUN_BYTES, oldest first."""
     if int(draft.records.heads[:, WRITTEN].sum()) <= RUN_BYTES:
         return [draft]
-    units = np.cumsum([*map(len, draft.records.images)]) // RUN_BYTES
-    parts, first = list[Draft](), draft.run.lvc
-    with suppress(BrokenDelta):  # the rest stays in one piece, and the read that meets the change reports it
-        for middle in (first + 1 + np.flatnonzero(np.diff(units)))[::-1].tolist():
-            newer, draft = slice_draft(draft, middle, draft.run.last_lvc), slice_draft(draft, first, middle)
+    part_of_change = np.cumsum([*map(len, draft.records.images)]) // RUN_BYTES
+    parts: list[Draft] = []
+    base_lvc = draft.run.lvc
+    boundary_lvcs = base_lvc + 1 + np.flatnonzero(np.diff(part_of_change))
+    with suppress(BrokenDelta):  # the rest stays in one part, and a read of the corrupt change reports it
+        for boundary_lvc in boundary_lvcs[::-1].tolist():
+            newer = slice_draft(draft, boundary_lvc, draft.run.last_lvc)
+            draft = slice_draft(draft, base_lvc, boundary_lvc)
             parts.append(newer)
     return [draft, *parts[::-1]]
 
@@ -182,44 +202,52 @@ def _interval_of(at_ms: Any, tier: int) -> Any:
 
 
 def coarsen(run: Run, block: Block, position: int) -> list[Run]:
-    """Returns a run as runs of the next level: one for each minute that it touches."""
-    if not run.has_individual_changes or _interval_of(run.first_ms, 1) == _interval_of(run.last_ms, 1):
-        run.tier, run.block_id = run.tier + 1, 0
+    """Converts a run to the next coarser tier. A run of individual changes is divided into one run per minute."""
+    if not run.has_individual_changes or _interval_of(run.first_ms, MINUTE_TIER) == _interval_of(
+        run.last_ms, MINUTE_TIER
+    ):
+        run.tier += 1
+        run.block_id = 0
         return [run]
     heads = block.heads[block.changes(position)]
-    units, found = _interval_of(heads[:, AT_MS], 1), []
-    before = NewestVersion(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
-    for start, stop in pairwise([0, *((units[1:] != units[:-1]).nonzero()[0] + 1).tolist(), len(heads)]):
-        found.append(part := Run.of(heads[start:stop], 0))
-        part.set_predecessor(before)
-        part.tier, before = 1, part.newest()
-    return found
+    minutes = _interval_of(heads[:, AT_MS], MINUTE_TIER)
+    minute_starts = ((minutes[1:] != minutes[:-1]).nonzero()[0] + 1).tolist()
+    parts = []
+    previous = NewestVersion(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
+    for start, stop in pairwise([0, *minute_starts, len(heads)]):
+        part = Run.of(heads[start:stop], 0)
+        part.set_predecessor(previous)
+        part.tier = MINUTE_TIER
+        parts.append(part)
+        previous = part.newest()
+    return parts
 
 
 def with_states(parts: Sequence[Run], block: Block, position: int) -> list[Draft]:
-    """Gives the thinned parts of a run the state before each, if the run has it."""
-    states, wanted = dict[int, bytes](), {part.lvc for part in parts}
-    if 0 in wanted and block.begins_empty(position):  # a short game: none of its changes has to be undone
+    """Creates drafts for the thinned parts of a run, each with the state before it if that can be rebuilt."""
+    states: dict[int, bytes] = {}
+    needed_lvcs = {part.lvc for part in parts}
+    if 0 in needed_lvcs and block.begins_empty(position):  # avoids undoing every change of a short-lived space
         states[0] = b""
-        wanted.remove(0)
-    with suppress(BrokenDelta):
-        for lvc, size, state in block.states_newest_first(position, min(wanted)) if wanted else ():
-            if lvc in wanted and size <= len(state):
-                states[lvc] = bytes(state[:size])
+        needed_lvcs.remove(0)
+    if needed_lvcs:
+        with suppress(BrokenDelta):
+            for lvc, size, state in block.states_newest_first(position, min(needed_lvcs)):
+                if lvc in needed_lvcs and size <= len(state):
+                    states[lvc] = bytes(state[:size])
     for part in parts:
-        part.flags = HAS_STATE * (part.lvc in states)
+        part.flags = HAS_STATE if part.lvc in states else 0
     return [Draft(part, block.epoch(position, part.lvc), states.get(part.lvc)) for part in parts]
 
 
 def try_append(previous: Run, run: Run) -> bool:
-    """Makes a thinned run a part of the one before it, if that begins in the same minute, hour or day."""
-    tier = run.tier
-    if (
-        previous.tier < tier
-        or previous.last_lvc != run.lvc
-        or _interval_of(previous.first_ms, tier) != _interval_of(run.first_ms, tier)
-    ):
+    """Appends a thinned run to `previous` if both begin in the same minute, hour or day. Returns whether it did."""
+    if previous.tier < run.tier or previous.last_lvc != run.lvc:
         return False
-    previous.last_lvc, previous.last_ms, previous.last_index = run.last_lvc, run.last_ms, run.last_index
+    if _interval_of(previous.first_ms, run.tier) != _interval_of(run.first_ms, run.tier):
+        return False
+    previous.last_lvc = run.last_lvc
+    previous.last_ms = run.last_ms
+    previous.last_index = run.last_index
     add_authors(previous.authors, run.authors.items())
     return True

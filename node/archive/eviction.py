@@ -14,7 +14,7 @@ Once full, the archive counts as full until it has freed a margin of one *step*.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.shelves import (
     DETAIL_TIERS,
@@ -28,10 +28,15 @@ from lastgood_server.node.archive.shelves import (
     TierUsage,
 )
 
-LARGE_SHARE: Final = 16  # a space with more than one part in so many of the room, in one level, has a large share
-QUIET_SHARE: Final = 2  # one with less than one part in so many of the average is quiet
-STEP_SHARE: Final = 32  # one part in so many of the room is thinned by one plan, and stays free afterwards
+LARGE_SHARE: Final = 16  # a space has a large share if one of its tiers exceeds 1/16 of the capacity
+QUIET_SHARE: Final = 2  # a space is quiet if it occupies at most 1/2 of the average
+STEP_SHARE: Final = 32  # a step is 1/32 of the capacity
 STEP_BYTES_MAX: Final = 8 << 20
+
+
+class ChosenBatch(NamedTuple):
+    file: ThinnableFile
+    batch: Batch
 
 
 def _eviction_rules(
@@ -41,7 +46,8 @@ def _eviction_rules(
     largest = max(usages, key=lambda usage: usage.largest_bytes)
     if largest.largest_bytes * LARGE_SHARE > capacity_bytes:
         yield ThinningRule(tier, uid=largest.largest_uid)
-    nbytes, spaces = sum(usage.nbytes for usage in usages), min(space_count, max(usage.spaces for usage in usages))
+    nbytes = sum(usage.nbytes for usage in usages)
+    spaces = min(space_count, max(usage.spaces for usage in usages))
     if 2 * sum(usage.spared_bytes for usage in usages) > nbytes:
         yield ThinningRule(tier, spared=True)
     yield ThinningRule(tier, quiet_bytes=0 if tier == IMAGES_TIER else nbytes // (QUIET_SHARE * max(1, spaces)))
@@ -58,13 +64,13 @@ def plan_eviction(files: Sequence[ThinnableFile], capacity_bytes: int, space_cou
 
 
 class EvictionPlanner:
-    """The cuts that are under way. Used by one thread."""
+    """Chooses the batches to thin, and remembers the rules that are in progress. Used by one thread."""
 
     def __init__(self) -> None:
-        self._expiring: list[ThinningRule] = []
-        self._minute = 0  # in which these were made
-        self._eviction_rules: list[ThinningRule] = []
-        self._left_bytes = 0  # that these may still thin
+        self._expiry_rules: list[ThinningRule] = []
+        self._expiry_minute = 0  # the minute in which the expiry rules were created
+        self._plan: list[ThinningRule] = []
+        self._plan_bytes_remaining = 0  # the plan is renewed after it has thinned this much more
         self._is_full = False
 
     def next_batch(
@@ -76,44 +82,61 @@ class EvictionPlanner:
         *,
         changes_ms: int,
         extra_limit_bytes: int,
-    ) -> tuple[ThinnableFile, Batch] | None:
-        """Returns what is to be thinned next, and its file. Extra detail is retained up to the age `changes_ms`, while
-        the files use at most `extra_limit_bytes`."""
-        if not self._expiring and self._minute != now_ms // MINUTE_MS:
-            self._minute = now_ms // MINUTE_MS
-            limits = [(tier, now_ms - changes_ms) for tier in DETAIL_TIERS]
-            limits += [(tier, now_ms - KEPT_MS[tier]) for tier in TIERS[1:]]
-            self._expiring = [ThinningRule(tier, expired_ms=at_ms) for tier, at_ms in limits if at_ms > 0]
-        if (found := _oldest_batch(files, self._expiring)) is not None:
-            return found
+    ) -> ChosenBatch | None:
+        """Returns the file and the batch to thin next, or None if nothing needs to be thinned.
+
+        Extra detail is retained up to the age `changes_ms`, as long as the files use at most `extra_limit_bytes`.
+        """
+        if (choice := self._next_expired_batch(files, now_ms, changes_ms)) is not None:
+            return choice
         step_bytes = min(capacity_bytes // STEP_SHARE, STEP_BYTES_MAX)
-        used_bytes = sum(file.sizes()[0] for file in files)
+        used_bytes = total_used_bytes(files)
         if used_bytes > min(extra_limit_bytes, capacity_bytes - step_bytes) and now_ms > KEPT_MS[0]:
-            # Extra detail of more than a week is thinned to minutes that have expired already.
-            rules = [
-                ThinningRule(tier, expired_ms=now_ms - KEPT_MS[tier])
-                for tier in TIERS[1:]
-                if KEPT_MS[tier] < changes_ms
-            ]
-            rules += [ThinningRule(tier, expired_ms=now_ms - KEPT_MS[0], is_extra=True) for tier in DETAIL_TIERS]
-            if (extra := _oldest_batch(files, rules)) is not None:
-                return extra
-        self._is_full = used_bytes > capacity_bytes - step_bytes * self._is_full
+            choice = _oldest_batch(files, _extra_detail_rules(now_ms, changes_ms))
+            if choice is not None:
+                return choice
+
+        margin_bytes = step_bytes if self._is_full else 0
+        self._is_full = used_bytes > capacity_bytes - margin_bytes
         if not self._is_full:
-            self._left_bytes = 0
+            self._plan_bytes_remaining = 0
             return None
-        if self._left_bytes <= 0:
-            self._eviction_rules, self._left_bytes = plan_eviction(files, capacity_bytes, space_count), step_bytes
-        found = _oldest_batch(files, self._eviction_rules)
-        self._left_bytes -= step_bytes if found is None else found[1].nbytes
-        return found
+        if self._plan_bytes_remaining <= 0:
+            self._plan = plan_eviction(files, capacity_bytes, space_count)
+            self._plan_bytes_remaining = step_bytes
+        choice = _oldest_batch(files, self._plan)
+        self._plan_bytes_remaining -= step_bytes if choice is None else choice.batch.nbytes
+        return choice
+
+    def _next_expired_batch(self, files: Sequence[ThinnableFile], now_ms: int, changes_ms: int) -> ChosenBatch | None:
+        """Continues the search for expired history. A new search begins at most once per minute."""
+        if not self._expiry_rules and self._expiry_minute != now_ms // MINUTE_MS:
+            self._expiry_minute = now_ms // MINUTE_MS
+            cutoffs = [(tier, now_ms - changes_ms) for tier in DETAIL_TIERS]
+            cutoffs += [(tier, now_ms - KEPT_MS[tier]) for tier in TIERS[1:]]
+            self._expiry_rules = [
+                ThinningRule(tier, expired_ms=cutoff_ms) for tier, cutoff_ms in cutoffs if cutoff_ms > 0
+            ]
+        return _oldest_batch(files, self._expiry_rules)
 
 
-def _oldest_batch(files: Sequence[ThinnableFile], rules: list[ThinningRule]) -> tuple[ThinnableFile, Batch] | None:
-    """Returns the oldest batch of the first cut that has any, and removes the cuts before that."""
+def total_used_bytes(files: Sequence[ThinnableFile]) -> int:
+    sizes = (file.sizes() for file in files)
+    return sum(used_bytes for used_bytes, _ in sizes)
+
+
+def _extra_detail_rules(now_ms: int, changes_ms: int) -> list[ThinningRule]:
+    # Thinning detail that is over a week old produces minutes that have already expired, so these are removed first.
+    rules = [ThinningRule(tier, expired_ms=now_ms - KEPT_MS[tier]) for tier in TIERS[1:] if KEPT_MS[tier] < changes_ms]
+    rules += [ThinningRule(tier, expired_ms=now_ms - KEPT_MS[0], is_extra=True) for tier in DETAIL_TIERS]
+    return rules
+
+
+def _oldest_batch(files: Sequence[ThinnableFile], rules: list[ThinningRule]) -> ChosenBatch | None:
+    """Returns the oldest batch of the first rule that matches any rows. Removes the exhausted rules before it."""
     while rules:
-        batches = [(file, batch) for file in files if (batch := file.oldest_batch(rules[0])) is not None]
-        if batches:
-            return min(batches, key=lambda found: found[1].until_ms)
+        choices = [ChosenBatch(file, batch) for file in files if (batch := file.oldest_batch(rules[0])) is not None]
+        if choices:
+            return min(choices, key=lambda choice: choice.batch.until_ms)
         del rules[0]
     return None

@@ -54,18 +54,19 @@ class ArchiveFile(Generic[D]):
         self.name = name
         self.opened: D | None = None
         self.nbytes = 0
-        self.resets = 0  # how often it has started empty again
+        self.resets = 0  # how often a corrupt file was replaced by an empty one
         self.failures = 0  # errors that rolled a transaction back or prevented opening
-        self.error = ""  # the last of them
-        self.growth_bytes_max = 0  # since the file was opened or last fitted
+        self.error = ""  # the message of the most recent failure
+        self.growth_bytes_max = 0  # how much the file may grow until the archive next updates its disk budget
         self.secure_delete = False  # whether deleted rows are overwritten with zeros
         self.now_ms = 0  # wall time, for the names of files that are set aside
-        self._disk, self._connect, self._create_database, self._on_damage = disk, connect, create_database, on_damage
-        self._directory, self._path, self._damaged_directory = (
-            directory,
-            f"{directory}/{name}",
-            f"{directory}/{DAMAGED_DIRECTORY}",
-        )
+        self._disk = disk
+        self._connect = connect
+        self._create_database = create_database
+        self._on_damage = on_damage
+        self._directory = directory
+        self._path = f"{directory}/{name}"
+        self._damaged_directory = f"{directory}/{DAMAGED_DIRECTORY}"
         self._connection: sqlite3.Connection | None = None
 
     def open(self) -> None:
@@ -89,7 +90,7 @@ class ArchiveFile(Generic[D]):
             self._on_damage(error)
         except ERRORS as error:
             self._handle_error(error)
-            self.open()  # at once, because reads still work on a full disk
+            self.open()  # immediately, because reads still work on a full disk
         return fallback
 
     def close(self) -> None:
@@ -99,16 +100,20 @@ class ArchiveFile(Generic[D]):
         self._disconnect()
 
     def _disconnect(self) -> None:
-        connection, self._connection, self.opened = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self.opened = None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()
 
     def _handle_error(self, error: Exception) -> None:
-        self.failures, self.error = self.failures + 1, f"{self.name}: {error}"
+        self.failures += 1
+        self.error = f"{self.name}: {error}"
         error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
         self._disconnect()
-        if isinstance(error, UNDECODABLE) or getattr(error, "sqlite_errorcode", 0) & 0xFF in CORRUPT_CODES:
+        primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if isinstance(error, UNDECODABLE) or primary_code in CORRUPT_CODES:
             with suppress(OSError):  # the file stays, and the next error moves it
                 self._set_aside()
                 self._on_damage(error)
@@ -122,10 +127,12 @@ class ArchiveFile(Generic[D]):
         for suffix in SUFFIXES:
             if disk.exists(self._path + suffix):
                 disk.rename(self._path + suffix, f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}")
-        self.resets, self.nbytes = self.resets + 1, 0
+        self.resets += 1
+        self.nbytes = 0
         for directory in (self._damaged_directory, self._directory):
             disk.fsync_dir(directory)
-        self.delete_set_aside([*times_ms, at_ms][-SET_ASIDE_MAX:][0])
+        retained_times_ms = [*times_ms, at_ms][-SET_ASIDE_MAX:]
+        self.delete_set_aside(before_ms=retained_times_ms[0])
 
     def _set_aside_times_ms(self) -> list[int]:
         names = self._disk.listdir(self._damaged_directory) if self._disk.exists(self._damaged_directory) else []

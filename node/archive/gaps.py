@@ -14,10 +14,11 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.run import is_same_state
 from lastgood_server.node.archive.shelves import MINUTE_MS
 
-GAP_MS: Final = 2_000  # between two states that are further apart, some second has none
-GAP_TOLERANCES_MS: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
-# Release 0.6.0 ignores these tables. `listed` repeats the checksum of `recorded`, and so shows whether that release has
-# written to the file in the meantime.
+GAP_MS: Final = 2_000  # if two consecutive samples are further apart, some second has no sample
+# The longest gap that does not interrupt the history of every change, of every second and of every minute.
+GAP_TOLERANCES_MS: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)
+# Release 0.6.0 ignores these tables. The table `listed` holds a copy of the checksum in the table `recorded`, so a
+# mismatch shows that 0.6.0 has written to the file.
 TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS gap(kind INTEGER NOT NULL, uid INTEGER NOT NULL, low INTEGER NOT NULL,
     high INTEGER NOT NULL, since_ms INTEGER NOT NULL, until_ms INTEGER NOT NULL, PRIMARY KEY(kind, uid, low))
@@ -27,9 +28,9 @@ TABLES: Final = (
 
 
 class Kind(IntEnum):
-    CHANGES = 0
-    SAMPLES = 1
-    LOST = 2  # changes that no member had when all were asked
+    CHANGES = 0  # changes that remain to be fetched
+    SAMPLES = 1  # samples that remain to be fetched
+    LOST = 2  # changes that no member could supply
 
 
 class Gap(NamedTuple):
@@ -43,10 +44,11 @@ class Gap(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """Numbers of gaps, and for each fineness the end of the newest gap that interrupts it."""
+    """An overview of the listed gaps."""
 
-    open: int = 0
+    open: int = 0  # gaps that remain to be fetched
     lost: int = 0
+    # For each resolution (every change, second and minute), the end of the newest gap that interrupts it.
     until_ms: Sequence[int] = (0,) * len(GAP_TOLERANCES_MS)
 
 
@@ -54,7 +56,9 @@ class Gaps:
     """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes."""
 
     def __init__(self, file: Database, recorded_crc: int | None) -> None:
-        self._file, self._recorded_crc, self._is_summary_current = file, recorded_crc, False
+        self._file = file
+        self._recorded_crc = recorded_crc
+        self._is_summary_current = False
         for table in TABLES:
             file.execute(table)
         # False if an older release may have left gaps without a row.
@@ -75,15 +79,18 @@ class Gaps:
         self.note_period_end(self._recorded_crc)
 
     def add(self, gaps: Sequence[Gap], kinds: Iterable[Kind] = (Kind.CHANGES,)) -> None:
-        if gaps := [gap for gap in gaps if not is_same_state(gap.low, gap.high)]:
-            self.additions += 1
-            ends_ms = [
-                max(end_ms, *(gap.until_ms * (gap.until_ms - gap.since_ms > tolerance_ms) for gap in gaps))
-                for end_ms, tolerance_ms in zip(self.summary.until_ms, GAP_TOLERANCES_MS, strict=True)
-            ]
-            self.summary = Summary(self.summary.open + len(gaps), self.summary.lost, ends_ms)
-            for kind in kinds:
-                self.put(kind, gaps)
+        """Lists newly discovered gaps, and updates the summary without scanning the table."""
+        gaps = [gap for gap in gaps if not is_same_state(gap.low, gap.high)]
+        if not gaps:
+            return
+        self.additions += 1
+        ends_ms = []
+        for end_ms, tolerance_ms in zip(self.summary.until_ms, GAP_TOLERANCES_MS, strict=True):
+            new_ends_ms = (gap.until_ms if gap.until_ms - gap.since_ms > tolerance_ms else 0 for gap in gaps)
+            ends_ms.append(max(end_ms, *new_ends_ms))
+        self.summary = Summary(self.summary.open + len(gaps), self.summary.lost, ends_ms)
+        for kind in kinds:
+            self.put(kind, gaps)
 
     def put(self, kind: Kind, gaps: Iterable[Gap]) -> None:
         """Writes the rows of gaps. A listed gap that begins at the same version is extended."""
@@ -109,7 +116,8 @@ class Gaps:
     def page(self, kind: Kind, after: Gap | None, limit: int) -> list[Gap]:
         """Returns up to `limit` gaps that follow `after`, ordered by uid and version."""
         query = "SELECT * FROM gap WHERE kind = ? AND (uid, low) > (?, ?) ORDER BY uid, low LIMIT ?"
-        return [Gap(*row[1:]) for row in self._file.execute(query, (kind, *(after or (0, 0))[:2], limit))]
+        after_key = (0, 0) if after is None else (after.uid, after.low)
+        return [Gap(*columns) for _, *columns in self._file.execute(query, (kind, *after_key, limit))]
 
     def overlap(self, kind: Kind, gap: Gap) -> bool:
         """Returns whether a listed gap has versions in common with this one."""
@@ -131,7 +139,5 @@ class Gaps:
             gap_count, lost_count, *until_ms = self._file.execute(
                 f"SELECT count(*), total(kind = ?), {end_columns} FROM gap", (Kind.LOST,)
             ).fetchone()
-            self.summary, self._is_summary_current = (
-                Summary(gap_count - int(lost_count), int(lost_count), until_ms),
-                True,
-            )
+            self.summary = Summary(gap_count - int(lost_count), int(lost_count), until_ms)
+            self._is_summary_current = True

@@ -6,20 +6,15 @@ Each scan is a generator with short steps, so that reads and writes can run betw
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from lastgood_server.node.archive.database import Database
-from lastgood_server.node.archive.deltas import BrokenDelta
-from lastgood_server.node.archive.drafts import Draft, slice_draft
 from lastgood_server.node.archive.file import ArchiveFile, D
 from lastgood_server.node.archive.gaps import Gap, Kind
-from lastgood_server.node.archive.records import AT_MS
-from lastgood_server.node.archive.run import Run, facts_of
+from lastgood_server.node.archive.run import facts_of
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.sampling import Samples
-from lastgood_server.node.archive.store import ANCHOR_TIER, ChainHead
 from lastgood_server.node.archive.worker import Archive, Loss
 
 KEYS_PER_QUERY: Final = 256
@@ -28,10 +23,8 @@ KEYS_PER_QUERY: Final = 256
 def scan_keys(file: ArchiveFile[D], table: str, column: str) -> Iterator[int]:
     """Yields the keys of a table in ascending order, up to the key that was the highest when the scan began."""
     ((last_key,),) = file.do(partial(fetch_rows, query=f"SELECT max({column}) FROM {table}"), [(0,)])
-    key, query = (
-        0,
-        f"SELECT {column} FROM {table} WHERE {column} > ? AND {column} <= ? ORDER BY 1 LIMIT {KEYS_PER_QUERY}",
-    )
+    key = 0
+    query = f"SELECT {column} FROM {table} WHERE {column} > ? AND {column} <= ? ORDER BY 1 LIMIT {KEYS_PER_QUERY}"
     while rows := file.do(partial(fetch_rows, query=query, values=(key, last_key)), []):
         for (key,) in rows:
             yield key
@@ -39,9 +32,6 @@ def scan_keys(file: ArchiveFile[D], table: str, column: str) -> Iterator[int]:
 
 def fetch_rows(database: Database, query: str, values: tuple[int, ...] = ()) -> list[tuple[int]]:
     return database.execute(query, values).fetchall()
-
-
-# ------------------------------------------------------------ gaps
 
 
 def list_old_gaps(archive: Archive) -> Iterator[None]:
@@ -63,9 +53,6 @@ def _fetchable_gaps(runs: Runs, uid: int) -> list[Gap]:
         return []
     holes = (hole._replace(until_ms=hole.until_ms or newest.made_ms) for hole in runs.holes(uid, 0, newest.lvc))
     return [hole for hole in holes if not runs.gaps.overlap(Kind.LOST, hole)]
-
-
-# ------------------------------------------------------------ damage
 
 
 def check(archive: Archive, report: Callable[[str], None]) -> Iterator[None]:
@@ -91,7 +78,8 @@ def _verify_each(
     """
     key: int | None = 0
     while key is not None:
-        losses_before, failures_before = archive.losses, file.failures
+        losses_before = archive.losses
+        failures_before = file.failures
         if (key := next(keys, None)) is not None:
             file.do(partial(verify, key), None)
         if file.failures != failures_before or (file.opened is None and file.error):
@@ -108,9 +96,10 @@ def _check_block(archive: Archive, block_id: int, runs: Runs) -> None:
 
 
 def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
-    if corrupt_keys := [
-        row[:2] for row in runs.execute("SELECT * FROM run WHERE uid = ?", (uid,)) if not facts_of(row)
-    ]:
+    """Deletes the rows of a space's runs that have a wrong checksum, and lists the resulting gaps."""
+    rows = runs.execute("SELECT * FROM run WHERE uid = ?", (uid,))
+    corrupt_keys = [row[:2] for row in rows if not facts_of(row)]  # (uid, lvc)
+    if corrupt_keys:
         runs.execute_with_rows("DELETE FROM run WHERE (uid, lvc) IN (SELECT * FROM (VALUES {}))", corrupt_keys)
         runs.gaps.add(_fetchable_gaps(runs, uid))
         runs.commit()
@@ -121,61 +110,3 @@ def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
 def _check_deltas(table: str, row_id: int, samples: Samples) -> None:
     for row in samples.execute(f"SELECT CAST(body AS BLOB) FROM {table} WHERE rowid = ?", (row_id,)).fetchall():
         samples.decode_row(*row)
-
-
-# ------------------------------------------------------------ maximum age
-
-
-def heads_losing_anchor(samples: Samples, before_ms: int, exact_bytes_max: int) -> list[tuple[int, ChainHead]]:
-    """Returns the uid and head of each ended chain whose anchor is about to be erased.
-
-    The newer states of such a chain stay readable only if it gets another anchor first.
-    """
-    query = (
-        "SELECT head.* FROM head JOIN space USING(uid) JOIN step ON step.uid = head.uid AND level = ? "
-        "AND newer_lvc = anchor WHERE anchor < head.lvc AND step.until_ms < ? AND (head.lvc < space.lvc OR size <= ?)"
-    )
-    return [(uid, ChainHead(*row)) for uid, *row in samples.execute(query, (ANCHOR_TIER, before_ms, exact_bytes_max))]
-
-
-def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[None]:
-    """Deletes all states that were replaced before that time, and the changes that replaced them."""
-    query = "SELECT DISTINCT block FROM run WHERE first_ms < ?"
-    # A period may move runs to another block in the meantime.
-    for _ in range(2):
-        for (key,) in archive.changes.do(partial(fetch_rows, query=query, values=(before_ms,)), []):
-            archive.changes.do(partial(_erase_runs, key=key, before_ms=before_ms), None)
-            yield None
-    for uid in scan_keys(archive.samples, "space", "uid"):
-        archive.of_samples(uid, partial(_erase_samples, uid, before_ms, exact_bytes_max), None)
-        yield None
-    for file in archive.files:
-        file.do(Database.truncate_wal, None)
-
-
-def _erase_runs(runs: Runs, key: int, before_ms: int) -> None:
-    """Rewrites a block without the changes that were made before `before_ms`."""
-    if not runs.execute("SELECT 1 FROM block WHERE id = ?", (key,)).fetchone():
-        return
-    block, expired_runs, retained_parts = runs.verified_block(key), list[Run](), list[Draft]()
-    for (uid, lvc), position in block.run_positions.items():
-        if (run := runs.run(uid, "lvc = ? AND block = ? AND first_ms < ?", lvc, key, before_ms)) is None:
-            continue
-        expired_runs.append(run)
-        if run.has_individual_changes and run.last_ms >= before_ms:
-            draft = Draft.read(run, block, position)
-            with suppress(BrokenDelta):
-                retained_parts.append(
-                    slice_draft(draft, lvc + int((draft.records.heads[:, AT_MS] >= before_ms).argmax()), run.last_lvc)
-                )
-    runs.remove(expired_runs)
-    runs.write(retained_parts, spared=False)
-    runs.commit()
-
-
-def _erase_samples(uid: int, before_ms: int, exact_bytes_max: int, samples: Samples) -> None:
-    head = samples.head(uid, "lvc = (SELECT lvc FROM space WHERE uid = head.uid)")
-    if head is not None and head.size <= exact_bytes_max and head.made_ms < before_ms:
-        samples.purge([uid])  # the changes file has continued from that state
-    else:
-        samples.erase(uid, before_ms)

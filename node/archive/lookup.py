@@ -28,9 +28,9 @@ DELTA_TIERS: Final = (*TIERS, LARGE_TIER)
 
 
 class Route(NamedTuple):
-    """The way to a state: from a whole state if there is one, else from the reader's, over these deltas."""
+    """How to rebuild a state: begin with `complete_state`, or else with the caller's state, and apply `deltas`."""
 
-    whole: Delta | None
+    complete_state: Delta | None
     deltas: Iterator[Delta]  # raises LookupError where one is missing
     head: ChainHead | None = None  # if the first deltas lead forward, from the anchor to this head
 
@@ -58,7 +58,7 @@ def samples_around_time(store: SampleStore, uid: int, at_ms: int) -> tuple[Place
         return None, None
     intervals = [newest]
     for tier in DELTA_TIERS:
-        # The clock may have gone back (node/tables/log_clock.py), so that the rows do not ascend by time.
+        # The clock may have been set back (node/tables/log_clock.py), so version order and time order can differ.
         earlier_row = _deltas_in_row(store, uid, "level = ? AND until_ms < ? ORDER BY newer_lvc DESC", tier, at_ms)
         after_lvc = earlier_row[0].newer_lvc if earlier_row else 0
         next_by_version = _deltas_in_row(store, uid, "level = ? AND newer_lvc > ? ORDER BY newer_lvc", tier, after_lvc)
@@ -123,21 +123,22 @@ def samples_around_version(store: SampleStore, uid: int, lvc: int) -> tuple[Plac
 
 
 def retained_since(store: SampleStore, uid: int) -> list[int | None]:
-    """Returns since when there is a state for each second, minute, hour and day. A gap ends the levels that are finer
-    than it is long."""
-    oldest = min((one.start for one in reachable_chains(store, uid)), default=0)
-    gaps = dict(store.execute("SELECT level, end_ms FROM gap WHERE uid = ?", (uid,)))
-    ended = store.head(uid, "anchor NOT NULL ORDER BY lvc")
-    found: list[int | None] = []
+    """Returns the times since which there is a sample for each second, minute, hour and day, or None for an empty tier.
+
+    A gap interrupts every tier whose resolution is shorter than the gap.
+    """
+    oldest_lvc = min((span.start for span in reachable_chains(store, uid)), default=0)
+    gap_ends_ms = dict(store.execute("SELECT level, end_ms FROM gap WHERE uid = ?", (uid,)))
+    oldest_head = store.head(uid, "anchor NOT NULL ORDER BY lvc")
+    since_ms: list[int | None] = []
     for tier in TIERS:
         condition = f"level IN ({DAY_TIER}, {LARGE_TIER})" if tier == DAY_TIER else f"level = {tier}"
-        times = [
-            delta.until_ms
-            for delta in _deltas_in_row(store, uid, f"{condition} AND newer_lvc > ? ORDER BY newer_lvc", oldest)
-        ]
-        times = times[-1:] + ([ended.until_ms] if ended is not None and tier == DAY_TIER else [])
-        found.append(max(min(times), gaps.get(tier, 0)) if times else None)
-    return found
+        oldest_row = _deltas_in_row(store, uid, f"{condition} AND newer_lvc > ? ORDER BY newer_lvc", oldest_lvc)
+        times_ms = [oldest_row[-1].until_ms] if oldest_row else []
+        if oldest_head is not None and tier == DAY_TIER:
+            times_ms.append(oldest_head.until_ms)
+        since_ms.append(max(min(times_ms), gap_ends_ms.get(tier, 0)) if times_ms else None)
+    return since_ms
 
 
 def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) -> Route:
@@ -145,7 +146,7 @@ def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) ->
 
     Raises LookupError if no chain contains the version.
     """
-    # Whole states without a checksum are ignored, because 0.4.0 left pages out of some.
+    # Complete states without a checksum are ignored, because release 0.4.0 omitted pages from some of them.
     nearest_complete = "level = ? AND newer_lvc >= ? AND checksums NOT NULL ORDER BY newer_lvc"
     query = f"SELECT newer_lvc, level FROM step WHERE uid = ? AND {nearest_complete} LIMIT 1"
     complete_states = [row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_TIER_BASE + tier, lvc))]
@@ -161,13 +162,14 @@ def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) ->
     anchor = _deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", ANCHOR_TIER, head.anchor)[0]
     if lvc <= anchor.lvc:
         return Route(anchor, _path(store, uid, anchor.lvc, lvc))
-    # The way leads over the head, because thinning deletes the fine deltas before a state first.
+    # XOR deltas work in both directions. The route goes forward from the anchor to the head, and back from there,
+    # because thinning may already have deleted the fine deltas between the anchor and the target.
     return Route(anchor, chain(_path(store, uid, newest_lvc, anchor.lvc), _path(store, uid, newest_lvc, lvc)), head)
 
 
 def _path(store: SampleStore, uid: int, from_lvc: int, to_lvc: int) -> Iterator[Delta]:
     """Yields the longest deltas that lead from one state to an older one. Raises LookupError."""
-    row_cache: dict[int, Delta] = {}  # of the lowest level: one row has many
+    row_cache: dict[int, Delta] = {}  # a row of tier 0 contains many deltas
     longest_delta = f"level IN {DELTA_TIERS[1:]} AND newer_lvc = ? AND lvc >= ? ORDER BY lvc"
     while from_lvc > to_lvc:
         delta = (
@@ -184,7 +186,7 @@ def _path(store: SampleStore, uid: int, from_lvc: int, to_lvc: int) -> Iterator[
 def _finest_delta(store: SampleStore, uid: int, newer_lvc: int, row_cache: dict[int, Delta]) -> Delta | None:
     """Returns the delta of tier 0 that begins at `newer_lvc`. Fills `row_cache` with all deltas of its row."""
     row = _deltas_in_row(store, uid, "level = 0 AND newer_lvc >= ? ORDER BY newer_lvc", newer_lvc)
-    row_cache.clear()  # longer deltas begin where rows do
+    row_cache.clear()  # the cache hides no longer delta, because those begin only where a row begins
     row_cache.update((delta.newer_lvc, delta) for delta in row)
     return row_cache.get(newer_lvc)
 
@@ -195,7 +197,8 @@ def finest_deltas_from(store: SampleStore, uid: int, lvc: int) -> Iterator[tuple
     """
     row_cache: dict[int, Delta] = {}
     while True:
-        tier, delta = 0, row_cache.get(lvc) or _finest_delta(store, uid, lvc, row_cache)
+        tier = 0
+        delta = row_cache.get(lvc) or _finest_delta(store, uid, lvc, row_cache)
         while delta is None and tier < DAY_TIER:
             tier += 1
             delta = _first(_deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", tier, lvc))
@@ -243,10 +246,13 @@ def legacy_authors(store: SampleStore, uid: int, after_lvc: int, upto_lvc: int) 
     rows = store.execute(
         "SELECT lvc, author FROM author WHERE uid = ? AND lvc <= ? ORDER BY lvc", (uid, upto_lvc)
     ).fetchall()
-    if not rows or (rows[-1][0] <= after_lvc and not rows[-1][1]):
+    if not rows:
         return []
-    times_ms: dict[int, int] = {}
-    for tier in DELTA_TIERS:  # of coarser levels only what the finer ones no longer have
+    start_lvcs, authors = zip(*rows, strict=True)
+    if start_lvcs[-1] <= after_lvc and not authors[-1]:  # the recorded authors end before the range
+        return []
+    times_ms: dict[int, int] = {}  # by version
+    for tier in DELTA_TIERS:  # a coarser tier supplies only the versions that the finer ones no longer have
         query = "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? AND lvc < ?"
         for (body,) in store.execute(query, (uid, tier, after_lvc, min(times_ms, default=upto_lvc + 1) - 1)):
             times_ms |= {
@@ -254,7 +260,8 @@ def legacy_authors(store: SampleStore, uid: int, after_lvc: int, upto_lvc: int) 
                 for delta in store.decode_row(body)
                 if after_lvc < delta.newer_lvc <= upto_lvc
             }
-    starts = [lvc for lvc, _ in rows]
     return [
-        (lvc, times_ms[lvc], rows[bisect_right(starts, lvc) - 1][1]) for lvc in sorted(times_ms) if lvc >= starts[0]
+        (lvc, times_ms[lvc], authors[bisect_right(start_lvcs, lvc) - 1])
+        for lvc in sorted(times_ms)
+        if lvc >= start_lvcs[0]
     ]

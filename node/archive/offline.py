@@ -27,14 +27,16 @@ def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
     """Returns the total size of the archive's files, and any corruption in them. Raises OSError if one is
     unreadable.
     """
-    nbytes, damages = 0, list[Corrupt]()
+    nbytes = 0
+    damages: list[Corrupt] = []
     for path in filter(Path.exists, (directory / CHANGES_FILE, directory / SAMPLES_FILE)):
         nbytes += path.stat().st_size
         try:
             with _read_only(path) as connection:
                 faults = [*islice(_check_file(path.name, connection), DAMAGES_MAX)]
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF not in CORRUPT_CODES:
+            primary_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+            if primary_code not in CORRUPT_CODES:
                 raise OSError(f"{path.name}: {error}") from error
             faults = [f"a corrupt file: {error}"]
         damages += [Corrupt(str(path), 0, "an intact archive", fault) for fault in faults]
@@ -49,7 +51,8 @@ def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
     """
     path = path.resolve()
     index = Path(f"{path}-shm")
-    has_log, had_index = Path(f"{path}-wal").exists() and path.stat().st_size > 0, index.exists()
+    has_log = Path(f"{path}-wal").exists() and path.stat().st_size > 0
+    had_index = index.exists()
     try:
         with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro&immutable={int(not has_log)}", uri=True)) as connection:
             yield connection
@@ -59,7 +62,9 @@ def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:
-    known_version, check = (runs.FORMAT, _check_changes) if name == CHANGES_FILE else (store.FORMAT, _check_samples)
+    """Yields a description of each fault in a file."""
+    known_version = runs.FORMAT if name == CHANGES_FILE else store.FORMAT
+    check = _check_changes if name == CHANGES_FILE else _check_samples
     faults = connection.execute("PRAGMA integrity_check").fetchall()
     yield from (f"a corrupt file: {fault}" for (fault,) in faults if fault != "ok")
     (version,) = connection.execute("PRAGMA user_version").fetchone()

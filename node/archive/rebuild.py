@@ -26,25 +26,31 @@ class Rebuild:
         """
         self.base = base
         self.checksum: int | None = None  # set by the last step; 0 if an older release recorded the state
-        self._lvc, self._from_anchor = lvc, from_anchor
+        self._lvc = lvc
+        self._from_anchor = from_anchor
         self._steps: tuple[SampleStore, Iterator[OlderState]] | None = None
 
     def step(self, store: SampleStore) -> OlderState:
         """Returns the next pages. Raises LookupError if a delta is missing, BrokenDelta, RottenSlot."""
         self._steps = self._steps or (store, self._generate_steps(store))
-        if self._steps[0] is not store:
+        original_store, steps = self._steps
+        if original_store is not store:  # the file was reopened after an error
             raise LookupError("the archive has begun anew")
-        return next(self._steps[1])
+        return next(steps)
 
     def _base_with(self, pages: dict[int, bytes]) -> OlderState:
         return OlderState(self.base, self._lvc, self.base.epoch, self.base.size, pages)
 
     def _generate_steps(self, store: SampleStore) -> Iterator[OlderState]:
-        uid, page_size = self.base.uid, self.base.heap.page_size
+        uid = self.base.uid
+        page_size = self.base.heap.page_size
         complete_state, deltas, head = find_route(store, uid, None if self._from_anchor else self.base.lvc, self._lvc)
         if complete_state is not None:
             yield from self._replace_base(store, complete_state)
-        merger, last_delta = DeltaMerger(page_size), complete_state
+        # With a `head`, some deltas are applied from older to newer. The page checksums describe only older pages, so
+        # the result can then be verified only by the checksum of the entire state.
+        merger = DeltaMerger(page_size)
+        last_delta = complete_state
         for last_delta in deltas:
             for piece in store.pieces(uid, last_delta):
                 if merger.is_full:
@@ -60,7 +66,8 @@ class Rebuild:
 
     def _replace_base(self, store: SampleStore, complete_state: Delta) -> Iterator[OlderState]:
         """Yields the steps that turn `base` into a completely stored state, zeroing the pages which that lacks."""
-        heap, stored_pages = self.base.heap, []
+        heap = self.base.heap
+        stored_pages = []
         for piece in store.pieces(self.base.uid, complete_state):
             merger = DeltaMerger(heap.page_size)
             merger.add(piece)

@@ -20,10 +20,18 @@ from lastgood_server.node.archive.step import Authored
 from lastgood_server.node.tables.lineage import JUMP
 
 # Flags of a run.
-HAS_STATE: Final = 1  # some of its states are small, and can be read from it alone
-ALL_STATES: Final = 2  # all of them
-HAS_IMAGES: Final = 4  # some of its changes can be undone from a later state
-ALL_IMAGES: Final = 8  # each of its states can be read in one of these ways
+HAS_STATE: Final = 1  # some of its states can be read from this run alone
+ALL_STATES: Final = 2  # all of its states can be read from this run alone
+HAS_IMAGES: Final = 4  # some of its changes can be undone, starting from a later state
+ALL_IMAGES: Final = 8  # each of its states can be read in one of these two ways
+
+# Columns of the table `run`. The checksum covers those before BLOCK_COLUMN, and `facts`, a packed list of integers.
+LVC_COLUMN: Final = 1
+FIRST_MS_COLUMN: Final = 2
+BLOCK_COLUMN: Final = 6
+FACTS_COLUMN: Final = 8
+CRC_COLUMN: Final = 9
+FACTS_PER_AUTHOR: Final = 6
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
@@ -31,10 +39,13 @@ _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 def authors_in(heads: I64) -> dict[int, Authored]:
     """Counts consecutive changes of one space by author."""
-    change_authors, times_ms, first_lvc = heads[:, AUTHOR].tolist(), heads[:, AT_MS].tolist(), int(heads[0, LVC])
+    change_authors = heads[:, AUTHOR].tolist()
+    times_ms = heads[:, AT_MS].tolist()
+    first_lvc = int(heads[0, LVC])
     authors = {}
     for author in dict.fromkeys(change_authors):
-        oldest, newest = change_authors.index(author), len(change_authors) - 1 - change_authors[::-1].index(author)
+        oldest = change_authors.index(author)
+        newest = len(change_authors) - 1 - change_authors[::-1].index(author)
         authors[author] = Authored(
             change_authors.count(author), first_lvc + oldest, first_lvc + newest, times_ms[oldest], times_ms[newest]
         )
@@ -42,36 +53,36 @@ def authors_in(heads: I64) -> dict[int, Authored]:
 
 
 class Run(msgspec.Struct, gc=False):
-    """The changes of a space after the version `lvc`, up to `last`. The state of `lvc` was current from `since_ms` at
-    the latest. `first_…` and `last_…`: time and log entry of the first and the last change. `authors`: in the order of
-    their first changes. `streak`: at least so many changes right before the run have the author of its first one."""
+    """Describes consecutive changes of one space. Their content is stored in a compressed block."""
 
     uid: int
-    lvc: int
-    last_lvc: int
-    since_ms: int
-    first_ms: int
+    lvc: int  # the version before the first change
+    last_lvc: int  # the version after the last change
+    since_ms: int  # the version `lvc` was current from this time at the latest
+    first_ms: int  # the time and log index of the first change
     first_index: int
-    last_ms: int
+    last_ms: int  # the time and log index of the last change
     last_index: int
-    authors: dict[int, Authored]
+    authors: dict[int, Authored]  # in the order of their first changes
     tier: int = 0
     flags: int = 0
-    block_id: int = 0
-    nbytes: int = 0
-    streak: int = 0
+    block_id: int = 0  # 0 until the run is stored
+    nbytes: int = 0  # its share of the disk space
+    streak: int = 0  # at least this many changes immediately before the run have the author of its first change
 
     @classmethod
     def of(cls, heads: I64, since_ms: int) -> Run:
         """Describes the changes with these rows of metadata (`Records.heads`)."""
-        first, last = heads[0].tolist(), heads[-1].tolist()
+        first = heads[0].tolist()
+        last = heads[-1].tolist()
         times_and_indexes = first[AT_MS], first[INDEX], last[AT_MS], last[INDEX]
         return cls(first[UID], first[LVC] - 1, last[LVC], since_ms, *times_and_indexes, authors_in(heads))
 
     def set_predecessor(self, previous: NewestVersion) -> None:
         """Sets `since_ms` and `streak` from the version before the run."""
         self.since_ms = previous.made_ms
-        self.streak = previous.streak if previous.lvc == self.lvc and previous.author == next(iter(self.authors)) else 0
+        continues_streak = previous.lvc == self.lvc and previous.author == next(iter(self.authors))
+        self.streak = previous.streak if continues_streak else 0
 
     def newest(self) -> NewestVersion:
         """Describes the version after the run."""
@@ -79,8 +90,10 @@ class Run(msgspec.Struct, gc=False):
             return NewestVersion(
                 self.last_lvc, self.last_ms, next(iter(self.authors)), self.streak + self.last_lvc - self.lvc
             )
-        *_, (before, _), (_, author) = sorted((one.newest, author) for author, one in self.authors.items())
-        return NewestVersion(self.last_lvc, self.last_ms, author, self.last_lvc - before)
+        last_changes = sorted((authored.newest, author) for author, authored in self.authors.items())
+        lvc_before_streak, _ = last_changes[-2]
+        _, last_author = last_changes[-1]
+        return NewestVersion(self.last_lvc, self.last_ms, last_author, self.last_lvc - lvc_before_streak)
 
     @property
     def has_individual_changes(self) -> bool:
@@ -91,7 +104,8 @@ class Run(msgspec.Struct, gc=False):
         """Encodes the run as a table row. Versions and times in `facts` are relative, so that they pack into
         few bytes.
         """
-        lvc, first_ms = self.lvc, self.first_ms
+        lvc = self.lvc
+        first_ms = self.first_ms
         numbers = [
             self.last_lvc - lvc,
             first_ms - self.since_ms,
@@ -108,28 +122,30 @@ class Run(msgspec.Struct, gc=False):
                 authored.first_ms - first_ms,
                 authored.last_ms - first_ms,
             )
-        columns, facts = (self.uid, lvc, first_ms, self.first_index, self.tier, self.flags), _pack(numbers)
+        columns = (self.uid, lvc, first_ms, self.first_index, self.tier, self.flags)
+        facts = _pack(numbers)
         return *columns, self.block_id, self.nbytes, facts, crc32(facts, crc_of(columns))
 
     @classmethod
     def read(cls, row: Sequence[Any]) -> Run | None:
-        """Inverse of `row`. None if it is damaged."""
-        if not (numbers := facts_of(row)):
+        """Decodes a table row. Returns None if it is corrupt."""
+        if not (facts := facts_of(row)):
             return None
-        uid, lvc, at_ms, index, tier, flags, block, nbytes, _, _ = row
-        changes, since_ms, last_ms, indexes, streak, *rest = numbers
+        uid, lvc, first_ms, first_index, tier, flags, block_id, nbytes, _, _ = row
+        changes, idle_ms, duration_ms, index_span, streak, *author_facts = facts
         authors = {}
-        for at in range(0, len(rest), 6):
-            author, count, oldest, newest, first, last = rest[at : at + 6]
-            authors[author] = Authored(count, lvc + oldest, lvc + newest, at_ms + first, at_ms + last)
-        times = at_ms - since_ms, at_ms, index, at_ms + last_ms, index + indexes
-        return cls(uid, lvc, lvc + changes, *times, authors, tier, flags, block, nbytes, streak)
+        for start in range(0, len(author_facts), FACTS_PER_AUTHOR):
+            author, count, oldest, newest, oldest_ms, newest_ms = author_facts[start : start + FACTS_PER_AUTHOR]
+            authors[author] = Authored(count, lvc + oldest, lvc + newest, first_ms + oldest_ms, first_ms + newest_ms)
+        times_and_indexes = first_ms - idle_ms, first_ms, first_index, first_ms + duration_ms, first_index + index_span
+        return cls(uid, lvc, lvc + changes, *times_and_indexes, authors, tier, flags, block_id, nbytes, streak)
 
 
 def facts_of(row: Sequence[Any]) -> list[int]:
-    """Returns the facts of a run's row; none if it is damaged, which SQLite does not notice."""
-    facts = row[8]
-    return _unpack(facts) if type(facts) is bytes and row[9] == crc32(facts, crc32(_pack(row[:6]))) else []
+    """Unpacks the column `facts`. Returns an empty list if the row is corrupt, which SQLite does not detect."""
+    facts = row[FACTS_COLUMN]
+    is_intact = type(facts) is bytes and row[CRC_COLUMN] == crc32(facts, crc32(_pack(row[:BLOCK_COLUMN])))
+    return _unpack(facts) if is_intact else []
 
 
 def crc_of(numbers: Sequence[Any]) -> int:

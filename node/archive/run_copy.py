@@ -52,9 +52,6 @@ class Rejected(Exception):
         self.uid = uid
 
 
-# ------------------------------------------------------------ sending
-
-
 def _has_requested_detail(run: Run, unthinned_at_ms: int) -> bool:
     """Returns whether a run has the requested detail: by default, what KEPT_MS promises for its age."""
     if unthinned_at_ms == WITH_AUTHORS:
@@ -75,25 +72,34 @@ def _runs_by_block(runs: Runs, gap: Gap, since_ms: int, unthinned_at_ms: int) ->
 
 
 def parcel_for(runs: Runs, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: int) -> Parcel:
-    """Returns the newest runs that overlap these gaps and end at `since_ms` or later. With `unthinned_at_ms`, only
-    those that were not thinned for lack of space. Raises DamagedBlock."""
-    chosen, nbytes = dict[int, dict[tuple[int, int], Run]](), 0
+    """Returns the newest runs that overlap these gaps and end at `since_ms` or later. Raises DamagedBlock.
+
+    If `unthinned_at_ms` is set, it omits runs that are coarser than their age at that time requires.
+    """
+    runs_by_block: dict[int, dict[tuple[int, int], Run]] = {}
+    nbytes = 0
     sources = [_runs_by_block(runs, gap, since_ms, unthinned_at_ms) for gap in gaps]
-    for group in heapq.merge(*sources, key=lambda group: (group[0].tier <= 0, group[0].block_id), reverse=True):
-        if nbytes >= PARCEL_BYTES and group[0].block_id not in chosen:
+    for group in heapq.merge(
+        *sources, key=lambda group: (group[0].has_individual_changes, group[0].block_id), reverse=True
+    ):
+        block_id = group[0].block_id
+        if nbytes >= PARCEL_BYTES and block_id not in runs_by_block:
             break
-        chosen.setdefault(group[0].block_id, {}).update(((run.uid, run.lvc), run) for run in group)
+        runs_by_block.setdefault(block_id, {}).update(((run.uid, run.lvc), run) for run in group)
         nbytes += sum(run.nbytes for run in group)
+
     parcel = Parcel([], [])
-    for key, wanted in chosen.items():
-        block, some = runs.verified_block(key), [run for _, run in sorted(wanted.items())]
+    for block_id, runs_by_key in runs_by_block.items():
+        block = runs.verified_block(block_id)
+        selected_runs = [run for _, run in sorted(runs_by_key.items())]
         parts = block.encoded
-        if wanted.keys() != block.run_positions.keys():
-            parts = encode_drafts([Draft.read(run, *runs.block_of(run)) for run in some], runs.compressor)
-        parcel.blocks.append((parts, [run.row() for run in some]))
-    for uid, _, high, _, until_ms in () if chosen else gaps:
-        if 0 < (made_ms := _current_since_ms(runs, uid, high)) < until_ms:
-            parcel.version_times.append((uid, high, made_ms))
+        if runs_by_key.keys() != block.run_positions.keys():  # the block also contains runs that were not requested
+            parts = encode_drafts([Draft.read(run, *runs.block_of(run)) for run in selected_runs], runs.compressor)
+        parcel.blocks.append((parts, [run.row() for run in selected_runs]))
+    if not runs_by_block:
+        for uid, _, high, _, until_ms in gaps:
+            if 0 < (made_ms := _current_since_ms(runs, uid, high)) < until_ms:
+                parcel.version_times.append((uid, high, made_ms))
     return parcel
 
 
@@ -102,12 +108,10 @@ def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
     if (run := runs.run(uid, "lvc = ?", lvc)) is not None:
         return run.since_ms
     if (origin := run_lookup.origin(runs, uid, lvc)) is not None:
-        return origin[0]
+        made_ms, _ = origin
+        return made_ms
     newest = runs.newest(uid)
     return newest.made_ms if newest is not None and newest.lvc == lvc else 0
-
-
-# ------------------------------------------------------------ receiving
 
 
 def store(runs: Runs, kind: Kind, gaps: Sequence[Gap], parcel: Parcel, compared: set[int]) -> int:
@@ -115,7 +119,9 @@ def store(runs: Runs, kind: Kind, gaps: Sequence[Gap], parcel: Parcel, compared:
 
     `compared` holds the uids whose state has already been compared with this sender's, and is updated. Raises Rejected.
     """
-    lvc_limits, stored_count, affected_uids = {gap.uid: gap.high for gap in sorted(gaps)}, 0, set[int]()
+    lvc_limits = {gap.uid: gap.high for gap in sorted(gaps)}
+    stored_count = 0
+    affected_uids: set[int] = set()
     try:
         for parts, rows in parcel.blocks:
             block, received_runs = _decode_and_verify(runs, parts, rows)
@@ -134,7 +140,7 @@ def shrink(runs: Runs, kind: Kind, gaps: Sequence[Gap], new_kind: Kind | None = 
     """Replaces listed gaps with their parts that are still missing, optionally of a new kind, and returns these."""
     remaining = []
     for gap in gaps:
-        for hole in runs.holes(*gap[:3]):
+        for hole in runs.holes(gap.uid, gap.low, gap.high):
             until_ms = min(gap.until_ms, hole.until_ms or _current_since_ms(runs, gap.uid, hole.high) or gap.until_ms)
             remaining.append(hole._replace(since_ms=max(gap.since_ms, hole.since_ms), until_ms=until_ms))
     runs.gaps.remove(kind, gaps)
@@ -166,13 +172,13 @@ def _store_block(
         for run in received_runs
         for hole in runs.holes(run.uid, run.lvc, min(run.last_lvc, lvc_limits[run.uid]))[::-1]
     ]
-    # A run without changes marks the last state before a gap. It has the key that the fetched run needs.
+    # A marker is a run without changes that holds the last state before a gap. It must be removed, because it has the
+    # same primary key as the fetched run.
     markers = {
         hole: marker for _, hole in runs_and_holes if (marker := runs.run(hole.uid, "lvc = ?", hole.low)) is not None
     }
-    needs_entire_block = [(run.uid, run.lvc, run.last_lvc) for run in received_runs] == [
-        hole[:3] for _, hole in runs_and_holes
-    ]
+    received_ranges = [(run.uid, run.lvc, run.last_lvc) for run in received_runs]
+    needs_entire_block = received_ranges == [(hole.uid, hole.low, hole.high) for _, hole in runs_and_holes]
     for run, hole in runs_and_holes[::-1]:
         if run.has_individual_changes and run.uid not in compared_uids:
             _require_same_state(runs, block, run, hole.high)
@@ -190,6 +196,7 @@ def _store_block(
     activity.count_runs(runs, stored_runs)
     for run in stored_runs:
         _backdate(runs, run.uid, run.last_lvc, run.last_ms)
+        # The sender may have had less detail than this node would have kept. A run without flags has no states.
         if run.tier > 0 and run.flags:
             for resolution in RESOLUTIONS[: run.tier + 1]:
                 runs.limit_retention(0, resolution, run.last_ms, "thinned")
@@ -201,11 +208,12 @@ def _store_block(
 def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
     """Rejects a run whose state differs from this node's at the version where the two histories meet."""
     try:
-        own = run_lookup.stored_state(runs, run.uid, lvc)
-        for version, size, state in (
-            block.states_newest_first(block.run_positions[run.uid, run.lvc], lvc) if own else ()
-        ):
-            if own and version == lvc and size <= len(state) and state[:size] != own[1]:
+        local_state = run_lookup.stored_state(runs, run.uid, lvc)
+        if local_state is None:
+            return
+        _, local_content = local_state
+        for version, size, state in block.states_newest_first(block.run_positions[run.uid, run.lvc], lvc):
+            if version == lvc and size <= len(state) and state[:size] != local_content:
                 raise Rejected(f"version {lvc} differs from the one on this node", run.uid)
     except BrokenDelta as error:
         raise Rejected(str(error), run.uid) from error
@@ -222,9 +230,10 @@ def _slice_to_hole(runs: Runs, block: Block, run: Run, hole: Gap, marker: Run | 
     # The times of a thinned part are only bounds, which must not reach into this node's own runs.
     part = draft.run
     if hole.high < run.last_lvc and (next_run := runs.run(run.uid, "lvc = ?", hole.high)) is not None:
-        part.last_ms, part.last_index = min(part.last_ms, next_run.since_ms), min(part.last_index, next_run.first_index)
+        part.last_ms = min(part.last_ms, next_run.since_ms)
+        part.last_index = min(part.last_index, next_run.first_index)
     if hole.low > run.lvc and (previous_run := runs.run(run.uid, "lvc <= ? ORDER BY lvc DESC", hole.low)) is not None:
-        increment = marker is None  # a marker already ends after the last known moment
+        increment = 1 if marker is None else 0  # a marker already ends after the last known moment
         part.first_ms = max(part.first_ms, previous_run.last_ms + increment)
         part.first_index = max(part.first_index, previous_run.last_index + increment)
         part.since_ms = previous_run.last_ms if marker is None else marker.since_ms

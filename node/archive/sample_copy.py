@@ -29,14 +29,12 @@ DELTAS_MAX: Final = 4_096  # in one offer
 
 
 class Offer(NamedTuple):
-    """What a node has before a version. `place`: its newest sample there. `rows`: consecutive deltas of one `level`
-    that lead back from that version, newest first, as (body, checksums). `has_rows`: there are such deltas, even if
-    they were not requested."""
+    """The samples that a node has before a requested version."""
 
-    place: Place
-    level: int
-    has_rows: bool
-    rows: list[tuple[bytes, bytes]]
+    place: Place  # its newest sample before that version
+    level: int  # the tier of the deltas
+    has_rows: bool  # whether it has deltas that lead back from that version, even if they were not requested
+    rows: list[tuple[bytes, bytes]]  # these deltas, newest first, as the columns `body` and `checksums`
 
 
 def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> Offer | None:
@@ -47,17 +45,22 @@ def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> 
     if newest_sample is None or newest_sample.lvc <= gap.low or newest_sample.until_ms < since_ms:
         return None
     tier, _ = next(lookup.finest_deltas_from(samples, gap.uid, newest_sample.lvc), (0, None))
-    deltas, nbytes = list[Delta](), 0
+    deltas: list[Delta] = []
+    nbytes = 0
     for delta_tier, delta in lookup.finest_deltas_from(samples, gap.uid, gap.high) if with_rows else ():
         is_full = nbytes >= PARCEL_BYTES or len(deltas) >= DELTAS_MAX
-        # Another member may have what this one has skipped, so the receiver chooses again there.
-        skips = not delta_tier and delta.newer_ms - delta.until_ms > MINUTE_MS
-        if delta.lvc <= gap.low or delta.until_ms < since_ms or (deltas and (is_full or skips or delta_tier != tier)):
+        # Another member may have the samples that this one has skipped, so the receiver chooses a sender again there.
+        skips_samples = delta_tier == 0 and delta.newer_ms - delta.until_ms > MINUTE_MS
+        is_too_old = delta.lvc <= gap.low or delta.until_ms < since_ms
+        needs_new_offer = is_full or skips_samples or delta_tier != tier
+        if is_too_old or (deltas and needs_new_offer):
             break
-        tier, nbytes = delta_tier, nbytes + sum(map(len, delta.differences))
+        tier = delta_tier
+        nbytes += sum(map(len, delta.differences))
         deltas.append(delta)
     first_tier, first_delta = next(lookup.finest_deltas_from(samples, gap.uid, gap.high), (0, None))
     has_rows = first_delta is not None and first_delta.lvc == newest_sample.lvc
+    # A row of tier 0 holds the deltas of one minute. In other tiers, each delta has its own row.
     groups = groupby(deltas, lambda delta: delta.lvc if tier else delta.until_ms // MINUTE_MS)
     return Offer(
         newest_sample,
@@ -72,7 +75,8 @@ def hole_in(samples: Samples, gap: Gap) -> Gap | None:
 
     The file must have a sample of the version `gap.high` or later.
     """
-    uid, (_, after) = gap.uid, lookup.samples_around_version(samples, gap.uid, gap.high - 1)
+    uid = gap.uid
+    _, after = lookup.samples_around_version(samples, uid, gap.high - 1)
     if after is None:
         return None
     chain_start_lvc = next(
@@ -81,7 +85,8 @@ def hole_in(samples: Samples, gap: Gap) -> Gap | None:
     if chain_start_lvc > gap.low:
         _, after = lookup.samples_around_version(samples, uid, chain_start_lvc - 1)
     before, _ = lookup.samples_around_version(samples, uid, after.lvc if after else chain_start_lvc)
-    if after is None or (chain_start_lvc <= gap.low and (before is None or before.lvc > gap.low)):
+    is_covered = chain_start_lvc <= gap.low and (before is None or before.lvc > gap.low)
+    if after is None or is_covered:
         return None
     return Gap(uid, -1 if before is None else before.lvc, after.lvc, before.until_ms if before else 0, after.made_ms)
 
@@ -95,7 +100,8 @@ def open_up(samples: Samples, hole: Gap, upper: StateRef) -> bool:
     """Splits a chain at the delta that leads across a hole. The older part keeps the anchor, and `upper`, the state
     after the hole, becomes the anchor of the newer part. Returns False if that is not possible."""
     uid = hole.uid
-    bridge, head = lookup.delta_from(samples, uid, hole.high), samples.head(uid, "lvc >= ? ORDER BY lvc", hole.high)
+    bridge = lookup.delta_from(samples, uid, hole.high)
+    head = samples.head(uid, "lvc >= ? ORDER BY lvc", hole.high)
     if bridge is None or head is None or head.anchor is None or head.anchor > bridge.lvc:
         return False
     if not lookup.has_finer_path(samples, uid, bridge.lvc) or not samples.try_anchor(upper):
@@ -132,7 +138,8 @@ def add_rows(samples: Samples, hole: Gap, offer: Offer) -> bool:
 
 def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[Delta]]) -> None:
     """Inserts rows of deltas, given newest first, shortens the recorded gap that they adjoin, and commits."""
-    oldest, newest = rows[-1][-1], rows[0][0]
+    oldest = rows[-1][-1]
+    newest = rows[0][0]
     for deltas in rows:
         samples.insert(uid, tier, DeltaRow.of(*deltas))
     samples.cover(uid, since_ms=oldest.until_ms)

@@ -14,11 +14,12 @@ MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
 FOREVER_MS: Final = 1 << 62
 
-IMAGES_TIER: Final = -1  # level of the single changes of large states
-TIERS: Final = range(4)  # changes and seconds, minutes, hours, days
+IMAGES_TIER: Final = -1  # the individual changes of large states, with all their before-images
+TIERS: Final = range(4)  # 0: each change or second, 1: minutes, 2: hours, 3: days
+MINUTE_TIER: Final = TIERS[1]
 DAY_TIER: Final = TIERS[-1]
-SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # between two states of each level
-KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)
+SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # the time between two states in each tier
+KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # the retention of each tier
 # Changes and seconds that are older than KEPT_MS[0] are *extra detail*, which occupies only spare space. By default, it
 # is retained up to this age.
 CHANGES_MS: Final = 7 * DAY_MS
@@ -33,30 +34,32 @@ BATCH_BYTES: Final = 128 << 10  # thinned at a time
 
 
 class Fate(Enum):
+    """The status of a space whose history is in the archive."""
+
     LIVING = 1
-    DELETED = 2  # and can be restored
-    PURGED = 3
+    DELETED = 2  # deleted, but can still be restored
+    PURGED = 3  # deleted permanently
 
 
 class TierUsage(NamedTuple):
-    """Bytes of one level in one file. `spared_bytes`: those that earlier cuts have left to quiet spaces."""
+    """The disk usage of one tier in one file."""
 
     nbytes: int = 0
     spaces: int = 0
-    spared_bytes: int = 0
-    largest_bytes: int = 0
+    spared_bytes: int = 0  # rows of rarely written spaces, which thinning has skipped so far
+    largest_bytes: int = 0  # the usage of the space that occupies the most
     largest_uid: int = 0
 
 
 class ThinningRule(NamedTuple):
-    """The rows of one level that are thinned, oldest first."""
+    """Selects the rows of one tier that are to be thinned, oldest first."""
 
     tier: int
-    uid: int = 0  # of this space only
-    spared: bool = False  # what earlier cuts have spared, instead of the rest
-    quiet_bytes: int = 0  # spares living spaces that have at most so many bytes at this level
-    expired_ms: int = 0  # all that is older than this time, spared or not, and nothing else
-    is_extra: bool = False  # these rows have not expired, but are extra detail whose space is needed
+    uid: int = 0  # if set, selects only the rows of this space
+    spared: bool = False  # selects the rows that earlier rules have spared, instead of the others
+    quiet_bytes: int = 0  # spares the existing spaces that occupy at most this much of the tier
+    expired_ms: int = 0  # if set, selects exactly the rows that are older than this time, even spared ones
+    is_extra: bool = False  # these rows have not expired, but are extra detail whose disk space is needed
 
 
 class Batch(NamedTuple):

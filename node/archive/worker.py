@@ -22,7 +22,7 @@ from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, DeltaMerger, SamplePair, StateRef
-from lastgood_server.node.archive.eviction import STEP_SHARE, EvictionPlanner
+from lastgood_server.node.archive.eviction import STEP_SHARE, EvictionPlanner, total_used_bytes
 from lastgood_server.node.archive.file import ArchiveFile, Connect
 from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, Kind
 from lastgood_server.node.archive.rebuild import Rebuild
@@ -51,12 +51,11 @@ from lastgood_server.wal.disk import Disk
 
 CHANGES_FILE: Final = "changes.sqlite"
 SAMPLES_FILE: Final = "archive.sqlite"
-LEAST_BYTES: Final = 4 << 20  # with a lower limit the node keeps no archive
-SLACK: Final = 8  # one part in this many of a file may stay free for new rows
-COMMIT_BYTES: Final = 2 << 20  # thinned for one commit, which writes whole pages and syncs them
-EXTRA_MEASUREMENT_INTERVAL_MS: Final = (
-    10 * MINUTE_MS
-)  # measuring the extra detail scans an index, so the result is reused
+LEAST_BYTES: Final = 4 << 20  # the minimum capacity; with less, the node keeps no archive
+SLACK: Final = 8  # a file may keep unused pages for new rows, up to 1/8 of its content
+COMMIT_BYTES: Final = 2 << 20  # thinned per commit, because a commit writes whole pages and syncs them
+# Measuring the extra detail scans an index, so the result is reused for this long.
+EXTRA_MEASUREMENT_INTERVAL_MS: Final = 10 * MINUTE_MS
 NO_NEIGHBOURS: Final[tuple[Place | None, Place | None]] = (None, None)
 
 T = TypeVar("T")
@@ -72,22 +71,20 @@ class Loss(NamedTuple):
 
 
 class Coverage(NamedTuple):
-    """What a node lacks of a range of versions, newest first. `is_final`: it does not expect to fetch any of that.
-    `oldest_lvc`: where its history of the space begins, FOREVER_MS if it has none. `is_lost`: some of it is missing
-    although it has not expired. `copy_age_s`: the time since it last stored another member's history of the space."""
+    """Describes which history a node lacks within a range of a space's versions."""
 
-    holes: list[tuple[int, int]]
-    is_final: bool
-    oldest_lvc: int = FOREVER_MS
-    is_lost: bool = False
-    copy_age_s: float = float("inf")
+    holes: list[tuple[int, int]]  # the missing ranges, newest first, as (version before the range, its last version)
+    is_final: bool  # the node does not expect to fetch any of them
+    oldest_lvc: int = FOREVER_MS  # where its history of the space begins; the default means that it has none
+    is_lost: bool = False  # some history is missing although it has not expired
+    copy_age_s: float = float("inf")  # the time since it last stored another member's history of the space
 
 
 class Archive:
     """The archive of one node. All calls run on one thread; others may read the attributes."""
 
     def __init__(self, disk: Disk, directory: str, connect: Connect = sqlite3.connect) -> None:
-        self.losses = 0  # how often history was lost before its time
+        self.losses = 0  # how often history was lost before it expired
         self.last_loss: Loss | None = None
         self.last_damage = ""
         self.changes = ArchiveFile(disk, directory, CHANGES_FILE, connect, Runs, self._on_damage)
@@ -99,9 +96,9 @@ class Archive:
         self.changes_ms = KEPT_MS[0]  # the age at which extra detail expires
         self._extra_bytes = 0
         self._extra_measured_ms = 0
-        self._changes_bytes = 0  # in use, when it was last looked at
-        self._thinning_backlog_bytes = 0  # to be thinned for the last period
-        self._batch_file: ThinnableFile | None = None  # the file of the last batch
+        self._changes_bytes = 0  # the bytes in use in the changes file, as last measured
+        self._thinning_backlog_bytes = 0  # how much must be thinned to make up for that file's growth
+        self._batch_file: ThinnableFile | None = None  # the file of the batch that `next_batch` returned last
         self._uncommitted_bytes = 0  # thinned since the last commit
 
     def lose(self, loss: Loss) -> None:
@@ -143,8 +140,10 @@ class Archive:
         if budget.nbytes < LEAST_BYTES:
             return
         for file in self.files:
-            file.now_ms, file.secure_delete = now_ms, secure_delete
-            file.growth_bytes_max = budget.growth_bytes_max // (2 * len(self.files))  # a page goes to the log first
+            file.now_ms = now_ms
+            file.secure_delete = secure_delete
+            # Each page is written twice, first to the write-ahead log and then to the file.
+            file.growth_bytes_max = budget.growth_bytes_max // (2 * len(self.files))
             file.open()
             file.do(partial(Database.limit_growth, nbytes=file.growth_bytes_max), None)
             if budget.free_bytes <= 0:
@@ -153,13 +152,13 @@ class Archive:
             self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
         self.changes.do(lambda runs: runs.gaps.sum_up(), None)
         used_bytes, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
-        self._thinning_backlog_bytes += (
-            len(TIERS) * max(0, used_bytes - self._changes_bytes) if self._changes_bytes else 0
-        )
+        if self._changes_bytes:  # new bytes may have to be thinned once in each tier
+            self._thinning_backlog_bytes += len(TIERS) * max(0, used_bytes - self._changes_bytes)
         self._changes_bytes = used_bytes
         _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
         if self.samples.opened is not None:
-            self.samples.opened.budget, self.samples.opened.changes_file_bytes = budget, used_bytes
+            self.samples.opened.budget = budget
+            self.samples.opened.changes_file_bytes = used_bytes
             self.samples.opened.changes_ms = self.changes_ms
             self.samples.opened.extra_bytes = partial(self._measure_extra_bytes, now_ms)
 
@@ -185,7 +184,8 @@ class Archive:
 
         def with_previous_end(samples: Samples, first_of_chain: SamplePair) -> SamplePair:
             """Fills in the time until which the last sample of the previous chain was current."""
-            uid, newest = first_of_chain.newer.uid, samples.newest(first_of_chain.newer.uid)
+            uid = first_of_chain.newer.uid
+            newest = samples.newest(first_of_chain.newer.uid)
             if newest is None or newest.lvc == first_of_chain.newer.lvc:
                 return first_of_chain
             return first_of_chain._replace(
@@ -195,7 +195,8 @@ class Archive:
         def record(samples: Samples) -> list[Gap]:
             samples.exact_bytes_max = exact_bytes_max
             samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
-            gaps, samples.gaps = samples.gaps, []
+            gaps = samples.gaps
+            samples.gaps = []
             return gaps
 
         for gap in self.samples.do(record, []):
@@ -218,19 +219,23 @@ class Archive:
         """Lists gaps, so that both their changes and their samples are fetched."""
 
         def without_sampled_time(samples: Samples) -> list[Gap]:
-            """Releases before 0.6.0 recorded only samples, which are complete until their end or the last change."""
-            older_ms, runs = samples.recorded_ms, self.changes.opened
-            if not older_ms or runs is None or all(gap.low for gap in gaps):
+            """Sets the duration of a gap to zero if the samples of a release before 0.6.0 cover it.
+
+            Those releases recorded only samples, so each of their spaces begins with a gap in the changes file.
+            """
+            legacy_until_ms = samples.recorded_ms
+            if not legacy_until_ms or self.changes.opened is None or all(gap.low for gap in gaps):
                 return gaps
             for resolution in RESOLUTIONS[1:]:
                 self._limit_retention(0, [resolution], samples.complete_since_ms(resolution - 1), "upgrade")
-            sampled = [(gap, None if gap.low else samples.newest(gap.uid)) for gap in gaps]
-            return [
-                gap._replace(since_ms=gap.until_ms)
-                if (not gap.low and gap.until_ms - older_ms <= MINUTE_MS) or (newest and newest.lvc >= gap.high)
-                else gap
-                for gap, newest in sampled
-            ]
+
+            def is_sampled(gap: Gap) -> bool:
+                if gap.low:
+                    return False
+                newest = samples.newest(gap.uid)
+                return gap.until_ms - legacy_until_ms <= MINUTE_MS or (newest is not None and newest.lvc >= gap.high)
+
+            return [gap._replace(since_ms=gap.until_ms) if is_sampled(gap) else gap for gap in gaps]
 
         gaps = self.samples.do(without_sampled_time, gaps)
         self.changes.do(partial(_add_gaps, gaps=gaps, kinds=[Kind.CHANGES, Kind.SAMPLES]), None)
@@ -255,45 +260,42 @@ class Archive:
             )
 
     def coverage(self, uid: int, low: int, high: int) -> Coverage:
-        """Tells which changes after the version `low`, up to `high`, this node knows nothing about."""
-        span, unknown = Gap(uid, low, high), Coverage([(low, high)], is_final=False)
+        """Reports which changes after the version `low`, up to `high`, this node knows nothing about."""
+        span = Gap(uid, low, high)
+        nothing_covered = Coverage([(low, high)], is_final=False)
 
-        def look(runs: Runs) -> Coverage:
-            nonlocal unknown
-            if self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span):
-                needs_samples = f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}"
-                first = runs.run(uid, "lvc <= ? ORDER BY lvc DESC", low)
-                if runs.run(uid, needs_samples, first.lvc if first and first.last_lvc > low else low, high):
-                    # Split at the holes between runs, so that each part's authors can come from another member.
-                    edges = sorted({low, high, *(lvc for hole in runs.holes(uid, low, high) for lvc in hole[1:3])})
-                    unknown = unknown._replace(holes=[*pairwise(edges)][::-1])
-                    return unknown
-            holes, oldest = [hole[1:3] for hole in runs.holes(uid, low, high)], runs.run(uid, "true ORDER BY lvc")
-            is_listed = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
-            is_final = is_listed and not runs.gaps.overlap(Kind.CHANGES, span)
-            return Coverage(
-                holes, is_final, FOREVER_MS if oldest is None else oldest.lvc, runs.gaps.overlap(Kind.LOST, span)
-            )
+        def coverage_by_runs(runs: Runs) -> Coverage:
+            nonlocal nothing_covered
+            lacks_samples = self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span)
+            if lacks_samples and _needs_samples(runs, span):
+                # Split at the holes between runs, so that each part's authors can come from another member.
+                hole_bounds = (lvc for hole in runs.holes(uid, low, high) for lvc in (hole.low, hole.high))
+                bounds = sorted({low, high, *hole_bounds})
+                nothing_covered = nothing_covered._replace(holes=[*pairwise(bounds)][::-1])
+                return nothing_covered
+            holes = [(hole.low, hole.high) for hole in runs.holes(uid, low, high)]
+            oldest_run = runs.run(uid, "true ORDER BY lvc")
+            knows_all_gaps = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
+            is_final = knows_all_gaps and not runs.gaps.overlap(Kind.CHANGES, span)
+            oldest_lvc = FOREVER_MS if oldest_run is None else oldest_run.lvc
+            return Coverage(holes, is_final, oldest_lvc, is_lost=runs.gaps.overlap(Kind.LOST, span))
 
-        def with_samples(samples: Samples) -> Coverage:
-            """Before the first run, samples are the history: releases before 0.6.0 recorded nothing else."""
-            start, stop = own.holes[-1]
-            if not (own.is_final or samples.recorded_ms) or not (upto := lookup.sampled_upto(samples, uid, stop)):
-                return own
-            return own._replace(holes=own.holes[:-1] + [(max(start, upto), stop)] * (upto < stop), oldest_lvc=0)
+        coverage: Coverage = self.changes.do(coverage_by_runs, nothing_covered)
+        if coverage is nothing_covered or not coverage.holes:
+            return coverage
+        _, oldest_hole_high = coverage.holes[-1]
+        if oldest_hole_high > coverage.oldest_lvc:
+            return coverage
+        return self.of_samples(uid, partial(_cover_with_samples, uid=uid, coverage=coverage), nothing_covered)
 
-        own: Coverage = self.changes.do(look, unknown)
-        is_before_runs = own is not unknown and own.holes and own.holes[-1][1] <= own.oldest_lvc
-        return self.of_samples(uid, with_samples, unknown) if is_before_runs else own
-
-    # ------------------------------------------------------------ forgetting
+    # ------------------------------------------------------------ thinning
 
     def next_batch(self, now_ms: int, space_count: int) -> Batch | None:
         """Returns the batch to pass to `thin` next, if any. `space_count` excludes deleted spaces."""
         capacity_bytes = self.room.nbytes
         if not self.is_open:
             return None
-        # Extra detail must leave the disk space that the largest delta needs, and that the copy of history waits for.
+        # Extra detail must leave enough free disk space for the largest delta, and for fetching missing history.
         extra_limit_bytes = self.nbytes + self.room.free_bytes - capacity_bytes // 2
         choose = partial(
             self._eviction.next_batch,
@@ -305,7 +307,7 @@ class Archive:
             extra_limit_bytes=extra_limit_bytes,
         )
         choice = choose()
-        is_expired_or_extra = choice is not None and choice[1].rule.expired_ms
+        is_expired_or_extra = choice is not None and choice.batch.rule.expired_ms
         if not is_expired_or_extra and self._is_over_limit() and self.samples.do(Samples.evict_anchor, False):
             choice = choose()
         self._batch_file, batch = choice or (None, None)
@@ -316,7 +318,7 @@ class Archive:
 
     def _is_over_limit(self) -> bool:
         limit_bytes = self.room.nbytes
-        return self.nbytes > limit_bytes and sum(file.sizes()[0] for file in self._thinnable_files) > limit_bytes
+        return self.nbytes > limit_bytes and total_used_bytes(self._thinnable_files) > limit_bytes
 
     def _reason_for(self, rule: ThinningRule) -> Reason:
         if rule.is_extra:
@@ -327,22 +329,24 @@ class Archive:
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
-        lost_until_ms, rule = 0 if self._batch_file is None else self._batch_file.thin(batch, fates, now_ms), batch.rule
+        lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, fates, now_ms)
+        rule = batch.rule
         if rule.expired_ms and rule.tier <= 0:
             self._extra_bytes = max(0, self._extra_bytes - batch.nbytes)
         if lost_until_ms:
-            self._limit_retention(
-                rule.uid, [*RESOLUTIONS[: rule.tier - IMAGES_TIER + 1]], lost_until_ms, self._reason_for(rule)
-            )
+            # The images tier affects only the finest resolution, and each coarser tier affects one more.
+            resolutions = [*RESOLUTIONS[: rule.tier - IMAGES_TIER + 1]]
+            self._limit_retention(rule.uid, resolutions, lost_until_ms, self._reason_for(rule))
             if rule.tier == DAY_TIER and not rule.expired_ms:
                 self.lose(Loss("no_room", rule.uid, 0, lost_until_ms))
         self._uncommitted_bytes += batch.nbytes
-        is_of_samples = (
-            self._batch_file is self._thinnable_files[1]
-        )  # their reach is in the other file, which must not lag
-        if is_of_samples or self._uncommitted_bytes >= min(COMMIT_BYTES, self.room.nbytes // STEP_SHARE):
+        # The retention limits of samples are stored in the changes file, which must not lag behind their deletion.
+        _, samples_file = self._thinnable_files
+        commit_bytes = min(COMMIT_BYTES, self.room.nbytes // STEP_SHARE)
+        if self._batch_file is samples_file or self._uncommitted_bytes >= commit_bytes:
             self._commit()
-        if self.nbytes > self.room.nbytes + self.room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
+        if self.nbytes > self.room.nbytes + self.room.nbytes // SLACK:
+            # The capacity has shrunk, so the disk may be filling up.
             self.release_free_pages()
 
     def _commit(self) -> None:
@@ -353,13 +357,14 @@ class Archive:
     def release_free_pages(self) -> bool:
         """Shrinks a file that has many unused pages, or any if the archive is too large. Returns whether it did."""
         for file in self.files:
-            used, file.nbytes = file.do(Database.sizes, (0, 0))
-            if file.nbytes > used and (self.nbytes > self.room.nbytes or file.nbytes > used + used // SLACK):
+            used_bytes, file.nbytes = file.do(Database.sizes, (0, 0))
+            unused_bytes = file.nbytes - used_bytes
+            if unused_bytes > 0 and (self.nbytes > self.room.nbytes or unused_bytes > used_bytes // SLACK):
                 file.do(Database.release_free_pages, None)
                 return True
         return False
 
-    # ------------------------------------------------------------ looking back
+    # ------------------------------------------------------------ reading history
 
     def of_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
         """Flushes the pending deltas of a space, and runs a task on the samples file. Returns `default` if
@@ -373,7 +378,7 @@ class Archive:
         return self.samples.do(flush_and_run, default)
 
     def states_around(self, uid: int, lvc: int) -> list[Place | None]:
-        """Returns the nearest states before and after that version, of each file."""
+        """Returns the nearest states before and after a version: two from the samples, then two from the changes."""
         sampled = self.of_samples(uid, lambda samples: lookup.samples_around_version(samples, uid, lvc), NO_NEIGHBOURS)
         return [*sampled, *self.changes.do(lambda runs: run_lookup.states_around(runs, uid, lvc, lvc), NO_NEIGHBOURS)]
 
@@ -389,23 +394,27 @@ class Archive:
         exact_origin = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
         return exact_origin or self.of_samples(uid, origin_of_sample, (None, 0))
 
-    def authors(self, uid: int, after: int, upto: int) -> dict[int, Authored]:
-        """Counts the changes after one version, up to another, by author. Leaves out those of unknown authors."""
+    def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, Authored]:
+        """Counts the changes after `after_lvc` and up to `upto_lvc` by author. Omits those whose author is unknown."""
 
-        def work(runs: Runs) -> tuple[dict[int, Authored], int]:
-            exact = run_lookup.authors(runs, uid, after, upto)
-            is_all = sum(one.changes for one in exact.values()) == upto - after
-            first = None if is_all else runs.run(uid, "true ORDER BY lvc")
-            return exact, after if is_all else upto if first is None else min(first.lvc, upto)
+        def count_in_runs(runs: Runs) -> tuple[dict[int, Authored], int]:
+            """Also returns the version up to which only the samples of an older release can know the authors."""
+            counts = run_lookup.authors(runs, uid, after_lvc, upto_lvc)
+            if sum(authored.changes for authored in counts.values()) == upto_lvc - after_lvc:
+                return counts, after_lvc
+            oldest_run = runs.run(uid, "true ORDER BY lvc")
+            return counts, upto_lvc if oldest_run is None else min(oldest_run.lvc, upto_lvc)
 
-        exact, before = self.changes.do(work, ({}, upto))
-        if before <= after:
-            return exact
-        found: dict[int, Authored] = {}
-        sampled = self.of_samples(uid, lambda samples: lookup.legacy_authors(samples, uid, after, before), [])
-        add_authors(found, ((author, Authored(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in sampled))
-        add_authors(found, exact.items())
-        return found
+        run_authors, legacy_upto_lvc = self.changes.do(count_in_runs, ({}, upto_lvc))
+        if legacy_upto_lvc <= after_lvc:
+            return run_authors
+        authors: dict[int, Authored] = {}
+        origins = self.of_samples(
+            uid, lambda samples: lookup.legacy_authors(samples, uid, after_lvc, legacy_upto_lvc), []
+        )
+        add_authors(authors, ((author, Authored(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in origins))
+        add_authors(authors, run_authors.items())
+        return authors
 
     def with_origin(self, uid: int, step: Back) -> Back:
         """Returns a delta with the time of its last change, and with the author of its changes if all have the same
@@ -454,7 +463,7 @@ class Archive:
         if steps:
             return steps
         if self.changes.do(lambda runs: run_lookup.has_images(runs, uid, base.lvc), False):
-            steps_max = 1  # behind one change that can't be undone, the next ones are finer than the samples
+            steps_max = 1  # this change cannot be undone, but the older ones are finer than the samples
         sampled_steps = self.of_samples(
             uid, lambda samples: take_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
         )
@@ -478,6 +487,28 @@ class _GuardedFile:
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
         return self._file.do(lambda file: file.thin(batch, fates, now_ms), 0)
+
+
+def _needs_samples(runs: Runs, span: Gap) -> bool:
+    """Returns whether any run in a range of versions has no state of its own."""
+    first_run = runs.run(span.uid, "lvc <= ? ORDER BY lvc DESC", span.low)
+    first_lvc = first_run.lvc if first_run and first_run.last_lvc > span.low else span.low
+    return runs.run(span.uid, f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}", first_lvc, span.high) is not None
+
+
+def _cover_with_samples(samples: Samples, uid: int, coverage: Coverage) -> Coverage:
+    """Removes the sampled part of the hole before the first run, because releases before 0.6.0 recorded only
+    samples.
+    """
+    if not (coverage.is_final or samples.recorded_ms):
+        return coverage
+    *holes, (low, high) = coverage.holes
+    sampled_lvc = lookup.sampled_upto(samples, uid, high)
+    if not sampled_lvc:
+        return coverage
+    if sampled_lvc < high:
+        holes.append((max(low, sampled_lvc), high))
+    return coverage._replace(holes=holes, oldest_lvc=0)
 
 
 def _try_truncate_wal(database: Database) -> None:

@@ -11,7 +11,7 @@ import pytest
 import lastgood
 import lastgood.sqlite
 import lastgood.sync
-from lastgood_server.cluster.storage.folder_lock import HALTED
+from lastgood_server.cluster.storage.halt_file import HALTED
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import wait_until
 from tests.system.contract_client import get

@@ -15,8 +15,8 @@ from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import ConfigError, NodeConfig
 from lastgood_server.cluster.identity import NAME
 from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
-from lastgood_server.cluster.storage.lost_state import FolderDamaged
 from lastgood_server.cluster.storage.node_storage import NodeStorage
+from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import System, real_system
 from lastgood_server.node.log.commands import (
     RESUMED,

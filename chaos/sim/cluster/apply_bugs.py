@@ -20,7 +20,7 @@ from lastgood_server.chaos.sim.cluster.scenario import CUTS_LOG, KEEPS_LOG, Scen
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.storage.folder_lock import HALTED, UNAPPLIABLE
+from lastgood_server.cluster.storage.halt_file import HALTED, UNAPPLIABLE
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.wal.disk import install_file

@@ -7,9 +7,8 @@ from tests.unit.cluster.history.members import Members
 @pytest.fixture
 def cluster_of(tmp_path, monkeypatch):
     """Makes `Members`, and closes their archives after the test."""
-    monkeypatch.setattr(
-        recorder, "EARLY_PERIOD_BURST", 10_000
-    )  # the clock stands still while a read waits for its turn
+    # The clock stands still while a read waits for its turn.
+    monkeypatch.setattr(recorder, "EARLY_PERIOD_BURST", 10_000)
     made = []
 
     def make(sizes, **options):

@@ -1,4 +1,4 @@
-"""Runs the work of an archivist without threads, and compares the states that it gives."""
+"""Runs an archivist without threads, and compares the states that it returns with the expected ones."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""What a node knows of the run before."""
+"""Tests the record of how a node's previous run ended."""
 
 from __future__ import annotations
 
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.storage import folder_lock as datalock
-from lastgood_server.cluster.storage.folder_lock import begin_run, end_run
+from lastgood_server.cluster.storage import last_run
+from lastgood_server.cluster.storage.last_run import begin_run, end_run
 
 
-def test_a_run_that_did_not_stop_was_cut_off() -> None:
+def test_run_without_clean_shutdown_is_reported_as_cut_off() -> None:
     disk = SimDisk(seed=1)
     disk.makedirs("/n1")
     assert begin_run(disk, "/n1") is None
@@ -19,7 +19,7 @@ def test_a_run_that_did_not_stop_was_cut_off() -> None:
     assert begin_run(disk, "/n1") == "cut_off"
 
 
-def test_on_a_full_disk_a_node_runs_and_nothing_false_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_allows_start_and_leaves_no_stale_record(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimDisk(seed=1)
     disk.makedirs("/n1")
     begin_run(disk, "/n1")
@@ -29,6 +29,6 @@ def test_on_a_full_disk_a_node_runs_and_nothing_false_is_said(monkeypatch: pytes
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patched:
-        patched.setattr(datalock, "install_file", full)
+        patched.setattr(last_run, "install_file", full)
         assert begin_run(disk, "/n1") == "stopped"
     assert begin_run(disk, "/n1") is None

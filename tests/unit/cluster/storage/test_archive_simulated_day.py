@@ -1,7 +1,8 @@
-"""A day of a service, played at high speed on three archives: a thousand quiet rooms, three games that save 0.8 MB a
-second, and a shop in SQLite. Nodes crash, one is replaced, and a disk runs full.
+"""Simulates a day of a service on three archives, and then reads random moments from each node.
 
-Afterwards any node is asked for random moments. Each is exactly what was there then, or refused with the nearest ones.
+The service has a thousand quiet rooms, three games that save 0.8 MB per second, and a shop in SQLite. Nodes crash, one
+is replaced, and a disk fills up. Each read must return the state of that moment, or be refused with the nearest
+moments.
 """
 
 from __future__ import annotations
@@ -283,7 +284,7 @@ async def play(folder: Path, day: Day, seed: int = 24) -> None:
         node.archivist.stop()
 
 
-async def test_a_node_without_an_archive_gets_the_old_room_of_a_name_from_another(tmp_path):
+async def test_new_node_reads_deleted_space_with_reused_name_from_peer(tmp_path):
     service = Service(tmp_path, Day(quiet=0, games=0, bursts=0, burst_s=0, archive_bytes=8 << 20, moments=0))
     for game in (b"old", b"new"):
         service.create(["room"], 0)
@@ -304,11 +305,11 @@ async def test_a_node_without_an_archive_gets_the_old_room_of_a_name_from_anothe
 
 
 @pytest.mark.slow
-async def test_a_short_day(tmp_path):
+async def test_history_is_correct_after_day_of_light_load(tmp_path):
     await play(tmp_path, Day(quiet=50, games=1, bursts=1, burst_s=4, archive_bytes=8 << 20, moments=100))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)  # minutes of computing, beside other tests
-async def test_a_day_of_a_service(tmp_path):
+async def test_history_is_correct_after_day_of_heavy_load(tmp_path):
     await play(tmp_path, Day(quiet=1_000, games=3, bursts=2, burst_s=6, archive_bytes=70 << 20, moments=1_000))

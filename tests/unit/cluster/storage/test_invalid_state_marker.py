@@ -1,4 +1,4 @@
-"""The mark of a folder whose state is void: a restart must not begin with that state."""
+"""Tests the marker file that keeps a restarted node from using an invalid state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState, inva
 from lastgood_server.wal.disk import RealDisk
 
 
-def test_the_clean_up_after_one_loss_leaves_the_mark_of_the_next(tmp_path: Path) -> None:
+def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -> None:
     jobs: list[Callable[[], object]] = []
     replica: Any = SimpleNamespace(
         core=SimpleNamespace(),

@@ -1,4 +1,4 @@
-"""Each change is kept with its time and author, also after the undo log has dropped it; and what is forgotten first."""
+"""Tests that each change is archived with its time and author, and the order in which history is thinned."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class Play:
 
 
 @pytest.mark.parametrize("seed", slow_after(3, range(20)))
-async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_path, monkeypatch, seed):
+async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_path, monkeypatch, seed):
     """Also of a space that is small only at times. Nodes are killed, and writes come in the middle of a period."""
     monkeypatch.setattr(recorder, "SPACES_PER_BATCH", 2)
     monkeypatch.setattr(window, "CHUNK_BYTES", 300 if seed % 2 else 1 << 20)
@@ -166,14 +166,14 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
 
 
 @pytest.mark.parametrize("images", [(b"before", b""), (b"", b"before")])
-def test_a_rollback_keeps_its_image_when_the_compactor_has_copied_its_record(images):
+def test_deduplication_keeps_rollback_record_with_before_image(images):
     heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.objects([b"", b""])
     heads[:, records.FLAGS] = [records.ROLLBACK | records.UNDOES_SMALL * bool(image) for image in images]
     both = records.Records(heads, nothing, nothing, records.objects(images))
     assert records.sort_and_deduplicate(both).images.tolist() == [b"before"]
 
 
-def test_a_period_is_written_in_parts_of_a_block_that_split_no_space():
+def test_splitting_into_blocks_keeps_each_space_together():
     uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.objects([b""] * 8)
     heads = np.zeros((len(uids), records.COLUMNS), np.int64)
     heads[:, records.UID], heads[:, records.WRITTEN] = uids, runs.BLOCK_BYTES // 2
@@ -182,9 +182,7 @@ def test_a_period_is_written_in_parts_of_a_block_that_split_no_space():
 
 
 @pytest.mark.parametrize("images_bytes_max", [16 << 20, 50_000])
-async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_many(
-    tmp_path, monkeypatch, images_bytes_max
-):
+async def test_large_state_retains_individual_changes_within_image_limit(tmp_path, monkeypatch, images_bytes_max):
     monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", images_bytes_max)
     play = Play(tmp_path)
     play.create("world")
@@ -209,7 +207,7 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
 
 
 @pytest.mark.parametrize("has_missed", [False, True])
-async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has_missed):
+async def test_idle_time_before_upgrade_is_not_a_gap(tmp_path, has_missed):
     play = Play(tmp_path)
     play.create("world")
     for _ in range(5):
@@ -229,7 +227,7 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
     play.world.archivist.stop()
 
 
-async def test_a_thinned_room_was_empty_before_its_first_save(tmp_path):
+async def test_thinning_preserves_empty_initial_state(tmp_path):
     play = Play(tmp_path)
     play.create("room")
     await play.pass_time(2 * MINUTE_MS)
@@ -242,7 +240,7 @@ async def test_a_thinned_room_was_empty_before_its_first_save(tmp_path):
     play.world.archivist.stop()
 
 
-async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
+async def test_tiers_expire_by_age_even_for_idle_spaces(tmp_path):
     play = Play(tmp_path)
     play.create("room", "world", "quiet")
     await play.pass_time(1_000)
@@ -273,7 +271,7 @@ async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1_000, pytest.param(5_000, marks=pytest.mark.slow)])
-async def test_a_full_archive_forgets_the_oldest_of_all_and_spares_the_quiet(tmp_path, monkeypatch, size):
+async def test_full_archive_thins_oldest_history_and_spares_quiet_spaces(tmp_path, monkeypatch, size):
     monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
     play = Play(tmp_path, total_bytes=20 * 3_000 * size)
     world, rooms = play.world, [f"room-{number}" for number in range(24)]
@@ -305,7 +303,7 @@ async def test_a_full_archive_forgets_the_oldest_of_all_and_spares_the_quiet(tmp
 
 
 @pytest.mark.parametrize("damaged", [None, "heads", "images"])
-async def test_a_block_of_quiet_spaces_is_spared_as_it_is(tmp_path, monkeypatch, damaged):
+async def test_block_of_quiet_spaces_is_spared_without_rewrite(tmp_path, monkeypatch, damaged):
     """`damaged`: a part of the oldest block of the busy ones, which costs nobody else anything."""
     monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
     play, busy = Play(tmp_path, total_bytes=40 << 20), [f"room-{number}" for number in range(24)]
@@ -328,7 +326,7 @@ async def test_a_block_of_quiet_spaces_is_spared_as_it_is(tmp_path, monkeypatch,
     play.world.archivist.stop()
 
 
-async def test_a_space_with_a_large_share_loses_its_own_first_and_is_named(tmp_path, monkeypatch):
+async def test_space_with_large_share_is_thinned_first_and_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
     play = Play(tmp_path, total_bytes=40 << 20)
     play.create("busy", "calm")
@@ -345,7 +343,7 @@ async def test_a_space_with_a_large_share_loses_its_own_first_and_is_named(tmp_p
     play.world.archivist.stop()
 
 
-async def test_a_space_that_rests_is_known_to_be_unchanged_after_each_start(tmp_path):
+async def test_idle_space_is_known_to_be_unchanged_after_restart(tmp_path):
     """The archive has never seen it change, as on a node that joined later."""
     play = Play(tmp_path)
     play.create("room")
@@ -369,7 +367,7 @@ async def test_a_space_that_rests_is_known_to_be_unchanged_after_each_start(tmp_
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_path, is_lost):
+async def test_snapshot_transfer_archives_pending_changes_unless_state_was_invalid(tmp_path, is_lost):
     play = Play(tmp_path)
     play.create("room")
     await play.world.go_on(10)
@@ -387,7 +385,7 @@ async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_p
     play.world.archivist.stop()
 
 
-async def test_long_streaks_of_one_author_are_counted_without_reading_their_runs(tmp_path, monkeypatch):
+async def test_author_streaks_are_counted_without_reading_their_runs(tmp_path, monkeypatch):
     play = Play(tmp_path)
     play.create("room")
     play.stays = 0.98
@@ -405,7 +403,7 @@ async def test_long_streaks_of_one_author_are_counted_without_reading_their_runs
         assert 0 < len(read) < 50, "of 200 runs"
 
 
-async def test_a_leader_whose_clock_is_a_year_ahead_expires_nothing_here(tmp_path):
+async def test_leader_clock_far_ahead_expires_no_history(tmp_path):
     play = Play(tmp_path)
     play.create("room")
     for _ in range(20):
@@ -421,7 +419,7 @@ async def test_a_leader_whose_clock_is_a_year_ahead_expires_nothing_here(tmp_pat
     play.world.archivist.stop()
 
 
-async def test_thinning_keeps_up_with_periods_that_follow_each_other(tmp_path):
+async def test_thinning_keeps_up_with_consecutive_periods(tmp_path):
     play, names = Play(tmp_path, limits=StateLimits(undo_bytes_total=1 << 20)), [f"room-{at}" for at in range(100)]
     keeper, sizes = play.world.archivist, []
     keeper._bytes_max, end_period = 4 << 20, keeper.recorder.end_period
@@ -441,7 +439,7 @@ async def test_thinning_keeps_up_with_periods_that_follow_each_other(tmp_path):
     keeper.stop()
 
 
-async def test_a_failed_write_of_the_undo_log_ends_the_node_also_if_the_archive_meets_it(tmp_path):
+async def test_undo_log_write_error_during_archiving_stops_node(tmp_path):
     play = Play(tmp_path)
     play.create("room")
     play.save("room")

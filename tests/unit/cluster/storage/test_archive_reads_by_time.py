@@ -1,4 +1,4 @@
-"""Any second: each moment is exactly what the space was then, or refused with the nearest moments that there are."""
+"""A read by time returns the state of that moment, or is refused with the nearest retained moments."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def some_change(world: World, rng: random.Random, name: str) -> None:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(3)))
-async def test_every_second_of_hours_is_kept(tmp_path, seed):
+async def test_every_second_is_retained_across_restarts(tmp_path, seed):
     """Spaces that change all the time, now and then, and hardly ever; the node starts anew, also after a crash."""
     rng = random.Random(seed)
     world = World(tmp_path, undo_bytes=rng.choice([0, 100_000]))
@@ -70,7 +70,7 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
     world.archivist.stop()
 
 
-async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
+async def test_every_second_is_retained_when_sample_cache_overflows(tmp_path, monkeypatch):
     monkeypatch.setattr(sampler, "CACHED_SAMPLES_MAX", 2)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
     world.rig.machine.registry.spaces.objects_max = 3
@@ -87,7 +87,7 @@ async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path,
     world.archivist.stop()
 
 
-async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_path):
+async def test_state_archived_late_keeps_its_creation_time(tmp_path):
     world = World(tmp_path)
     world.create("room", "other")
     await world.go_on()
@@ -104,7 +104,7 @@ async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_pa
 
 @pytest.mark.parametrize("known_max", [1, 100])
 @pytest.mark.parametrize("seed", range(2))
-async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
+async def test_times_around_lazy_bulk_rollbacks_are_readable(tmp_path, monkeypatch, seed, known_max):
     """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
     monkeypatch.setattr(sampler, "CACHED_SAMPLES_MAX", known_max)
     rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
@@ -136,7 +136,7 @@ async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, mon
     world.archivist.stop()
 
 
-async def test_who_takes_most_gives_way_first_its_seconds_before_its_minutes(tmp_path, monkeypatch):
+async def test_largest_space_loses_its_seconds_first_and_keeps_its_minutes(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
     world = World(tmp_path, total_bytes=40 << 20)  # of which the archive takes 2 MiB
     world.create("busy", "quiet")
@@ -158,7 +158,7 @@ async def test_who_takes_most_gives_way_first_its_seconds_before_its_minutes(tmp
 
 
 @pytest.mark.parametrize("failed", [False, True])
-async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, failed):
+async def test_nearest_state_before_thinned_second_excludes_failed_update(tmp_path, monkeypatch, failed):
     """`or_before` goes there. It is no state of an update that had failed by then, and not older than a snapshot."""
     monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
     world, rng = World(tmp_path, total_bytes=20 << 20), random.Random(5)
@@ -183,7 +183,7 @@ async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(12)))
 @pytest.mark.parametrize("name", ["archive.sqlite", "changes.sqlite"])
-async def test_power_fails_while_the_archive_commits(tmp_path, seed, name):
+async def test_power_failure_during_commit_loses_no_history(tmp_path, seed, name):
     """The end of the commit is missing, or one sector of it. The undo log still has what it was to store."""
     rng, log, file = random.Random(seed), tmp_path / f"{name}-wal", tmp_path / name
     world = World(tmp_path, undo_bytes=1 << 20)
@@ -211,7 +211,7 @@ async def test_power_fails_while_the_archive_commits(tmp_path, seed, name):
     world.archivist.stop()
 
 
-async def test_a_large_disk_that_is_nearly_full_still_has_an_archive(tmp_path):
+async def test_archive_stays_readable_on_large_nearly_full_disk(tmp_path):
     world = World(tmp_path, total_bytes=250 << 30)
     world.disk.needed_bytes, world.disk.free_bytes = 1 << 30, 8 << 30
     world.create("room")
@@ -225,7 +225,7 @@ async def test_a_large_disk_that_is_nearly_full_still_has_an_archive(tmp_path):
     world.archivist.stop()
 
 
-async def test_all_recorded_states_in_a_row(tmp_path):
+async def test_reverse_deltas_reproduce_all_archived_states(tmp_path):
     rng, world = random.Random(3), World(tmp_path)
     world.create("room")
     for _ in range(200):
@@ -246,7 +246,7 @@ async def test_all_recorded_states_in_a_row(tmp_path):
     world.archivist.stop()
 
 
-async def test_after_a_crash_the_undo_window_closes_the_gap(tmp_path):
+async def test_undo_window_fills_gap_after_crash(tmp_path):
     world = World(tmp_path, undo_bytes=1 << 20)
     world.create("room")
     for turn in range(200):
@@ -265,7 +265,7 @@ async def test_after_a_crash_the_undo_window_closes_the_gap(tmp_path):
     world.archivist.stop()
 
 
-async def test_while_nobody_writes_the_clock_of_the_log_stands_still(tmp_path):
+async def test_idle_period_is_readable_although_log_time_stops(tmp_path):
     world = World(tmp_path)
     world.create("room")
     world.write("room", 0, b"as it was for long")
@@ -280,7 +280,7 @@ async def test_while_nobody_writes_the_clock_of_the_log_stands_still(tmp_path):
     world.archivist.stop()
 
 
-async def test_an_archive_that_begins_late_does_not_guess_what_was_before(tmp_path):
+async def test_times_before_archive_began_are_refused(tmp_path):
     """As that of a node that joined. Undo records as long as these are not read to learn their times."""
     rng, world = random.Random(8), World(tmp_path, undo_bytes=350_000)
     world.create("room")
@@ -299,7 +299,7 @@ async def test_an_archive_that_begins_late_does_not_guess_what_was_before(tmp_pa
 
 @pytest.mark.parametrize("changes", [1, 3])
 @pytest.mark.parametrize("archive", ["has it in memory", "has it on disk", "began later"])
-async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(tmp_path, archive, changes):
+async def test_lagging_archive_does_not_treat_changed_space_as_unchanged(tmp_path, archive, changes):
     """As when 100,000 spaces change at once, and the undo window drops changes before they are recorded."""
     world = World(tmp_path)
     world.create("room")
@@ -325,7 +325,7 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
     world.archivist.stop()
 
 
-async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monkeypatch):
+async def test_samples_before_gap_are_reported_lost_without_anchor(tmp_path, monkeypatch):
     monkeypatch.setattr(sampling, "SMALL_ANCHOR_BYTES_MAX", -1)
     monkeypatch.setattr(sampling, "ANCHOR_BYTES_MAX", -1)
     world = World(tmp_path)
@@ -352,7 +352,7 @@ async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monk
     world.archivist.stop()
 
 
-async def test_more_than_is_compared_at_once_is_replaced(tmp_path, monkeypatch):
+async def test_history_survives_delta_larger_than_memory_limit(tmp_path, monkeypatch):
     """As by the import of a large file: what was before it is within reach from the snapshot that it leaves."""
     monkeypatch.setattr(deltas, "PAGES_MAX", 3)
     world = World(tmp_path)
@@ -372,7 +372,7 @@ async def test_more_than_is_compared_at_once_is_replaced(tmp_path, monkeypatch):
     world.archivist.stop()
 
 
-async def test_damage_is_never_returned(tmp_path):
+async def test_corrupt_state_is_never_returned(tmp_path):
     rng = random.Random(1)
     kept = 0
     for size in (3_000, 20_000) * 6:
@@ -400,7 +400,7 @@ async def test_damage_is_never_returned(tmp_path):
     assert kept > 72, "of 144"
 
 
-async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
+async def test_archive_errors_do_not_stop_node(tmp_path, monkeypatch):
     """Jobs that raise do."""
     monkeypatch.setattr(archivist, "TICK_MS", 1)
     monkeypatch.setattr(archivist, "ERROR_PAUSE_S", 0.001)
@@ -420,7 +420,7 @@ async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("undo_bytes", [1 << 20, 0])
 @pytest.mark.parametrize("wrong_ms", [HOUR_MS, -HOUR_MS])
-async def test_a_clock_that_was_wrong_for_a_while(tmp_path, wrong_ms, undo_bytes):
+async def test_recent_times_are_readable_after_clock_jumps(tmp_path, wrong_ms, undo_bytes):
     """As that of a machine which has not asked a time server yet: times come twice, and those since count."""
     world = World(tmp_path, undo_bytes=undo_bytes)
     world.create("room")
@@ -443,6 +443,6 @@ async def test_a_clock_that_was_wrong_for_a_while(tmp_path, wrong_ms, undo_bytes
     await play(5)
 
 
-def test_a_moment_whose_time_nobody_knows_is_named_by_its_lvc() -> None:
+def test_refusal_names_version_whose_time_is_unknown() -> None:
     refused = nearest("room", 90_000, Place(1, 10_000, 20_000), Place(3, 0, 0))
     assert isinstance(refused, Refusal) and refused.detail.endswith("1970-01-01T00:00:20Z (lvc:1) and lvc:3")

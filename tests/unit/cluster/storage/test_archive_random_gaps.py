@@ -1,5 +1,7 @@
-"""Days with pauses, kills, small undo logs and missed changes: a gap costs only its own moments, and what `reach`
-promises is there and right."""
+"""Simulates days with pauses, kills, small undo logs and missed changes.
+
+A gap loses only its own moments, and all history that the archive reports as retained is readable and correct.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +117,7 @@ class Days:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(8)))
-async def test_played_days(seed: int, tmp_path: Path, monkeypatch) -> None:
+async def test_reported_retention_is_readable_after_random_faults(seed: int, tmp_path: Path, monkeypatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(deltas, "PAGES_MAX", 8)
     for module in (record, records, drafts, run_lookup):

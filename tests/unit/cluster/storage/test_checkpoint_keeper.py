@@ -1,4 +1,4 @@
-"""A checkpoint takes little of one tick of the loop, also on a full disk, where it is tried again and again."""
+"""Tests when checkpoints are due, and that starting one blocks the event loop only briefly, even on a full disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.storage.node_storage import CHANGED_SPACES_MAX, CheckpointKeeper, due_bytes
+from lastgood_server.cluster.storage.checkpoint_keeper import CHANGED_SPACES_MAX, CheckpointKeeper, due_bytes
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
@@ -21,7 +21,9 @@ SPACES = 400
 CONFIG = NodeConfig(id="n1", data="/n1")
 
 
-async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checkpoint_retry_after_full_disk_is_prepared_incrementally(
+    tmp_path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*(CreateSpaceOp(f"s{n}") for n in range(SPACES)), now_ms=1)
     here.apply(*(Tx(f"s{n}", [(0, memoryview(b"x"))]) for n in range(SPACES)), now_ms=2)
@@ -49,7 +51,7 @@ async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, m
         here.work()
 
 
-def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
+def test_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
     machine = SimpleNamespace(unsaved=CHANGED_SPACES_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
@@ -72,11 +74,11 @@ def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
         (5_000, 8, 16),
     ],
 )
-def test_a_checkpoint_of_many_spaces_waits_longer_within_the_room_of_the_journal(spaces, journal_mib, due_mib) -> None:
+def test_checkpoint_threshold_grows_with_changed_spaces_up_to_journal_capacity(spaces, journal_mib, due_mib) -> None:
     assert due_bytes(replace(CONFIG, journal_bytes_max=journal_mib << 20), spaces) == due_mib << 20
 
 
-def test_a_checkpoint_can_begin_while_the_scrub_pauses(tmp_path) -> None:
+def test_checkpoint_can_start_between_scrub_steps(tmp_path) -> None:
     here, report = DurableNode(str(tmp_path / "n"), []), ScrubReport()
     here.apply(CreateSpaceOp("room"), Tx("room", [(0, memoryview(b"x"))]), now_ms=1)
     here.checkpoint()

@@ -1,4 +1,4 @@
-"""A state that the archive rebuilds is the state of then, or is refused; and a gap costs only its own moments."""
+"""A state that is rebuilt from samples is either correct or refused, and a gap loses only its own moments."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def pause_after_a_busy_minute(world: World) -> tuple[int, bytes]:
     return then_ms, good
 
 
-async def test_a_whole_state_has_the_pages_that_did_not_change(tmp_path):
+async def test_complete_state_includes_unchanged_pages(tmp_path):
     world = World(tmp_path, undo_bytes=50_000)
     then_ms, good = await pause_after_a_busy_minute(world)
     assert await world.at("room", then_ms) == good
@@ -48,7 +48,7 @@ async def test_a_whole_state_has_the_pages_that_did_not_change(tmp_path):
 
 
 @pytest.mark.parametrize("release", ["this", "0.4.0"])
-async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypatch, release):
+async def test_complete_state_with_missing_pages_is_not_returned(tmp_path, monkeypatch, release):
     """Rows of 0.4.0 have no checksums. Its deltas are right, so they give the state."""
     add_complete_state = SampleStore.add_complete_state
 
@@ -71,7 +71,7 @@ async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypa
     world.archivist.stop()
 
 
-async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypatch):
+async def test_emptied_large_space_keeps_its_daily_states(tmp_path, monkeypatch):
     """More pages differ than fit into memory, and the space is too large for an anchor."""
     monkeypatch.setattr(deltas, "PAGES_MAX", 64)
     monkeypatch.setattr(sampling, "ANCHOR_BYTES_MAX", 0)
@@ -96,7 +96,7 @@ async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypat
     world.archivist.stop()
 
 
-async def test_a_large_change_is_stored_in_small_pieces_and_outlives_a_gap(tmp_path, monkeypatch):
+async def test_large_delta_is_stored_in_pieces_and_survives_gap(tmp_path, monkeypatch):
     monkeypatch.setattr(deltas, "PAGES_MAX", 512)
     monkeypatch.setattr(deltas, "PIECES", 8)
     world, rng, times = World(tmp_path), random.Random(1), []
@@ -118,7 +118,7 @@ async def test_a_large_change_is_stored_in_small_pieces_and_outlives_a_gap(tmp_p
 
 
 @pytest.mark.parametrize("written", [1, 6, 12])
-async def test_a_crash_between_the_pieces_of_a_large_change_leaves_none_of_them(tmp_path, monkeypatch, written):
+async def test_crash_while_writing_large_delta_leaves_no_pieces(tmp_path, monkeypatch, written):
     monkeypatch.setattr(deltas, "PAGES_MAX", 512)
     monkeypatch.setattr(deltas, "PIECES", 8)
     world, rng, times, crashed = World(tmp_path, undo_bytes=50_000), random.Random(1), [], []
@@ -152,7 +152,7 @@ async def test_a_crash_between_the_pieces_of_a_large_change_leaves_none_of_them(
 
 
 @pytest.mark.parametrize("size", [10, 5_000])
-async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path, capfd, size):
+async def test_long_gap_is_reported_and_limits_only_finer_resolutions(tmp_path, capfd, size):
     world, metrics = World(tmp_path), Metrics()
     world.create("room")
     start_ms = world.wall_ms
@@ -180,7 +180,7 @@ async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path,
     world.archivist.stop()
 
 
-async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path):
+async def test_ended_chain_is_retained_until_its_last_day_expires(tmp_path):
     world = World(tmp_path)
     world.create("room")
     start_ms = world.wall_ms
@@ -210,7 +210,7 @@ async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path)
         assert sql.execute("SELECT sum(bytes) - (SELECT bytes FROM space) FROM share").fetchone() == (0,)
 
 
-async def test_an_archive_of_an_older_release_gets_anchors(tmp_path):
+async def test_archive_of_older_release_gets_anchors(tmp_path):
     world = World(tmp_path)
     world.create("room", "other")
     for turn in range(5):

@@ -1,0 +1,61 @@
+"""The errors with which a node refuses to start from a corrupt data directory.
+
+The journal holds the node's commitments to other members: its term, its vote and the entries that it has acknowledged.
+No peer can restore these, so a node without them must not continue under its identity. Everything else is derived from
+the log, and can be fetched from a peer (lost_state.py).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from lastgood_server.node.checkpoint.recovery import JOURNAL_FOLDER
+from lastgood_server.wal.checks import Corrupt
+
+REJOIN_ADVICE: Final = (
+    "Put the undamaged file back if there is one (only the newest copy will do), or let the member join anew: "
+    "`lastgood members remove {node}`, move {folder} away, `lastgood members add {node} …`, and start it with an empty "
+    "directory: it fetches everything from the others."
+)
+
+
+class FolderDamaged(Exception):
+    """Raised if a data directory is unusable and no peer can repair it. The message gives the cause and the remedy."""
+
+
+def journal_damaged(node: str, directory: str, damage: Corrupt) -> FolderDamaged:
+    return FolderDamaged(
+        f"The journal is damaged: {damage}. It holds the votes that {node} gave and the entries that it acknowledged; "
+        f"without all of them it could help to elect a leader that lacks acknowledged writes, so it does not start. "
+        f"Nothing is lost as long as a majority of the members is whole. "
+        f"{REJOIN_ADVICE.format(node=node, folder=directory)}"
+    )
+
+
+def journal_missing(node: str, directory: str) -> FolderDamaged:
+    """Returns the error for a directory that has an identity, and must therefore once have had a journal."""
+    return FolderDamaged(
+        f"{directory}/{JOURNAL_FOLDER} has no segment, though {directory} has been in use as {node}: "
+        f"the votes that {node} gave and the entries that it acknowledged are gone, so it does not start. "
+        "Nothing is lost as long as a majority of the members is whole. "
+        f"{REJOIN_ADVICE.format(node=node, folder=directory)}"
+    )
+
+
+def identity_damaged(node: str, directory: str, reason: str) -> FolderDamaged:
+    """Returns the error for a journal whose owner is unknown."""
+    return FolderDamaged(
+        f"{reason}. It says to which node and incarnation the journal in {directory} belongs; with it the right to "
+        f"vote and to acknowledge is lost, so {node} does not start. The file never changes: any copy of this "
+        f"directory's own `identity` will do. {REJOIN_ADVICE.format(node=node, folder=directory)}"
+    )
+
+
+def only_copy_damaged(node: str, directory: str, damage: str) -> FolderDamaged:
+    """Returns the error for a corrupt state in a single-node cluster, which has no peer to fetch a state from."""
+    return FolderDamaged(
+        f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal gave up "
+        f"what the checkpoint covered, so it is lost and {node} does not start. `lastgood verify {directory}` "
+        "names all that is damaged; put a copy of the directory back, or start with an empty one and "
+        "import what was exported."
+    )
