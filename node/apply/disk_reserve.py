@@ -1,8 +1,8 @@
-"""Disk space: decides before an entry is journalled whether there is room to apply it, so that a full disk leads to
-refusals and never to a crash.
+"""Checks that there is enough disk space to apply an entry before it is journalled.
 
-Estimates are upper bounds. Entries that free space (deletes, unpins, rollbacks, ticks) are accepted even if only the
-ballast is left, so that a full cluster can be emptied.
+A full disk thus leads to refusals and never to a crash. All estimates are upper bounds. Entries that free disk space
+(deletes, unpins, rollbacks and ticks) are accepted even if only the ballast is left, so that a full cluster can be
+emptied. The ballast is a file that reserves disk space for emergencies.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.wal.disk import Disk
 
 PAGE_SIZE_DEFAULT: Final = 4096
-UNDO_HEAD_BYTES: Final = 512  # of an undo record beside its before-images: head, id, one page, one range
-UNDO_RANGE_BYTES: Final = 96  # of each further range and its pages
-SMALL_BYTES: Final = 16 << 10  # a command up to that size finds room in the journal
-STAGED_BYTES: Final = 256 << 20  # with this much extra room, commits of staged parts need no estimate
+UNDO_HEAD_BYTES: Final = 512  # The overhead of an undo record with one page and one range.
+UNDO_RANGE_BYTES: Final = 96  # The overhead of each further range and its pages.
+SMALL_COMMAND_BYTES: Final = 16 << 10  # The journal always has capacity for a command of this size.
+STAGED_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged parts needs no estimate.
 
 
 def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:
-    """Like `slots_needed`, in a tenth of the time and for pages of any size. Infinite unless all operations are
-    transactions."""
+    """Returns a looser bound than `slots_needed`, which is ten times faster and holds for every page size.
+
+    The bound is infinite unless all operations are plain transactions without staged parts.
+    """
     slots = raw_bytes // PAGE_SIZE_DEFAULT
     for operation in operations:
         if type(operation) is not Tx or operation.stage_parts:
@@ -48,147 +50,160 @@ def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:
 
 def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int, int]:
     """Returns for each page size an upper bound of the slots that applying the operations takes from the heap."""
-    needed: dict[int, int] = {}
-    created: dict[str, int] = {}
+    slots_by_size: dict[int, int] = {}
+    new_space_page_sizes: dict[str, int] = {}
     for operation in operations:
         if type(operation) is CreateSpaceOp:
-            created[operation.space] = operation.page_size or PAGE_SIZE_DEFAULT
-            needed.setdefault(created[operation.space], 1)
+            new_space_page_sizes[operation.space] = operation.page_size or PAGE_SIZE_DEFAULT
+            slots_by_size.setdefault(new_space_page_sizes[operation.space], 1)
         if type(operation) is RecallSpacesOp:
             for recalled in operation.spaces:
                 page_size = registry.spaces.page_size(recalled.uid) or PAGE_SIZE_DEFAULT
-                needed[page_size] = needed.get(page_size, 0) + _slots_of(recalled.writes, page_size) + 1
+                slots_by_size[page_size] = slots_by_size.get(page_size, 0) + _slots_of(recalled.writes, page_size) + 1
                 if operation.stage in registry.stages.stages:
                     parts = registry.stages.stages[operation.stage].parts.values()
-                    needed[page_size] += sum(_slots_of(writes, page_size) for writes in parts)
+                    slots_by_size[page_size] += sum(_slots_of(writes, page_size) for writes in parts)
         if isinstance(operation, ReplaceSpacesOp | PrepareSpacesOp):
             for page_size, pages in operation.room.items():
-                needed[page_size] = needed.get(page_size, 0) + pages
+                slots_by_size[page_size] = slots_by_size.get(page_size, 0) + pages
         for tx in transactions_of(operation):
-            uid = registry.spaces.uids.get(tx.space) or registry.covered.get(tx.space, (0, 0))[0]
-            page_size = registry.spaces.page_size(uid) or created.get(tx.space, PAGE_SIZE_DEFAULT)
+            # A put may recreate a deleted space that an update covers, which keeps its page size.
+            uid = registry.spaces.uids.get(tx.space)
+            if not uid:
+                uid, _ = registry.covered.get(tx.space, (0, 0))
+            page_size = registry.spaces.page_size(uid) or new_space_page_sizes.get(tx.space, PAGE_SIZE_DEFAULT)
             slots = _slots_of(tx.writes, page_size)
             if tx.stage_parts and tx.stage in registry.stages.stages:
                 for writes in registry.stages.stages[tx.stage].parts.values():
                     slots += _slots_of(writes, page_size)
-            needed[page_size] = needed.get(page_size, 0) + slots + (tx.size is not None)
-    return needed
+            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slots + (tx.size is not None)
+    return slots_by_size
 
 
 def _slots_of(writes: Sequence[tuple[int, bytes | memoryview]], page_size: int) -> int:
+    """Returns an upper bound of the pages written. Each write may cover part of a page at both ends."""
     return 2 * len(writes) + sum(len(block) for _, block in writes) // page_size
 
 
-def slots_undone(registry: Registry, operations: list[LogOperation]) -> dict[int, int]:
-    """Like `slots_needed`, for rollbacks to an LVC: pages that they share with the snapshot of the present state are
-    copied before they are undone."""
-    needed: dict[int, int] = {}
+def slots_for_rollbacks(registry: Registry, operations: list[LogOperation]) -> dict[int, int]:
+    """Like `slots_needed`, but for rollbacks to an LVC.
+
+    Such a rollback takes a snapshot of the current state, and must therefore copy each page before reverting it.
+    """
+    slots_by_size: dict[int, int] = {}
     for operation in operations:
         space = registry.by_name.get(operation.space) if type(operation) is RollbackOp else None
         if space is not None and type(operation) is RollbackOp and operation.to_lvc is not None:
             slots = slots_to_undo(space, operation.to_lvc)
-            needed[space.page_size] = needed.get(space.page_size, 0) + slots
-    return needed
+            slots_by_size[space.page_size] = slots_by_size.get(space.page_size, 0) + slots
+    return slots_by_size
 
 
 def undo_bytes(operations: list[LogOperation]) -> int:
-    """Returns an upper bound of the undo log's growth by these transactions. Staged parts count when they are
-    committed."""
-    total = 0
+    """Returns an upper bound of the bytes that these transactions add to the undo log, without their staged parts."""
+    total_bytes = 0
     for operation in operations:
         for tx in transactions_of(operation):
-            total += UNDO_HEAD_BYTES + UNDO_RANGE_BYTES * len(tx.writes)
-            total += sum(len(block) for _, block in tx.writes)
-    return total
+            total_bytes += UNDO_HEAD_BYTES + UNDO_RANGE_BYTES * len(tx.writes)
+            total_bytes += sum(len(block) for _, block in tx.writes)
+    return total_bytes
 
 
-class DiskRoom(NamedTuple):
-    """Bytes: free on the disk, free there that a small write needs, and in free slots of heaps. `plenty`: size of
-    commands that fit whatever they do, even if others write a GiB meanwhile."""
+class DiskCapacity(NamedTuple):
+    """A measurement of the available disk space, in bytes."""
 
     free: int
-    needed: int
-    in_heaps: int
-    plenty: int = 0
+    needed: int  # The free disk space that a small write requires.
+    in_heaps: int  # The size of all free heap slots.
+    plenty: int = 0  # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
 
 
-class Reserve:
-    """Decides whether an entry may be journalled. Unless there is plenty of room, it asks the disk each time, because a
-    heap, a segment or a checkpoint may have grown since.
+class DiskReserve:
+    """Decides whether there is enough disk space to journal and apply an entry.
 
-    A heap that grows must leave `spare_bytes` for journal, undo log, checkpoint and entries on their way. A command
-    that needs only free slots may use half of `spare_bytes`. A checkpoint frees that space again, and slots that a
-    delete has freed would be useless if no command were accepted.
+    Free disk space is not cached here, because a heap, a segment or a checkpoint may grow at any time.
+
+    A growing heap must leave `spare_bytes` for the journal, the undo log, the checkpoint and entries in flight. A
+    command that needs only free slots may use half of `spare_bytes`. The next checkpoint frees that disk space again,
+    and the slots freed by a delete would be useless if no command were accepted.
     """
 
-    def __init__(self, registry: Registry, disk: Disk, folder: str, *, spare_bytes: int) -> None:
+    def __init__(self, registry: Registry, disk: Disk, directory: str, *, spare_bytes: int) -> None:
         self.registry = registry
         self.disk = disk
-        self.folder = folder
+        self.directory = directory
         self.spare_bytes = spare_bytes
 
     def can_accept(self, raw: bytes | memoryview) -> bool:
-        """Tells whether there is room to apply the command. Raises BadCommand."""
-        free = self.disk.free_bytes(self.folder)
-        return self.needed_for(raw, free) <= free
+        """Returns whether there is enough disk space to apply the command. Raises BadCommand."""
+        free_bytes = self.disk.free_bytes(self.directory)
+        return self.needed_for(raw, free_bytes) <= free_bytes
 
-    def needed_for(self, raw: bytes | memoryview, free: int) -> float:
-        """Returns how many bytes must be free on the disk to apply the command: infinite if a heap lacks addresses, 0
-        if there is so much room that counting is unnecessary. Raises BadCommand.
+    def needed_for(self, raw: bytes | memoryview, free_bytes: int) -> float:
+        """Returns how many bytes must be free on the disk to apply the command. Raises BadCommand.
 
-        The first check is cheap and pessimistic: it treats the whole command as writes of one byte.
+        The result is infinite if a heap would run out of address space. It is 0 if the command fits even when it is
+        assumed to consist entirely of one-byte writes, which can be checked without decoding it.
         """
         heaps = self.registry.heaps.heaps.values()
-        pessimistic = len(raw) * 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
-        roomy = min([free, *(heap.slots_left * heap.page_size for heap in heaps)]) - self.spare_bytes - pessimistic
-        if roomy > STAGED_BYTES:
-            used = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
-            if roomy > used or not may_roll_back(raw):
+        worst_case_bytes = len(raw) * 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
+        available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
+        headroom_bytes = available_bytes - self.spare_bytes - worst_case_bytes
+        if headroom_bytes > STAGED_BYTES:
+            used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
+            if headroom_bytes > used_bytes or not may_roll_back(raw):
                 return 0
         operations = decode_command(raw).operations
-        needed = slots_needed(self.registry, operations)
-        for page_size, slots in slots_undone(self.registry, operations).items():
-            needed[page_size] = needed.get(page_size, 0) + slots
+        slots_by_size = slots_needed(self.registry, operations)
+        for page_size, slots in slots_for_rollbacks(self.registry, operations).items():
+            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slots
         if not any(map(takes_room, operations)):
             # Deletes, rollbacks and the like may use all free space and half of the ballast.
-            growth = self._growth(needed, 0) + max(0, len(raw) - SMALL_BYTES)
-            return growth - self.registry.heaps.held_bytes() // 2 if growth else 0
-        return self._covering(needed, len(raw) + undo_bytes(operations))
+            growth_bytes = self._heap_growth_bytes(slots_by_size, 0) + max(0, len(raw) - SMALL_COMMAND_BYTES)
+            return growth_bytes - self.registry.heaps.held_bytes() // 2 if growth_bytes else 0
+        return self._required_free_bytes(slots_by_size, len(raw) + undo_bytes(operations))
 
-    def look(self) -> DiskRoom:
-        """Returns the state of the disk as a write of one page to the largest heap would find it."""
+    def look(self) -> DiskCapacity:
+        """Measures the free disk space, and how much of it a write of one page to the largest heap would require."""
         heaps = list(self.registry.heaps.heaps.values())
-        largest = max(heaps, key=lambda heap: heap.used_slots * heap.page_size, default=None)
-        page_size = PAGE_SIZE_DEFAULT if largest is None else largest.page_size
-        needed = self._covering({page_size: 2}, 2 * page_size)
-        free = self.disk.free_bytes(self.folder)
-        in_heaps = sum(heap.free_slots * heap.page_size for heap in heaps)
-        used = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
-        roomy = min([free, *(heap.slots_left * heap.page_size for heap in heaps)]) - self.spare_bytes - used
-        a_byte = 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8  # as in `needed_for`
-        plenty = max(0, roomy - 4 * STAGED_BYTES) // a_byte
-        return DiskRoom(free, int(needed) if needed < inf else 0, in_heaps, plenty)
+        largest_heap = max(heaps, key=lambda heap: heap.used_slots * heap.page_size, default=None)
+        page_size = PAGE_SIZE_DEFAULT if largest_heap is None else largest_heap.page_size
+        needed_bytes = self._required_free_bytes({page_size: 2}, 2 * page_size)
+        free_bytes = self.disk.free_bytes(self.directory)
+        free_slot_bytes = sum(heap.free_slots * heap.page_size for heap in heaps)
+        used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
+        available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
+        headroom_bytes = available_bytes - self.spare_bytes - used_bytes
+        # This is the same worst case as in `needed_for`.
+        growth_per_command_byte = 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
+        safe_command_bytes = max(0, headroom_bytes - 4 * STAGED_BYTES) // growth_per_command_byte
+        return DiskCapacity(
+            free_bytes, int(needed_bytes) if needed_bytes < inf else 0, free_slot_bytes, safe_command_bytes
+        )
 
-    def _covering(self, slots: dict[int, int], passing: int) -> float:
-        """Returns the bytes that must be free. `passing`: bytes that journal and undo log keep until a checkpoint
-        covers them."""
-        growth = self._growth(slots, self.spare_bytes)
-        return growth + passing + (self.spare_bytes if growth else self.spare_bytes // 2)
+    def _required_free_bytes(self, slots_by_size: dict[int, int], log_bytes: int) -> float:
+        """Returns the disk space that must be free for these slots and for `log_bytes` in the journal and undo log."""
+        growth_bytes = self._heap_growth_bytes(slots_by_size, self.spare_bytes)
+        return growth_bytes + log_bytes + (self.spare_bytes if growth_bytes else self.spare_bytes // 2)
 
-    def _growth(self, needed: dict[int, int], spare_bytes: int) -> float:
-        """Bytes by which the heaps have to grow for so many slots. Infinite if a heap lacks address space for them plus
-        `spare_bytes`. The margin is for entries in flight, which were accepted against the same free slots."""
-        growth = 0
-        for page_size, slots in needed.items():
+    def _heap_growth_bytes(self, slots_by_size: dict[int, int], spare_bytes: int) -> float:
+        """Returns the number of bytes by which the heaps must grow to provide these slots.
+
+        The result is infinite if a heap lacks the address space for them plus a margin of up to `spare_bytes`. The
+        margin is for entries in flight, which were accepted against the same free slots.
+        """
+        growth_bytes = 0
+        for page_size, slots in slots_by_size.items():
             heap = self.registry.heaps.heaps.get(page_size)
             if heap is None:
-                growth += slots * page_size
+                growth_bytes += slots * page_size
                 continue
-            heap.collect(slots)  # slots that a delete or a checkpoint has released count as free
-            growth += max(0, slots - heap.free_slots) * page_size
-            least = slots + min(spare_bytes // page_size, heap.slots_max // 8)
-            if least > heap.slots_left:
-                heap.collect(least)
-            if least > heap.slots_left:
+            heap.collect(slots)  # Slots that a delete or a checkpoint has released count as free.
+
+            growth_bytes += max(0, slots - heap.free_slots) * page_size
+            slots_with_margin = slots + min(spare_bytes // page_size, heap.slots_max // 8)
+            if slots_with_margin > heap.slots_left:
+                heap.collect(slots_with_margin)
+            if slots_with_margin > heap.slots_left:
                 return inf
-        return growth
+        return growth_bytes

@@ -1,4 +1,4 @@
-"""Members of the cluster: one value, replaced as a whole by a `Configure` entry (docs/format.md, "Command")."""
+"""Defines the cluster's membership, which a `Configure` entry replaces as a whole (docs/format.md, "Command")."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ MEMBERS_MAX = 31
 
 
 class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
-    """One member. `incarnation` is empty until its data folder has said hello; a learner neither votes nor counts.
+    """One member of the cluster. A member that is not a `voter` is a learner, and does not count towards the quorum.
 
-    `since` is the number of the configuration that added or updated it, else 0. The addresses are `raft` and
-    `bulk` as host:port and `http` as a URL; empty means unknown. While `since` is 0, each node's own config file takes
-    precedence over them. Otherwise they take precedence over any file.
+    `incarnation` identifies its data directory, and is empty until the member has connected. `raft` and `bulk` are
+    host:port addresses and `http` is a URL. An empty address is unknown.
+
+    `since` is the number of the configuration that added or updated the member. While it is 0, the addresses in each
+    node's configuration file take precedence. Otherwise, the addresses in this record do.
     """
 
     id: str
@@ -27,25 +29,24 @@ class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True):
-    """Members in order of id. `number` counts the configurations of a cluster: 0 is that of its first entry."""
+    """The members of a cluster, sorted by ID. `number` starts at 0 and increases with each membership change."""
 
     number: int
     members: tuple[MemberRecord, ...]
 
     @classmethod
     def initial(cls, incarnations: Mapping[str, str]) -> Configuration:
-        """Makes the configuration of the cluster's first command. All members vote."""
+        """Returns the configuration of a new cluster, in which all members vote."""
         return cls(0, tuple(MemberRecord(name, incarnation) for name, incarnation in sorted(incarnations.items())))
 
     def find(self, member_id: str) -> MemberRecord | None:
-        """The member of that id."""
         for member in self.members:
             if member.id == member_id:
                 return member
         return None
 
     def records(self, member_id: str, incarnation: str | None) -> bool:
-        """True if that member is there, with this data folder."""
+        """Returns whether the member exists and has this incarnation."""
         member = self.find(member_id)
         return member is not None and member.incarnation == incarnation
 
@@ -55,22 +56,22 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def incarnations(self) -> dict[str, str]:
-        """Incarnation of each member; empty where none is recorded yet."""
+        """The incarnation of each member, or an empty string if none is recorded yet."""
         return {member.id: member.incarnation for member in self.members}
 
     @property
     def joining(self) -> MemberRecord | None:
-        """The learner; there is one at a time."""
+        """The learner, if there is one. Only one member can join at a time."""
         for member in self.members:
             if not member.voter:
                 return member
         return None
 
     def with_member(self, member: MemberRecord) -> Configuration:
-        """The next configuration, with `member` in it, in place of one of the same id."""
-        others = [known for known in self.members if known.id != member.id]
-        return Configuration(self.number + 1, tuple(sorted([*others, member], key=lambda known: known.id)))
+        """Returns the next configuration, which adds `member` or replaces the member with the same ID."""
+        other_members = [record for record in self.members if record.id != member.id]
+        return Configuration(self.number + 1, tuple(sorted([*other_members, member], key=lambda record: record.id)))
 
     def without(self, member_id: str) -> Configuration:
-        """The next configuration, without that member."""
-        return Configuration(self.number + 1, tuple(known for known in self.members if known.id != member_id))
+        """Returns the next configuration, which omits the member."""
+        return Configuration(self.number + 1, tuple(record for record in self.members if record.id != member_id))

@@ -1,4 +1,4 @@
-"""Decides when an automatic snapshot is due, and checks policies. Pure functions of replicated counters."""
+"""Validates snapshot policies, and decides from replicated counters when an automatic snapshot is due."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from msgspec.structs import replace
 from lastgood_server.node.log.limits import RING_MAX
 from lastgood_server.node.log.results import LABELLED_DEFAULT, PolicyRecord
 
-Reason = Literal["chain", "dirty_ratio", "lvc_delta"]
+SnapshotReason = Literal["chain", "dirty_ratio", "lvc_delta"]
 
-LATELY_MS: Final = 3_600_000
-LATELY_DEFAULT: Final = 4
+RECENT_MS: Final = 3_600_000
+RECENT_SNAPSHOTS_DEFAULT: Final = 4
 POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)
-POLICY_FIRST: Final = PolicyRecord()  # the default below level UPDATE_HOLDERS
+POLICY_FIRST: Final = PolicyRecord()  # The default below level UPDATE_HOLDERS.
 POLICY_DEFAULT: Final = PolicyRecord(labelled=LABELLED_DEFAULT)
 
 
 def decide_snapshot(
     *, baseline_dirty_pages: int, pages: int, transactions: int, chain: int, policy: PolicyRecord, chain_max: int
-) -> Reason | None:
-    """Returns the reason why a hybrid snapshot is due now, or None. Only for a space that has a baseline.
+) -> SnapshotReason | None:
+    """Returns the reason why a hybrid snapshot is due, or None. The space must have a baseline.
 
-    `transactions` and `chain` (incrementals) count since the baseline. Thresholds: `policy.dirty_ratio` of `pages` with
-    at least `policy.dirty_pages_min`, `policy.lvc_delta` transactions, more than `chain_max` incrementals.
+    `transactions` and `chain` are the numbers of transactions and incremental snapshots since the baseline.
     """
-    if baseline_dirty_pages >= policy.dirty_pages_min and 0 < baseline_dirty_pages >= policy.dirty_ratio * pages:
+    has_enough_dirty_pages = baseline_dirty_pages >= policy.dirty_pages_min and baseline_dirty_pages > 0
+    if has_enough_dirty_pages and baseline_dirty_pages >= policy.dirty_ratio * pages:
         return "dirty_ratio"
     if transactions >= policy.lvc_delta:
         return "lvc_delta"
@@ -37,18 +37,21 @@ def decide_snapshot(
 
 
 def lately_max(policy: PolicyRecord) -> int:
-    """Returns how many automatic snapshots of the last LATELY_MS to keep. By default few: a busy space takes one every
-    few seconds, and the undo log and the archive cover that time in more detail."""
-    return LATELY_DEFAULT if policy.ring == POLICY_DEFAULT.ring else policy.ring
+    """Returns how many automatic snapshots from the last RECENT_MS are retained.
+
+    The default is small, because a busy space takes one every few seconds, and the undo log and the archive cover that
+    period in more detail.
+    """
+    return RECENT_SNAPSHOTS_DEFAULT if policy.ring == POLICY_DEFAULT.ring else policy.ring
 
 
-def make_policy(given: dict[str, float | int | None] | None, present: PolicyRecord = POLICY_DEFAULT) -> PolicyRecord:
-    """Returns `present` changed by `given`. Raises ValueError, which names the member, its value and its bounds."""
-    members = dict(given or {})
-    if "conditional" in members:  # off is left out, so that other spaces keep the bytes of earlier releases
-        present = replace(present, conditional=1 if members.pop("conditional") else UNSET)
-    for name, value in members.items():
-        if name not in POLICY_FIELDS or getattr(present, name) is UNSET:
+def make_policy(overrides: dict[str, float | int | None] | None, base: PolicyRecord = POLICY_DEFAULT) -> PolicyRecord:
+    """Returns `base` with the overrides applied. Raises ValueError with the invalid field, its value and its bounds."""
+    fields = dict(overrides or {})
+    if "conditional" in fields:  # False is stored as UNSET, which preserves the encoding of earlier releases.
+        base = replace(base, conditional=1 if fields.pop("conditional") else UNSET)
+    for name, value in fields.items():
+        if name not in POLICY_FIELDS or getattr(base, name) is UNSET:
             raise ValueError(f"policy has no member {name!r}")
         if name == "ttl_s" and value is None:
             continue
@@ -56,13 +59,13 @@ def make_policy(given: dict[str, float | int | None] | None, present: PolicyReco
             raise ValueError(f"policy.{name} is {value!r}, expected a number")
         if name not in ("dirty_ratio", "interval_s", "ttl_s") and not isinstance(value, int):
             raise ValueError(f"policy.{name} is {value!r}, expected a whole number")
-    policy = replace(present, **members)
+    policy = replace(base, **fields)
     check_policy(policy)
     return policy
 
 
 def check_policy(policy: PolicyRecord) -> None:
-    """Raises ValueError unless every member is within its bounds."""
+    """Raises ValueError unless every field is within its bounds."""
     if not 0 < policy.dirty_ratio <= 1:
         raise ValueError(f"policy.dirty_ratio is {policy.dirty_ratio}, over 0 and at most 1")
     if policy.dirty_pages_min < 0:

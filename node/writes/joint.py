@@ -21,11 +21,12 @@ def check_joint(registry: Registry, spaces: Sequence[SpaceState], parts: Sequenc
         if (refusal := _check_part(registry, space, part)) is not None
     ]
     # Clients retry an ordinary conflict automatically, so it must not hide a rollback of another space.
-    new_epoch = next((refusal for refusal in refusals if "epoch" in (refusal.extra or ())), None)
-    return new_epoch or _check_updates(registry, spaces) or next(iter(refusals), None)
+    epoch_refusal = next((refusal for refusal in refusals if "epoch" in (refusal.extra or ())), None)
+    return epoch_refusal or _check_updates(registry, spaces) or next(iter(refusals), None)
 
 
 def with_space(refusal: Refusal, name: str) -> Refusal:
+    """Returns a copy of the refusal that identifies the space that caused it."""
     return Refusal(refusal.code, refusal.detail, {**(refusal.extra or {}), "space": name})
 
 
@@ -40,21 +41,22 @@ def _check_part(registry: Registry, space: SpaceState, part: Tx) -> Refusal | No
 
 
 def _check_updates(registry: Registry, spaces: Sequence[SpaceState]) -> Refusal | None:
-    """Refuses a transaction of which the failure of an open update would undo only some parts."""
+    """Refuses the transaction if the rollback of an open update would undo only some of its parts."""
     name_by_update = {_undoing_update(registry, space): space.name for space in spaces}
     if len(name_by_update) <= 1:
         return None
     update = max(name_by_update)
-    covered, other = name_by_update[update], name_by_update[min(name_by_update)]
+    covered_name = name_by_update[update]
+    other_name = name_by_update[min(name_by_update)]
     detail = (
-        f"update {update} covers space {covered!r} but not {other!r}, so its rollback would undo only part of this "
-        "transaction; retry after the update has ended"
+        f"update {update} covers space {covered_name!r} but not {other_name!r}, so its rollback would undo only part "
+        "of this transaction; retry after the update has ended"
     )
-    return Refusal("update_in_progress", detail, {"update": update, "space": covered})
+    return Refusal("update_in_progress", detail, {"update": update, "space": covered_name})
 
 
 def _undoing_update(registry: Registry, space: SpaceState) -> int:
     """Returns the open update whose failure would undo a write to the space, or 0. A failed update also deletes the
     spaces that were created under its prefix in the meantime."""
-    by_prefix = registry.updates.covering(space.name)
-    return registry.update_over(space) or (0 if by_prefix is None else by_prefix.id)
+    prefix_update = registry.updates.covering(space.name)
+    return registry.update_over(space) or (0 if prefix_update is None else prefix_update.id)

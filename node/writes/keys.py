@@ -1,4 +1,4 @@
-"""Changes of keys and values by operations, updates and rollbacks, and the events about them."""
+"""Applies changes and rollbacks of keys, and saves and restores the keys that an update covers."""
 
 from __future__ import annotations
 
@@ -32,57 +32,65 @@ Slices = Iterator[Result | None]
 
 
 class KeyChanges:
-    """Handlers of operations on keys. They yield None between two slices, and at last the answer."""
+    """Handles the operations on keys. Each handler yields None between slices, and finally its result."""
 
     def __init__(self, registry: Registry, catalogue: Catalogue) -> None:
         self.registry = registry
         self.catalogue = catalogue
 
-    def apply(self, asked: KvOp, position: int) -> Slices:
-        return self.run(asked.steps, asked.reason)
+    def apply(self, operation: KvOp, position: int) -> Slices:
+        return self.run(operation.steps, operation.reason)
 
     def run(self, steps: list[KvStep], reason: str | None) -> Slices:
-        """Runs all steps, or none. `reason`: of the client, for events."""
-        book, moment = self.registry.kv, self.catalogue.moment
-        since = book.meta.log_seq
-        yield from run_steps(book, steps, moment.index, moment.wall_ms)
-        tell_routes(self.registry, moment, since, reason)
+        """Runs the steps atomically. The client's `reason` is included in the events of changed routes."""
+        key_table, entry = self.registry.kv, self.catalogue.moment
+        since_seq = key_table.meta.log_seq
+        yield from run_steps(key_table, steps, entry.index, entry.wall_ms)
+        emit_route_events(self.registry, entry, since_seq, reason)
 
-    def roll_back(self, asked: RollbackKvOp, position: int) -> Slices:
-        registry, moment = self.registry, self.catalogue.moment
-        since = registry.kv.meta.log_seq
-        for done in roll_back_keys(registry, asked, moment.index, moment.wall_ms):
+    def roll_back(self, operation: RollbackKvOp, position: int) -> Slices:
+        registry, entry = self.registry, self.catalogue.moment
+        since_seq = registry.kv.meta.log_seq
+        for done in roll_back_keys(registry, operation, entry.index, entry.wall_ms):
             if isinstance(done, KvRolledBack):
                 # As by `lastgood route rollback`: the version that has lost a space must not write to it any more.
-                for prefix in moved_spaces(registry.kv, since) if registry.level >= ROUTE_ROLLBACK_FENCING else ():
+                for prefix in (
+                    rerouted_space_prefixes(registry.kv, since_seq) if registry.level >= ROUTE_ROLLBACK_FENCING else ()
+                ):
                     registry.counter += 1
                     end = BulkEnd(to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.placed())
                     registry.add_bulk(end)
-                body = {"prefix": asked.prefix, "to_index": done.to_index, "keys": done.keys, "reason": asked.reason}
-                registry.events.add(moment.index, "kv.rollback", "", moment.wall_ms, body)
+                body = {
+                    "prefix": operation.prefix,
+                    "to_index": done.to_index,
+                    "keys": done.keys,
+                    "reason": operation.reason,
+                }
+                registry.events.add(entry.index, "kv.rollback", "", entry.wall_ms, body)
             yield done
-        tell_routes(registry, moment, since, asked.reason)
+        emit_route_events(registry, entry, since_seq, operation.reason)
 
-    def put_back(self, kept: KeptKeys, reason: str | None) -> Iterator[None]:
-        """Restores all keys that an update covers. Ignores the book's bounds, so that nothing can prevent it."""
-        book, moment = self.registry.kv, self.catalogue.moment
-        since, index = book.meta.log_seq, book.next_index(moment.index)
-        # Keys that were made since have no row in `kept`, and are deleted.
-        yield from put_keys_back(book, dict.fromkeys(key for key, _ in book.below(kept.prefix)) | kept.rows, index)
-        yield from book.commit(index, moment.wall_ms)
-        tell_routes(self.registry, moment, since, reason)
+    def restore(self, covered_keys: KeptKeys, reason: str | None) -> Iterator[None]:
+        """Restores the keys that an update covers. This ignores the capacity limits, so that it cannot fail."""
+        key_table, entry = self.registry.kv, self.catalogue.moment
+        since_seq, index = key_table.meta.log_seq, key_table.next_index(entry.index)
+        # Keys that were created during the update have no saved row, and are deleted.
+        current_keys = dict.fromkeys(key for key, _ in key_table.below(covered_keys.prefix))
+        yield from restore_rows(key_table, current_keys | covered_keys.rows, index)
+        yield from key_table.commit(index, entry.wall_ms)
+        emit_route_events(self.registry, entry, since_seq, reason)
 
 
 # ------------------------------------------------------------ one atomic list of steps
 # Either all steps are applied, or none. Then the answer has the reason for each step that failed.
 
-FOUND_BYTES_MAX: Final = 8 << 20  # of values that one list of steps may read
-TREES: Final = frozenset({"delete-tree", "get-tree"})
-MISSING: Final = KvRow(None, 0, 0, 0)  # answer of `get-or-empty` for a key that does not exist
+READ_BYTES_MAX: Final = 8 << 20  # The total size of the values that one list of steps may read.
+TREE_VERBS: Final = frozenset({"delete-tree", "get-tree"})
+EMPTY_ROW: Final = KvRow(None, 0, 0, 0)  # The result of `get-or-empty` for a key that does not exist.
 
 
 def check_key(key: str) -> str | None:
-    """Returns the reason why a key is refused, None if it is valid."""
+    """Returns an error message if the key is invalid."""
     size = len(key.encode())
     if not size:
         return "a key is missing"
@@ -97,82 +105,83 @@ def check_steps(steps: list[KvStep]) -> Refusal | None:
         if len(step.value) > VALUE_BYTES_MAX:
             detail = f"the value of {step.key!r} has {len(step.value)} bytes, at most {VALUE_BYTES_MAX}"
             return Refusal("too_large", detail)
-        why = None if step.verb in TREES and not step.key else check_key(step.key)
-        if why is not None:
-            return Refusal("bad_request", why)
+        error = None if step.verb in TREE_VERBS and not step.key else check_key(step.key)
+        if error is not None:
+            return Refusal("bad_request", error)
     return None
 
 
-def run_steps(book: KvBook, steps: list[KvStep], log_index: int, at_ms: int) -> Iterator[Result | None]:
-    """Runs a list of steps: all or none. Yields None between two slices, and at last the result."""
-    refused = check_steps(steps)
-    if refused is not None:
-        yield refused
+def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int) -> Iterator[Result | None]:
+    """Runs the steps atomically. Yields None between slices, and finally the result."""
+    refusal = check_steps(steps)
+    if refusal is not None:
+        yield refusal
         return
-    index = book.next_index(log_index)
-    found: list[KvFound] = []
-    failed = []
-    for number, step in enumerate(steps):
+    index = key_table.next_index(log_index)
+    result_rows: list[KvFound] = []
+    failures = []
+    for step_number, step in enumerate(steps):
         if step.verb == "delete-tree":
-            for place, (key, _) in enumerate(book.below(step.key), 1):
-                book.delete(key, index)
-                if place % CHANGES_A_SLICE == 0:
+            for count, (key, _) in enumerate(key_table.below(step.key), 1):
+                key_table.delete(key, index)
+                if count % CHANGES_A_SLICE == 0:
                     yield None
             continue
-        done = _get_tree(book, step) if step.verb == "get-tree" else _one(book, step, index)
-        if isinstance(done, str):
-            failed.append({"step": number, "why": done})
+        rows_or_error = _get_tree(key_table, step) if step.verb == "get-tree" else _run_step(key_table, step, index)
+        if isinstance(rows_or_error, str):
+            failures.append({"step": step_number, "why": rows_or_error})
         else:
-            found += done
-    refused = _refusal(book, found, failed)
-    for _ in book.commit(index, at_ms) if refused is None else book.revert():
-        yield None
-    yield refused or KvDone(book.meta.newest, found)
+            result_rows += rows_or_error
+    refusal = _check_outcome(key_table, result_rows, failures)
+    yield from key_table.commit(index, at_ms) if refusal is None else key_table.revert()
+    yield refusal or KvDone(key_table.meta.newest, result_rows)
 
 
-def _refusal(book: KvBook, found: list[KvFound], failed: list[dict[str, object]]) -> Refusal | None:
-    if failed:
-        return Refusal("conflict", str(failed[0]["why"]), {"failed": failed})
-    read = sum(len(one.row.value or b"") for one in found)
-    if read > FOUND_BYTES_MAX:
-        return Refusal("too_large", f"the values that it reads have {read} bytes, at most {FOUND_BYTES_MAX}")
-    return over_bounds(book)
+def _check_outcome(key_table: KvBook, result_rows: list[KvFound], failures: list[dict[str, object]]) -> Refusal | None:
+    """Returns a refusal if a step has failed or a limit is exceeded. The caller then reverts all steps."""
+    if failures:
+        return Refusal("conflict", str(failures[0]["why"]), {"failed": failures})
+    read_bytes = sum(len(item.row.value or b"") for item in result_rows)
+    if read_bytes > READ_BYTES_MAX:
+        return Refusal("too_large", f"the values that it reads have {read_bytes} bytes, at most {READ_BYTES_MAX}")
+    return check_capacity(key_table)
 
 
-def over_bounds(book: KvBook) -> Refusal | None:
-    if book.living > KEYS_MAX or book.bytes > BYTES_MAX:
-        detail = f"{book.living} keys with {book.bytes} bytes, at most {KEYS_MAX} with {BYTES_MAX}: delete some"
+def check_capacity(key_table: KvBook) -> Refusal | None:
+    if key_table.living > KEYS_MAX or key_table.bytes > BYTES_MAX:
+        detail = (
+            f"{key_table.living} keys with {key_table.bytes} bytes, at most {KEYS_MAX} with {BYTES_MAX}: delete some"
+        )
         return Refusal("storage_full", detail)
     return None
 
 
-def _get_tree(book: KvBook, step: KvStep) -> list[KvFound]:
-    return [KvFound(key, row) for key, row in book.below(step.key) if row.value is not None]
+def _get_tree(key_table: KvBook, step: KvStep) -> list[KvFound]:
+    return [KvFound(key, row) for key, row in key_table.below(step.key) if row.value is not None]
 
 
-def _one(book: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
-    """Runs one step. Returns the keys that it found, without values that it wrote or checked, or the reason why it
-    failed."""
-    verb, key, row = step.verb, step.key, book.get(step.key)
+def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
+    """Runs a step on one key. Returns its result rows, which include the value only for reads, or an error message."""
+    verb, key, row = step.verb, step.key, key_table.get(step.key)
     if verb in ("cas", "delete-cas", "check-index"):
-        stands = 0 if row is None else row.modify_index
+        current_index = 0 if row is None else row.modify_index
         if verb == "delete-cas" and row is None:
             return []
-        if stands != step.index:
-            return f"key {key!r} is at index {stands}, not {step.index}"
+        if current_index != step.index:
+            return f"key {key!r} is at index {current_index}, not {step.index}"
         if verb == "check-index" and row is None:
             return f"key {key!r} does not exist"
     if verb in ("set", "cas"):
-        row = book.put(key, step.value, step.flags, index)
+        row = key_table.put(key, step.value, step.flags, index)
     elif verb in ("delete", "delete-cas"):
-        book.delete(key, index)
+        key_table.delete(key, index)
         return []
     elif verb == "check-not-exists":
         return [] if row is None else f"key {key!r} exists"
     elif verb in ("get", "get-or-empty"):
         if row is None and verb == "get":
             return f"key {key!r} does not exist"
-        return [KvFound(key, row or MISSING)]
+        return [KvFound(key, row or EMPTY_ROW)]
     elif verb != "check-index":
         return f"verb {verb!r} is unknown"
     if row is None:
@@ -184,198 +193,212 @@ def _one(book: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
 # An update copies all keys below its prefix when it is opened. A rollback restores them together with its spaces.
 
 
-# Apply depends on these, as on those of node/tables/keys.py: a change needs a new feature level.
-KEPT_MAX: Final = 256  # keys of one update
-KEPT_BYTES_MAX: Final = 256 << 10
-KEEPING_MAX: Final = 64  # open updates that cover keys
+# Apply depends on these limits, so changing one requires a new feature level.
+COVERED_KEYS_MAX: Final = 256  # The number of keys that one update can cover.
+COVERED_BYTES_MAX: Final = 256 << 10
+KEY_UPDATES_MAX: Final = 64  # The number of open updates that cover keys.
 
 
-def keep(book: KvBook, prefix: str, opened: Iterable[UpdateInfo]) -> KeptKeys | Refusal:
-    """Returns a copy of the keys that an update shall cover, or a refusal if one of the `opened` updates covers some of
-    them."""
-    if (why := check_key(prefix)) is not None:
-        return Refusal("bad_request", why)
-    others = [(info.id, info.keys.prefix) for info in opened if isinstance(info.keys, KeptKeys)]
-    for identity, other in others:
-        if prefix.startswith(other) or other.startswith(prefix):
-            detail = f"update {identity} is open over the keys below {other!r}; confirm or abort it first"
-            return Refusal("update_in_progress", detail, {"update": identity})
-    if len(others) >= KEEPING_MAX:
-        return Refusal("rate_limited", f"{len(others)} updates are open over keys, at most {KEEPING_MAX} may be")
-    rows = {key: row for key, row in book.below(prefix) if row.value is not None}
+def copy_covered_keys(key_table: KvBook, prefix: str, open_updates: Iterable[UpdateInfo]) -> KeptKeys | Refusal:
+    """Copies the keys that a new update will cover, so that its rollback can restore them.
+
+    Returns a refusal if the prefix overlaps that of an open update, or if a limit is exceeded.
+    """
+    if (error := check_key(prefix)) is not None:
+        return Refusal("bad_request", error)
+    key_updates = [(info.id, info.keys.prefix) for info in open_updates if isinstance(info.keys, KeptKeys)]
+    for update_id, other_prefix in key_updates:
+        if prefix.startswith(other_prefix) or other_prefix.startswith(prefix):
+            detail = f"update {update_id} is open over the keys below {other_prefix!r}; confirm or abort it first"
+            return Refusal("update_in_progress", detail, {"update": update_id})
+    if len(key_updates) >= KEY_UPDATES_MAX:
+        return Refusal(
+            "rate_limited", f"{len(key_updates)} updates are open over keys, at most {KEY_UPDATES_MAX} may be"
+        )
+    rows = {key: row for key, row in key_table.below(prefix) if row.value is not None}
     size = sum(size_of(key, row) for key, row in rows.items())
-    if len(rows) > KEPT_MAX or size > KEPT_BYTES_MAX:
-        detail = f"below {prefix!r} are {len(rows)} keys with {size} bytes, at most {KEPT_MAX} with {KEPT_BYTES_MAX}"
+    if len(rows) > COVERED_KEYS_MAX or size > COVERED_BYTES_MAX:
+        detail = f"below {prefix!r} are {len(rows)} keys with {size} bytes, at most {COVERED_KEYS_MAX} with {COVERED_BYTES_MAX}"
         return Refusal("too_large", f"{detail} go into an update")
     return KeptKeys(prefix, rows)
 
 
 # ------------------------------------------------------------ history and rollback of keys
 
-LOOKED_AT_A_SLICE: Final = 10_000
+SCANNED_PER_SLICE: Final = 10_000
 
 
 def changes(
-    book: KvBook, prefix: str, limit: int, *, exact: bool = False
+    key_table: KvBook, prefix: str, limit: int, *, exact: bool = False
 ) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
     """Finds the newest changes below a prefix, newest first, each with the row that it made. Yields None between two
     slices, in which keys may change, and at last the changes. `exact`: not those of longer keys."""
     matches = str.__eq__ if exact else str.startswith
-    log, seq = list(book.log), book.meta.log_seq
+    log, seq = list(key_table.log), key_table.meta.log_seq
     found: list[KvChange] = []
     while log and len(found) < limit:
-        found += [change for change in reversed(log[-LOOKED_AT_A_SLICE:]) if matches(change.key, prefix)]
-        del log[-LOOKED_AT_A_SLICE:]
+        found += [change for change in reversed(log[-SCANNED_PER_SLICE:]) if matches(change.key, prefix)]
+        del log[-SCANNED_PER_SLICE:]
         yield None
     # By key, the row before the change that was seen last.
-    later = {change.key: change.before for change in islice(reversed(book.log), max(0, book.meta.log_seq - seq))}
+    later = {
+        change.key: change.before for change in islice(reversed(key_table.log), max(0, key_table.meta.log_seq - seq))
+    }
     made = []
     for change in found[:limit]:
-        became = later[change.key] if change.key in later else book.rows.get(change.key)
+        became = later[change.key] if change.key in later else key_table.rows.get(change.key)
         later[change.key] = change.before
         if became is not None:  # else the key's deletion, and so its later row, is forgotten
             made.append((change, became))
     yield made
 
 
-OldRows = dict[str, KvRow | None]
+OldRows = dict[str, KvRow | None]  # The earlier row of each key, or None if it had none.
 
 
-def has_fleet_map(book: KvBook) -> bool:
-    """Tells whether the cluster belongs to a fleet. Otherwise the keys below FLEET_KEYS are a user's."""
-    row = book.get(FLEET_MAP)
+def has_fleet_map(key_table: KvBook) -> bool:
+    """Returns whether the cluster belongs to a fleet. If not, the keys below FLEET_KEYS are ordinary user keys."""
+    row = key_table.get(FLEET_MAP)
     return row is not None and is_map(row.value)
 
 
-def _going_back(registry: Registry, prefix: str) -> Callable[[str], bool]:
+def _rollback_filter(registry: Registry, prefix: str) -> Callable[[str], bool]:
     """Returns a test of whether a rollback of that prefix covers a key.
 
     The keys that `lastgood apply` and a fleet keep for themselves record what has been done. With older values it would
     be done again, so they go back only if the prefix names them. A deleted key of `apply` does come back: without it,
     the file would be applied again too.
     """
-    book = registry.kv
-    in_fleet = has_fleet_map(book) if registry.level >= FLEET_MAP_VALIDATION else book.get(FLEET_MAP) is not None
+    key_table = registry.kv
+    in_fleet = (
+        has_fleet_map(key_table) if registry.level >= FLEET_MAP_VALIDATION else key_table.get(FLEET_MAP) is not None
+    )
     own = (APPLIED_KEYS, FLEET_KEYS) if in_fleet else (APPLIED_KEYS,)
     stay = tuple(one for one in own if registry.level >= PROTECTED_SYSTEM_KEYS and not prefix.startswith(one))
     return lambda key: (
         key.startswith(prefix)
-        and (not key.startswith(stay) or (key.startswith(APPLIED_KEYS) and book.get(key) is None))
+        and (not key.startswith(stay) or (key.startswith(APPLIED_KEYS) and key_table.get(key) is None))
     )
 
 
 def past(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
-    """Finds the rows that keys below a prefix had at that index, for keys that have changed since. Yields None between
-    two slices, and at last the rows or a refusal.
+    """Finds the rows at `index` of the keys with the prefix that have changed since.
 
-    Refused only if a key below the prefix is no longer known as it was. Other keys may have changed a million times.
+    Yields None between slices, and finally the rows or a refusal. Only the history of these keys must still be
+    retained, however often other keys have changed.
     """
-    book, covers = registry.kv, _going_back(registry, prefix)
-    if index > book.meta.newest:
-        yield Refusal("bad_request", f"index is {index}, the newest change of any key is {book.meta.newest}")
+    key_table, is_covered = registry.kv, _rollback_filter(registry, prefix)
+    if index > key_table.meta.newest:
+        yield Refusal("bad_request", f"index is {index}, the newest change of any key is {key_table.meta.newest}")
         return
-    found: OldRows = {}
-    for number, change in enumerate(reversed(book.log), 1):
+    old_rows: OldRows = {}
+    for count, change in enumerate(reversed(key_table.log), 1):
         if change.index <= index:
             break
-        if covers(change.key):
-            found[change.key] = change.before
-        if number % LOOKED_AT_A_SLICE == 0:
+        if is_covered(change.key):
+            old_rows[change.key] = change.before
+        if count % SCANNED_PER_SLICE == 0:
             yield None
-    known = index >= book.meta.forgotten
-    known = known and all(before is None or before.modify_index <= index for before in found.values())
-    for number, (key, row) in enumerate(book.below(prefix), 1):
-        known = known and (row.modify_index <= index or key in found or not covers(key))
-        if number % LOOKED_AT_A_SLICE == 0:
+    is_complete = index >= key_table.meta.forgotten
+    is_complete = is_complete and all(before is None or before.modify_index <= index for before in old_rows.values())
+    for count, (key, row) in enumerate(key_table.below(prefix), 1):
+        is_complete = is_complete and (row.modify_index <= index or key in old_rows or not is_covered(key))
+        if count % SCANNED_PER_SLICE == 0:
             yield None
-    oldest = max(book.meta.forgotten, book.log[0].index if book.log else 0)
-    detail = f"not every key below {prefix!r} is known as it was at index {index}; from {oldest} on all are"
-    yield found if known else Refusal("outside_window", detail, {"oldest_index": oldest})
+    oldest_index = max(key_table.meta.forgotten, key_table.log[0].index if key_table.log else 0)
+    detail = f"not every key below {prefix!r} is known as it was at index {index}; from {oldest_index} on all are"
+    yield old_rows if is_complete else Refusal("outside_window", detail, {"oldest_index": oldest_index})
 
 
 def before_change(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
-    """Finds the rows that the change with that index replaced below a prefix. Yields as `past` does."""
-    book, covers = registry.kv, _going_back(registry, prefix)
-    if len(book.log) < book.meta.log_seq and index <= book.log[0].index:  # a part of it may be dropped
-        oldest = book.log[0].index + 1
+    """Finds the rows with the prefix that the change `index` replaced. Yields like `past`."""
+    key_table, is_covered = registry.kv, _rollback_filter(registry, prefix)
+    is_log_truncated = len(key_table.log) < key_table.meta.log_seq
+    if is_log_truncated and index <= key_table.log[0].index:  # The oldest retained change may be incomplete.
+        oldest_index = key_table.log[0].index + 1
         yield Refusal(
-            "outside_window", f"change {index} is no longer kept, only from {oldest} on", {"oldest_index": oldest}
+            "outside_window",
+            f"change {index} is no longer kept, only from {oldest_index} on",
+            {"oldest_index": oldest_index},
         )
         return
-    found: OldRows = {}
-    for number, change in enumerate(reversed(book.log), 1):
+    old_rows: OldRows = {}
+    for count, change in enumerate(reversed(key_table.log), 1):
         if change.index < index:
             break
-        if change.index == index and covers(change.key):
-            found[change.key] = change.before
-        if number % LOOKED_AT_A_SLICE == 0:
+        if change.index == index and is_covered(change.key):
+            old_rows[change.key] = change.before
+        if count % SCANNED_PER_SLICE == 0:
             yield None
-    yield found or Refusal("not_found", f"no key below {prefix!r} was changed at index {index}")
+    yield old_rows or Refusal("not_found", f"no key below {prefix!r} was changed at index {index}")
 
 
 def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
-    """Returns an index at which the keys below a prefix were as at that time, or a refusal if that cannot be proved.
-    Also refuses times before everything known about the cluster, which would look like a time without keys."""
-    book, then = registry.kv, registry.clock.when(at_ms)
-    index = book.log[0].index - 1 if book.log else book.meta.newest
-    is_retained = len(book.log) == book.meta.log_seq
-    for number, change in enumerate(reversed(book.log), 1):
+    """Finds an index at which the keys with the prefix had the same values as at the time `at_ms`.
+
+    Yields None between slices, and finally the index, or a refusal if the retained history cannot prove it. A time
+    before the cluster's known history is also refused, because it would look like a time without keys.
+    """
+    key_table, log_position = registry.kv, registry.clock.when(at_ms)
+    index = key_table.log[0].index - 1 if key_table.log else key_table.meta.newest
+    is_retained = len(key_table.log) == key_table.meta.log_seq
+    for count, change in enumerate(reversed(key_table.log), 1):
         # The index of a change exceeds that of its log entry after entries with several changes, so it can only prove
         # that the change had happened, never that it had not.
-        if change.at_ms <= at_ms or then.had(change.index, change.at_ms):
+        if change.at_ms <= at_ms or log_position.had(change.index, change.at_ms):
             index, is_retained = change.index, True
             break
-        if number % LOOKED_AT_A_SLICE == 0:
+        if count % SCANNED_PER_SLICE == 0:
             yield None
     if not is_retained:
         # The times of dropped changes are unknown. Use the last log entry that had certainly been applied: `past`
         # refuses it if a dropped change below the prefix may have come later.
-        earlier = (event.index for event in reversed(registry.events.other_ring) if event.at_ms <= at_ms)
-        index = min(index, max(next(earlier, 1), (then.first >> POSITION_BITS) - 1))
-    found: OldRows | Refusal | None = None
-    for found in past(registry, prefix, index):  # noqa: B007 - the last one is the answer
+        earlier_indexes = (event.index for event in reversed(registry.events.other_ring) if event.at_ms <= at_ms)
+        index = min(index, max(next(earlier_indexes, 1), (log_position.first >> POSITION_BITS) - 1))
+    rows_or_refusal: OldRows | Refusal | None = None
+    for rows_or_refusal in past(registry, prefix, index):  # noqa: B007 - The last item is the result.
         yield None
-    if isinstance(found, Refusal) and not is_retained:
+    if isinstance(rows_or_refusal, Refusal) and not is_retained:
         detail = (
             f"the values of the keys below {prefix!r} at {shown(at_ms)} are no longer retained; the oldest retained "
-            f"change of any key was made at {shown(book.log[0].at_ms)}"
+            f"change of any key was made at {shown(key_table.log[0].at_ms)}"
         )
-        found = Refusal(found.code, detail, found.extra)
+        rows_or_refusal = Refusal(rows_or_refusal.code, detail, rows_or_refusal.extra)
     since_ms = registry.known_since_ms()
-    if found and not isinstance(found, Refusal) and at_ms < since_ms:
-        found = Refusal(
+    if rows_or_refusal and not isinstance(rows_or_refusal, Refusal) and at_ms < since_ms:
+        rows_or_refusal = Refusal(
             "outside_window", f"nothing is known of {shown(at_ms)}, only of what was after {shown(since_ms)}"
         )
-    yield found if isinstance(found, Refusal) else index
+    yield rows_or_refusal if isinstance(rows_or_refusal, Refusal) else index
 
 
-def roll_back_keys(registry: Registry, asked: RollbackKvOp, log_index: int, at_ms: int) -> Iterator[Result | None]:
+def roll_back_keys(registry: Registry, operation: RollbackKvOp, log_index: int, at_ms: int) -> Iterator[Result | None]:
     """Rolls keys back. Yields None between two slices, and at last the result. It is a change like any other, so it can
     be rolled back too."""
     found: OldRows | Refusal | None = None
-    book, undoes = registry.kv, isinstance(asked, UndoKvOp)
-    for found in (before_change if undoes else past)(registry, asked.prefix, asked.index):
+    key_table, undoes = registry.kv, isinstance(operation, UndoKvOp)
+    for found in (before_change if undoes else past)(registry, operation.prefix, operation.index):
         if found is None:
             yield None
     if found is None or isinstance(found, Refusal):
         yield found
         return
-    index = book.next_index(log_index)
-    yield from put_keys_back(book, found, index)
-    refused, changed = over_bounds(book), book.changing
-    for _ in book.commit(index, at_ms) if refused is None else book.revert():
+    index = key_table.next_index(log_index)
+    yield from restore_rows(key_table, found, index)
+    refusal, changed = check_capacity(key_table), key_table.changing
+    for _ in key_table.commit(index, at_ms) if refusal is None else key_table.revert():
         yield None
-    yield refused or KvRolledBack(book.meta.newest, asked.index - undoes, changed)
+    yield refusal or KvRolledBack(key_table.meta.newest, operation.index - undoes, changed)
 
 
-def put_keys_back(book: KvBook, found: Mapping[str, KvRow | None], index: int) -> Iterator[None]:
-    """Sets these keys to the given rows, or deletes them. The caller commits or reverts."""
-    for number, (key, row) in enumerate(found.items(), 1):
+def restore_rows(key_table: KvBook, old_rows: Mapping[str, KvRow | None], index: int) -> Iterator[None]:
+    """Sets the keys to these rows, and deletes those without a value. The caller commits or reverts the change."""
+    for count, (key, row) in enumerate(old_rows.items(), 1):
         if row is None or row.value is None:
-            book.delete(key, index)
+            key_table.delete(key, index)
         else:
-            book.put(key, row.value, row.flags, index)
-        if number % CHANGES_A_SLICE == 0:
+            key_table.put(key, row.value, row.flags, index)
+        if count % CHANGES_A_SLICE == 0:
             yield None
 
 
@@ -385,30 +408,32 @@ def put_keys_back(book: KvBook, found: Mapping[str, KvRow | None], index: int) -
 ROUTES: Final = "route/"
 
 
-def moved_spaces(book: KvBook, since: int) -> list[str]:
-    """Returns the prefixes of spaces that move with a route whose version or rules have changed since `log_seq` of the
-    book."""
-    changed = {change.key: change.before for change in islice(reversed(book.log), book.meta.log_seq - since)}
+def rerouted_space_prefixes(key_table: KvBook, since_seq: int) -> list[str]:
+    """Returns the space prefixes of the routes whose version or rules have changed since `since_seq` in the key log."""
+    new_changes = islice(reversed(key_table.log), key_table.meta.log_seq - since_seq)
+    old_rows = {change.key: change.before for change in new_changes}
 
-    def values(key: str) -> set[str]:
-        rows = changed.get(key), book.get(key)
+    def old_and_new_values(key: str) -> set[str]:
+        rows = (old_rows.get(key), key_table.get(key))
         return {row.value.decode("utf-8", "replace") for row in rows if row is not None and row.value is not None}
 
-    found = set[str]()
-    for route in {"/".join(key.split("/")[:2]) for key in changed if key.startswith(ROUTES)}:
-        deciding = [f"{route}/current", *(f"{route}/{version}/rules" for version in values(f"{route}/current"))]
-        if any(key in changed for key in deciding):
-            found |= values(f"{route}/spaces")
-    return sorted(found)
+    changed_routes = {"/".join(key.split("/")[:2]) for key in old_rows if key.startswith(ROUTES)}
+    prefixes = set[str]()
+    for route in changed_routes:
+        versions = old_and_new_values(f"{route}/current")
+        routing_keys = [f"{route}/current", *(f"{route}/{version}/rules" for version in versions)]
+        if any(key in old_rows for key in routing_keys):
+            prefixes |= old_and_new_values(f"{route}/spaces")
+    return sorted(prefixes)
 
 
-def tell_routes(registry: Registry, moment: EntryTime, since: int, reason: str | None) -> None:
-    """Adds one event for each service whose keys have changed since `log_seq` of the book."""
-    book = registry.kv
-    changed = (change.key for change in islice(reversed(book.log), book.meta.log_seq - since))
-    parts = [key.split("/", 2) for key in changed if key.startswith(ROUTES)]
-    for service in sorted({part[1] for part in parts if len(part) > 2}):
-        row = book.get(f"{ROUTES}{service}/current")
+def emit_route_events(registry: Registry, entry: EntryTime, since_seq: int, reason: str | None) -> None:
+    """Emits one event for each service whose route keys have changed since `since_seq` in the key log."""
+    key_table = registry.kv
+    changed_keys = (change.key for change in islice(reversed(key_table.log), key_table.meta.log_seq - since_seq))
+    key_paths = [key.split("/", 2) for key in changed_keys if key.startswith(ROUTES)]
+    for service in sorted({path[1] for path in key_paths if len(path) > 2}):
+        row = key_table.get(f"{ROUTES}{service}/current")
         version = None if row is None or row.value is None else row.value[:128].decode("utf-8", "replace")
         body = {"service": service, "version": version, "reason": reason}
-        registry.events.add(moment.index, "route.changed", "", moment.wall_ms, body)
+        registry.events.add(entry.index, "route.changed", "", entry.wall_ms, body)

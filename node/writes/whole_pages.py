@@ -1,7 +1,7 @@
-"""Fast path for transactions that replace many whole pages: one NumPy step for a leaf instead of 256 rounds.
+"""The fast path for transactions that replace many whole pages. It processes a leaf with NumPy instead of a loop.
 
-The effects are those of `transact.touch_page` and a copy of the bytes for each page:
-tests/unit/node/writes/test_whole_pages.py.
+The effect must equal that of calling `transact.touch_page` and copying the bytes for each page, which
+tests/unit/node/writes/test_whole_pages.py verifies.
 """
 
 from __future__ import annotations
@@ -16,45 +16,50 @@ from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import PAGE
 from lastgood_server.wal.checks import invariant
 
-_ROWS: Final = np.dtype([("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1")])
-invariant(_ROWS.itemsize == PAGE.size, "docs/format.md, undo record page", size=_ROWS.itemsize)
+_UNDO_PAGE_DTYPE: Final = np.dtype([("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1")])
+invariant(_UNDO_PAGE_DTYPE.itemsize == PAGE.size, "docs/format.md, undo record page", size=_UNDO_PAGE_DTYPE.itemsize)
 
 
-def image_of(heap: Heap, slots: U32, nbytes: int) -> tuple[bytes, int]:
-    """Returns the first `nbytes` of the pages in `slots`, and how many zeros that leaves out: those of absent pages at
-    its end.
+def read_before_image(heap: Heap, slots: U32, nbytes: int) -> tuple[bytes, int]:
+    """Returns the first `nbytes` of the pages in `slots`, and the number of zeros omitted for trailing absent pages.
 
-    The caller has checked the bytes.
+    The caller must have verified the checksums of the pages.
     """
-    size = heap.page_size
-    present = np.flatnonzero(slots[: -(-nbytes // size)])
-    if not len(present):
+    page_size = heap.page_size
+    present_pages = np.flatnonzero(slots[: -(-nbytes // page_size)])
+    if not len(present_pages):
         return b"", nbytes
-    count = int(present[-1]) + 1
-    kept = min(nbytes, count * size)
-    return b"".join(heap.views(slots[:count]))[:kept], nbytes - kept
+    page_count = int(present_pages[-1]) + 1
+    image_bytes = min(nbytes, page_count * page_size)
+    return b"".join(heap.views(slots[:page_count]))[:image_bytes], nbytes - image_bytes
 
 
-def replace_pages(space: SpaceState, leaf: Leaf, page: int, block: memoryview, lvc: int, touched: list[bytes]) -> None:
-    """Writes `block` from `page` on, all of it within `leaf`, which the table must own. Adds the entries of pages that
-    the transaction `lvc` touches for the first time to `touched`."""
+def replace_pages(
+    space: SpaceState, leaf: Leaf, page: int, block: memoryview, lvc: int, page_entries: list[bytes]
+) -> None:
+    """Writes `block` starting at `page`. All of its pages must be within `leaf`, which the space's table must own.
+
+    Appends to `page_entries` the undo entries of the pages that transaction `lvc` modifies for the first time.
+    """
     heap = space.heap
     start = page & 255
     stop = start + len(block) // space.page_size
     slots, versions, marks = leaf.slots[start:stop], leaf.versions[start:stop], leaf.marks[start:stop]
-    rows = np.empty(stop - start, _ROWS)
+    rows = np.empty(stop - start, _UNDO_PAGE_DTYPE)
     rows["page"] = np.arange(page, page + len(rows))
     rows["version"], rows["mark"], rows["present"] = versions, marks, slots != 0
-    touched.append(rows[versions != lvc].tobytes())
+    page_entries.append(rows[versions != lvc].tobytes())
     versions[:] = lvc
-    fresh = marks[marks != space.interval]  # none of a page that the transaction has touched
-    space.dirty_pages += len(fresh)
-    space.baseline_dirty_pages += int(np.count_nonzero(fresh < space.baseline_interval))
+    # A page's mark is the snapshot interval of its last write. Pages that are already dirty are not counted again.
+    clean_marks = marks[marks != space.interval]
+    space.dirty_pages += len(clean_marks)
+    space.baseline_dirty_pages += int(np.count_nonzero(clean_marks < space.baseline_interval))
     marks[:] = space.interval
     space.pages += int(np.count_nonzero(slots == 0))
-    shared = heap.refs[slots] != 1  # by others, or absent
-    left = slots[shared]
-    if len(left):
-        slots[shared] = heap.take(len(left))
-        heap.release(left[left != 0])
+    needs_new_slot = heap.refs[slots] != 1  # The page is shared or absent.
+    old_slots = slots[needs_new_slot]
+    if len(old_slots):
+        slots[needs_new_slot] = heap.take(len(old_slots))
+        heap.release(old_slots[old_slots != 0])
+
     heap.overwrite(slots, block)

@@ -49,7 +49,7 @@ def late_confirm(patches: Patches) -> None:
 @planted("updates", sizes=UPDATES)
 def half_group(patches: Patches) -> None:
     """The last space of a group does not go back."""
-    go_back = Updater._go_back
+    go_back = Updater._roll_back
 
     def half(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
         for part in info.parts[1:][-1:]:
@@ -58,7 +58,7 @@ def half_group(patches: Patches) -> None:
             info = msgspec.structs.replace(info, parts=info.parts[:-1])
         yield from go_back(self, info, *rest)
 
-    patches.set(Updater, "_go_back", half)
+    patches.set(Updater, "_roll_back", half)
 
 
 @planted("updates", CRASHES, sizes=UPDATES)
@@ -102,7 +102,7 @@ def same_epoch(patches: Patches) -> None:
 @planted("updates", sizes=UPDATES)
 def opened_twice(patches: Patches) -> None:
     """A second update is opened over a space."""
-    spaces_of = Updater._spaces
+    spaces_of = Updater._spaces_to_cover
 
     def blind(self: Updater, *asked: Any, **more: Any) -> list[SpaceState] | Refusal:
         under = {space: space.update for space in self.registry.by_uid.values() if space.update}
@@ -113,7 +113,7 @@ def opened_twice(patches: Patches) -> None:
             space.update = update
         return found
 
-    patches.set(Updater, "_spaces", blind)
+    patches.set(Updater, "_spaces_to_cover", blind)
 
 
 @planted("updates", CRASHES, sizes=UPDATES)

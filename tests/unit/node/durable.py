@@ -1,4 +1,4 @@
-"""A node's machine on real storage, with a list as its journal: what tests of checkpoint and recovery drive."""
+"""A state machine on real storage, with a list as its journal, for tests of checkpoints and recovery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A state machine on a fake disk, driven by operations, and short ways to say things."""
+"""A state machine on a simulated disk, with helpers that apply operations and read the results."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A machine and its naive twin agree on everything that can be seen, whatever the order of operations.
+"""The state machine agrees with the reference model in twin.py for any sequence of operations.
 
-A second machine applies the same commands and is frozen, restored and rebuilt at random moments: it must give the same
-answers and the same roots (invariant 2).
+A second machine applies the same commands and is frozen, restored and rebuilt at random times. It must return the same
+results and the same roots (invariant 2).
 """
 
 from __future__ import annotations
@@ -243,7 +243,7 @@ class World:
     plan=st.lists(st.tuples(steps, disturbances), min_size=5, max_size=30),
     tails=st.sampled_from([TAIL_UNDO_RECORDS, LEVEL + 1]),
 )
-def test_agrees_with_the_twin(plan, tails):
+def test_state_machine_agrees_with_the_reference_model(plan, tails):
     """`tails`: from which level on the undo log has only the bytes that a shorter state leaves."""
     with patch.object(transact, "TAIL_UNDO_RECORDS", tails), patch.object(small, "TAIL_UNDO_RECORDS", tails):
         world = World()

@@ -1,4 +1,4 @@
-"""The naive twin of one space: dicts of bytes and whole copies. Slow, short, and written without a look at node/."""
+"""A simple, slow reference model of one space. It copies whole states, and was written independently of node/."""
 
 from __future__ import annotations
 

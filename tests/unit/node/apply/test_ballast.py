@@ -1,4 +1,4 @@
-"""Room that is kept for the checkpoint, and given in part to an entry that has to be applied on a full disk."""
+"""The ballast reserves disk space for checkpoints, and releases some for entries that are applied on a full disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Tight(RealDisk):
         return file
 
 
-def test_it_gives_what_is_asked_and_keeps_the_rest_while_the_disk_is_full(tmp_path: Any) -> None:
+def test_ballast_releases_only_the_requested_bytes_and_refills_when_possible(tmp_path: Any) -> None:
     disk = Tight()
     ballast = Ballast(disk, str(tmp_path / "ballast"), 100_000)
     assert not ballast.give(1), "nothing is held yet"
@@ -42,7 +42,7 @@ def test_it_gives_what_is_asked_and_keeps_the_rest_while_the_disk_is_full(tmp_pa
     assert ballast.hold() and ballast.held_bytes == 100_000
 
 
-def test_an_undo_record_that_finds_the_disk_full_gets_its_room_from_the_ballast(tmp_path: Any) -> None:
+def test_undo_record_uses_the_ballast_on_a_full_disk(tmp_path: Any) -> None:
     """The entry is committed: a node that could not write its undo record would have to end."""
     disk = SimDisk()
     disk.makedirs("/n/heap")

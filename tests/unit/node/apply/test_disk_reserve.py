@@ -1,4 +1,4 @@
-"""What is counted before an entry is journalled: the journal's own bytes and staged parts too, or a full disk halts."""
+"""Before an entry is journalled, all disk space that it needs is counted, so that a full disk halts no node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.node.apply.disk_reserve import STAGED_BYTES, Reserve
+from lastgood_server.node.apply.disk_reserve import STAGED_BYTES, DiskReserve
 from lastgood_server.node.log.commands import (
     RESTORED,
     CreateSpaceOp,
@@ -29,7 +29,7 @@ SPARE = 1000
 BLOCK = memoryview(bytes(100_000))
 
 
-def reserve(free: int) -> Reserve:
+def reserve(free: int) -> DiskReserve:
     registry: Any = SimpleNamespace(
         heaps=SimpleNamespace(heaps={}),
         by_name={},
@@ -39,7 +39,7 @@ def reserve(free: int) -> Reserve:
         restored_bytes=0,
     )
     disk: Any = SimpleNamespace(free_bytes=lambda folder: free)
-    return Reserve(registry, disk, "folder", spare_bytes=SPARE)
+    return DiskReserve(registry, disk, "folder", spare_bytes=SPARE)
 
 
 def raw(operation: LogOperation) -> bytes:
@@ -51,16 +51,16 @@ def raw(operation: LogOperation) -> bytes:
     [(StagePart("s", 0, [(0, BLOCK)]), 100_000), (Tx("a", [(0, BLOCK)]), 300_000)],
     ids=["a staged part is journalled", "a transaction goes to journal, undo log and heap"],
 )
-def test_the_journal_counts(operation: LogOperation, least: int) -> None:
+def test_estimate_includes_journal_bytes(operation: LogOperation, least: int) -> None:
     assert not reserve(least).can_accept(raw(operation))
     assert reserve(least + 20_000).can_accept(raw(operation))
 
 
-def test_what_frees_space_is_let_through() -> None:
+def test_delete_is_accepted_on_a_full_disk() -> None:
     assert reserve(0).can_accept(raw(DeleteSpaceOp("a")))
 
 
-def going_back(room: Reserve, pages: int) -> Any:
+def going_back(room: DiskReserve, pages: int) -> Any:
     """A space that changed one of its pages in each transaction since LVC 0."""
     slots = {"free_slots": 2, "used_slots": pages, "slots_left": 1 << 20, "slots_max": 1 << 20}
     heap = SimpleNamespace(**slots, page_size=4096, collect=lambda wanted: None)
@@ -77,7 +77,7 @@ def going_back(room: Reserve, pages: int) -> Any:
 @pytest.mark.parametrize(
     ("free", "ballast", "fits"), [(0, 0, False), (40_000, 0, False), (50_000, 0, True), (0, 100_000, True)]
 )
-def test_going_back_needs_room_for_the_pages_it_copies(free: int, ballast: int, fits: bool) -> None:
+def test_rollback_needs_disk_space_for_copied_pages(free: int, ballast: int, fits: bool) -> None:
     room = reserve(free)
     going_back(room, pages=13).heaps.held_bytes = lambda: ballast
     assert room.can_accept(raw(RollbackOp("a", to_lvc=0))) is fits
@@ -94,7 +94,7 @@ def test_going_back_needs_room_for_the_pages_it_copies(free: int, ballast: int, 
     ],
     ids=["many spaces", "a part of a large one", "a space from the archive"],
 )
-def test_older_states_that_the_log_brings_in_have_the_ballast_too(operation: LogOperation) -> None:
+def test_older_states_for_a_rollback_may_use_the_ballast(operation: LogOperation) -> None:
     room = reserve(0)
     room.registry.by_uid = {}
     room.registry.heaps.held_bytes = lambda: 600_000
@@ -104,7 +104,7 @@ def test_older_states_that_the_log_brings_in_have_the_ballast_too(operation: Log
     assert not room.can_accept(raw(operation))
 
 
-def test_a_long_way_back_is_looked_at_however_much_room_there_seems_to_be() -> None:
+def test_large_rollback_is_estimated_despite_ample_free_space() -> None:
     """It was let through on 256 MiB, and then ended every node that had to apply it."""
     pages = 2 * STAGED_BYTES // 4096
     for free, fits in [(STAGED_BYTES + 100_000, False), (2 * STAGED_BYTES + 100_000, True)]:
@@ -114,7 +114,7 @@ def test_a_long_way_back_is_looked_at_however_much_room_there_seems_to_be() -> N
         assert room.can_accept(raw(Tx("a", [(0, memoryview(b"x"))])))
 
 
-def test_a_long_way_back_is_looked_at_also_where_equal_pages_share_a_slot() -> None:
+def test_large_rollback_is_estimated_when_equal_pages_share_a_slot() -> None:
     """As they do after an install: so few slots were in use that any room seemed to be enough."""
     pages = 3 * STAGED_BYTES // 4096
     room = reserve(2 * STAGED_BYTES)
@@ -148,7 +148,7 @@ def test_a_page_that_changed_a_thousand_times_is_copied_once() -> None:
     assert space.heap.slots == slots
 
 
-def test_a_heap_without_addresses_refuses_before_anything_is_applied() -> None:
+def test_exhausted_heap_address_space_refuses_writes_before_apply() -> None:
     """At 128 GiB all nodes met the same entry, ended, and ended again at each start."""
     rig = Rig(address_bytes=1 << 22)
     rig.one(CreateSpaceOp("a"))

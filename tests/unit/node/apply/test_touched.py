@@ -1,4 +1,4 @@
-"""Whoever waits for a space hears of each entry that may have changed it, and of few others."""
+"""After each entry, the listener receives the names of all spaces that may have changed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ STEPS = (
 )
 
 
-def test_each_operation() -> None:
+def test_each_operation_reports_its_affected_spaces() -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
     told: list[set[str] | None] = []
@@ -57,7 +57,7 @@ def test_each_operation() -> None:
         assert told == []
 
 
-def test_a_deadline_is_heard_of() -> None:
+def test_expired_update_reports_that_any_space_may_have_changed() -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), OpenUpdateOp("v2", 500, ["a"]))
     told: list[set[str] | None] = []
@@ -68,7 +68,7 @@ def test_a_deadline_is_heard_of() -> None:
 
 
 @pytest.mark.parametrize("entries", [1, 3])
-def test_one_entry_tells_of_all_its_spaces(entries: int) -> None:
+def test_entry_reports_all_of_its_spaces_once(entries: int) -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
     told: list[set[str] | None] = []

@@ -1,4 +1,4 @@
-"""Commit-confirmed updates in apply: windows open, are confirmed, aborted or expire; all spaces or none."""
+"""Updates are opened, extended, confirmed, aborted and expired atomically for all of their spaces."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def state(rig: Rig, identity: int) -> str:
     return rig.machine.of_updates.one(identity, None).state
 
 
-def test_a_window_takes_a_snapshot_and_writes_go_on(rig: Rig) -> None:
+def test_open_update_takes_a_snapshot_and_allows_writes(rig: Rig) -> None:
     info = opened(rig, "room-1")
     assert (info.id, info.state, info.label, info.deadline_ms - info.opened_ms) == (1, "open", "v2", DEADLINE_MS)
     (part,) = info.parts
@@ -91,7 +91,7 @@ def resume(rig: Rig, off_ms: int) -> None:
 
 
 @pytest.mark.parametrize(("level", "counts"), [(DEADLINES_COUNT_DOWNTIME - 1, False), (DEADLINES_COUNT_DOWNTIME, True)])
-def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, level: int, counts: bool) -> None:
+def test_only_update_deadlines_count_cluster_downtime(rig: Rig, level: int, counts: bool) -> None:
     soon, later = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=60_000)
     rig.one(TakeSnapshotsOp(["other"], label="brief", ttl_ms=DEADLINE_MS))
     write(rig, "room-1", b"bad!")
@@ -103,7 +103,7 @@ def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, le
     assert rig.machine.snapshot("other", "@brief").label == "brief"
 
 
-def test_no_wall_clock_ends_a_promise_or_an_update_in_a_running_cluster(rig: Rig) -> None:
+def test_wall_clock_expires_neither_fleet_promises_nor_updates_of_a_running_cluster(rig: Rig) -> None:
     promised, longest = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=DEADLINE_MS_MAX)
     rig.one(ExtendUpdateOp(promised.id, DEADLINE_MS_MAX, []))
     rig.ahead_ms += 2 * DEADLINE_MS_MAX
@@ -115,7 +115,7 @@ def test_no_wall_clock_ends_a_promise_or_an_update_in_a_running_cluster(rig: Rig
     assert (confirmed.state, confirmed.reason) == ("confirmed", None)
 
 
-def test_confirmed_stays(rig: Rig) -> None:
+def test_confirmed_update_keeps_its_writes(rig: Rig) -> None:
     info = opened(rig, "room-1")
     write(rig, "room-1", b"new  room-1")
     rig.now_ms += DEADLINE_MS - 1
@@ -131,7 +131,7 @@ def test_confirmed_stays(rig: Rig) -> None:
     assert (refused.code, refused.extra) == ("conflict", {"update": 1, "state": "confirmed"})
 
 
-def test_aborted_goes_back_and_fences_what_is_on_its_way(rig: Rig) -> None:
+def test_abort_rolls_back_and_fences_writes_in_flight(rig: Rig) -> None:
     before = rig.machine.space("room-1")
     info = opened(rig, "room-1")
     write(rig, "room-1", b"bad  room-1")
@@ -150,7 +150,7 @@ def test_aborted_goes_back_and_fences_what_is_on_its_way(rig: Rig) -> None:
     check_references(rig.heaps)
 
 
-def test_the_deadline_decides_by_itself(rig: Rig) -> None:
+def test_update_expires_at_its_deadline(rig: Rig) -> None:
     info = opened(rig, "room-1")
     write(rig, "room-1", b"bad  room-1")
     rig.now_ms += DEADLINE_MS - 1
@@ -167,7 +167,7 @@ def test_the_deadline_decides_by_itself(rig: Rig) -> None:
     assert "expired" in refused.detail
 
 
-def test_in_the_entry_of_the_deadline_the_deadline_comes_first(rig: Rig) -> None:
+def test_expiry_precedes_the_operations_of_the_same_entry(rig: Rig) -> None:
     """Confirmation against expiry is decided by the log: by the stamp of the entry that brings the confirmation."""
     info = opened(rig, "room-1")
     bad = write(rig, "room-1", b"bad  room-1")
@@ -186,7 +186,7 @@ def test_updates_that_are_due_together_expire_in_order(rig: Rig) -> None:
     assert ended == [first.id, second.id]
 
 
-def test_many_spaces_are_one_update(rig: Rig) -> None:
+def test_prefix_update_covers_all_matching_spaces(rig: Rig) -> None:
     info = rig.one(OpenUpdateOp("v2", DEADLINE_MS, prefix="room-"))
     assert [part.space for part in info.parts] == ["room-1", "room-2"]
     write(rig, "room-1", b"bad  room-1")
@@ -199,7 +199,7 @@ def test_many_spaces_are_one_update(rig: Rig) -> None:
     assert rig.one(ConfirmUpdateOp(info.id, "other")).code == "not_found"
 
 
-def test_an_update_grows_and_goes_back_as_one(rig: Rig) -> None:
+def test_extended_update_rolls_back_all_of_its_spaces(rig: Rig) -> None:
     info = opened(rig, "room-1")
     write(rig, "room-1", b"bad  room-1")
     before = rig.machine.space("room-2").epoch
@@ -221,7 +221,7 @@ def test_an_update_grows_and_goes_back_as_one(rig: Rig) -> None:
     check_references(rig.heaps)
 
 
-def test_keys_go_back_with_the_spaces(rig: Rig) -> None:
+def test_covered_keys_are_rolled_back_with_the_spaces(rig: Rig) -> None:
     def values() -> dict[str, tuple[bytes, int]]:
         return {key: (row.value, row.flags) for key, row in rig.machine.registry.kv.below("") if row.value is not None}
 
@@ -263,14 +263,14 @@ def test_keys_go_back_with_the_spaces(rig: Rig) -> None:
         (OpenHeldUpdateOp("v2", DEADLINE_MS, keys="large"), "too_large"),
     ],
 )
-def test_keys_that_can_not_be_covered(rig: Rig, asked: OpenHeldUpdateOp, code: str) -> None:
+def test_update_of_invalid_or_oversized_key_prefix_is_refused(rig: Rig, asked: OpenHeldUpdateOp, code: str) -> None:
     for start in range(0, 300, 100):
         rig.one(KvOp([KvStep("set", f"many/{number}") for number in range(start, start + 100)]))
     rig.one(KvOp([KvStep("set", "large", bytes(300 << 10))]))
     assert rig.one(asked).code == code and not rig.machine.of_updates.newest(None)
 
 
-def test_many_spaces_take_slices(rig: Rig) -> None:
+def test_update_of_several_spaces_runs_in_slices(rig: Rig) -> None:
     """One step of a job is one space: an abort of a thousand rooms doesn't hold up the heartbeats."""
     steps: list[list[int]] = []
     for operation in (OpenUpdateOp("v2", 50, prefix=""), AbortUpdateOp(1), OpenUpdateOp("v3", 50, prefix=""), Tick()):
@@ -283,7 +283,7 @@ def test_many_spaces_take_slices(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("names", [["room-1", "none"], ["room-1", "room-2"]])
-def test_all_or_none(rig: Rig, names: list[str]) -> None:
+def test_unavailable_space_prevents_the_whole_update(rig: Rig, names: list[str]) -> None:
     opened(rig, "room-2")
     before = rig.machine.events(0)
     refused = rig.one(OpenUpdateOp("v3", DEADLINE_MS, names))
@@ -314,7 +314,7 @@ def test_all_or_none(rig: Rig, names: list[str]) -> None:
         (AbortUpdateOp(1, reason="x" * 1025), "bad_request"),
     ],
 )
-def test_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
+def test_invalid_update_operation_is_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
     rig.one(CreateSpaceOp(".receive-" + "0a" * 16, policy={"ttl_s": 60.0}))
     opened(rig, "room-2")
     before = rig.machine.list_spaces(), rig.machine.events(0), rig.machine.of_updates.newest(None)
@@ -335,7 +335,7 @@ def test_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
         (OpenUpdateOp("v3", DEADLINE_MS, ["room-1"]), LEVEL),
     ],
 )
-def test_what_an_open_update_forbids(rig: Rig, forbidden: object) -> None:
+def test_conflicting_operations_are_refused_until_the_update_ends(rig: Rig, forbidden: object) -> None:
     rig.one(TakeSnapshotsOp(["other"]))
     info = opened(rig, "room-1")
     refused = rig.one(forbidden)  # type: ignore[arg-type]
@@ -344,7 +344,7 @@ def test_what_an_open_update_forbids(rig: Rig, forbidden: object) -> None:
     assert not isinstance(rig.one(forbidden), Refusal)  # type: ignore[arg-type]
 
 
-def test_content_that_is_replaced_goes_back_with_the_update(rig: Rig) -> None:
+def test_abort_rolls_back_adopted_content(rig: Rig) -> None:
     good = rig.bytes_of("room-1")
     rig.one(TakeSnapshotsOp(["other"]))
     info = opened(rig, "room-1")
@@ -374,7 +374,7 @@ def test_the_snapshot_outlives_ring_and_time_to_live_while_the_update_is_open(ri
     check_references(rig.heaps)
 
 
-def test_a_retry_gets_what_was_decided(rig: Rig) -> None:
+def test_retried_open_returns_the_stored_result(rig: Rig) -> None:
     key = Key("k", b"f" * 16)
     first = rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key))
     assert rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key)) == Replayed(first)
@@ -382,7 +382,7 @@ def test_a_retry_gets_what_was_decided(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("level", [BULK_OPERATIONS - 1, LEVEL])
-def test_bounds(level: int) -> None:
+def test_limits_on_open_and_ended_updates_are_enforced(level: int) -> None:
     rig = Rig(limits=StateLimits(update_spaces_max=2, updates_open_max=3, updates_kept_max=3), level=level)
     names = [f"s{number}" for number in range(4)]
     for name in names:
@@ -412,7 +412,7 @@ def test_bounds(level: int) -> None:
     assert [info.id for info in rig.machine.of_updates.newest(None, limit=1)] == [5]
 
 
-def test_deadlines_of_ended_updates_are_thrown_out(rig: Rig) -> None:
+def test_deadlines_of_ended_updates_are_discarded(rig: Rig) -> None:
     kept = opened(rig, "other", deadline_ms=7 * 86_400_000)
     for _ in range(300):
         rig.apply(OpenUpdateOp("v", DEADLINE_MS, ["room-1"]), ConfirmUpdateOp(rig.machine.registry.updates.seq + 1))
@@ -420,7 +420,7 @@ def test_deadlines_of_ended_updates_are_thrown_out(rig: Rig) -> None:
     assert rig.machine.next_due_ms() == kept.due_ms
 
 
-def test_a_restart_in_the_window_changes_nothing(tmp_path) -> None:
+def test_restart_during_an_open_update_changes_nothing(tmp_path) -> None:
     """What a checkpoint keeps of updates is enough to go on exactly as a machine that never stopped."""
     folder = str(tmp_path / "n")
     node, twin = DurableNode(folder, []), DurableNode(str(tmp_path / "twin"), [])
@@ -459,7 +459,7 @@ def test_a_restart_in_the_window_changes_nothing(tmp_path) -> None:
     assert (meta.update_seq, meta.update_chain) == (other.update_seq, other.update_chain)
 
 
-def test_what_was_forgotten_leaves_the_checkpoint_too(tmp_path) -> None:
+def test_evicted_updates_are_removed_from_the_checkpoint(tmp_path) -> None:
     folder = str(tmp_path / "n")
     node = DurableNode(folder, [], limits=StateLimits(updates_kept_max=2))
     node.apply(CreateSpaceOp("a"), now_ms=1)
@@ -471,7 +471,7 @@ def test_what_was_forgotten_leaves_the_checkpoint_too(tmp_path) -> None:
     assert sum(1 for _ in node.storage.store.rows("update")) == 2
 
 
-def test_states_that_differ_in_updates_alone_are_told_apart(rig: Rig) -> None:
+def test_different_updates_produce_different_state_metadata(rig: Rig) -> None:
     """Digests of audits and checkpoints cover the counters, and these cover all that ever happened to updates."""
     metas = []
     for deadline_ms in (10, 11):
@@ -482,7 +482,7 @@ def test_states_that_differ_in_updates_alone_are_told_apart(rig: Rig) -> None:
     assert metas[0] != metas[1]
 
 
-def test_an_expiry_is_applied_in_slices_and_nothing_comes_before_it(rig: Rig) -> None:
+def test_expiry_runs_in_slices_before_the_next_write(rig: Rig) -> None:
     opened(rig, "room-1", "room-2", deadline_ms=10)
     rig.now_ms += 10
     rig.index += 1

@@ -26,7 +26,7 @@ from lastgood_server.node.checkpoint.rows import (
     unseal,
 )
 from lastgood_server.node.log.commands import (
-    PLAIN,
+    UNCOMPRESSED_MARKER,
     AbortUpdateOp,
     CreateSpaceOp,
     DeleteSpaceOp,
@@ -147,7 +147,10 @@ def test_rollback_rows_match_golden_file(tmp_path):
     for name in names.values():
         node.apply(Tx(name, [(0, b"bad")]), RollbackOp(name, to_lvc=1), now_ms=1_003)
     for lvc, only in ((3, "gold"), (4, "players/*/gold")):
-        spaces = [Replacement(uid, lvc, 1, node.machine.space(name).size, (), PLAIN) for uid, name in names.items()]
+        spaces = [
+            Replacement(uid, lvc, 1, node.machine.space(name).size, (), UNCOMPRESSED_MARKER)
+            for uid, name in names.items()
+        ]
         node.apply(ReplacePartsOp("@good", spaces, {}, "", only, everywhere=only == "gold"), now_ms=1_004)
     node.apply(Tick(), now_ms=1_005)
     node.checkpoint()

@@ -1,4 +1,4 @@
-"""The bytes of commands, undo records and digests are those of docs/format.md. Files: tests/golden/node."""
+"""Commands, undo records and digests are encoded as in docs/format.md. The golden files are in tests/golden/node."""
 
 from __future__ import annotations
 
@@ -117,27 +117,27 @@ def every_operation() -> bytes:
     return encode_command(operations, stamp_ms=0x0102030405, wall_ms=0x060708090A)
 
 
-def test_commands():
+def test_basic_operation_encoding_is_stable():
     raw = every_operation()
     golden("command-every-operation.bin", raw)
     command = decode_command((GOLDEN / "command-every-operation.bin").read_bytes())
     assert encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms) == raw
 
 
-def test_an_audit():
+def test_audit_encoding_is_stable():
     raw = encode_command([Audit()], stamp_ms=1, wall_ms=2)
     golden("command-audit.bin", raw)
     assert decode_command(raw).operations == [Audit()]
 
 
-def test_an_adoption():
+def test_adopt_encoding_is_stable():
     adopt = AdoptOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", "come")
     raw = encode_command([adopt, AdoptOp("a", "b", "@v1")], stamp_ms=1, wall_ms=2)
     golden("command-adopt.bin", raw)
     assert decode_command(raw).operations == [adopt, AdoptOp("a", "b", "@v1")]
 
 
-def test_recall():
+def test_recall_encoding_is_stable():
     recall = RecallOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", None, 5)
     raw = encode_command([recall], stamp_ms=1, wall_ms=2)
     golden("command-recall.bin", raw)
@@ -154,21 +154,21 @@ def update_operations() -> bytes:
     return encode_command(operations, stamp_ms=1, wall_ms=2)
 
 
-def test_updates():
+def test_update_encoding_is_stable():
     raw = update_operations()
     golden("command-updates.bin", raw)
     command = decode_command(raw)
     assert encode_command(command.operations, stamp_ms=1, wall_ms=2) == raw
 
 
-def test_a_held_update():
+def test_held_update_encoding_is_stable():
     opened = OpenHeldUpdateOp("v2", 5000, ["a"], None, Key("k", b"\x05" * 16), 3, HolderRecord("me", 1000), "a/")
     raw = encode_command([opened], stamp_ms=1, wall_ms=2)
     golden("command-held-update.bin", raw)
     assert decode_command(raw).operations == [opened]
 
 
-def test_an_extended_update():
+def test_extend_update_encoding_is_stable():
     steps = [KvStep("cas", "route/a/current", b"v2", 0, 7)]
     extended = ExtendUpdateOp(3, 5000, ["a"], True, Key("k", b"\x05" * 16), steps, "10 %")
     raw = encode_command([extended], stamp_ms=1, wall_ms=2)
@@ -176,7 +176,7 @@ def test_an_extended_update():
     assert decode_command(raw).operations == [extended]
 
 
-def test_many_spaces():
+def test_bulk_operation_encoding_is_stable():
     ident, steps = Key("k", b"\x05" * 16), [KvStep("cas", "route/a/current", b"v2", 0, 7)]
     operations = [
         RestoreSpaceOp("a", WithCaller("ci"), 7),
@@ -194,7 +194,7 @@ def test_many_spaces():
     assert decode_command(raw).operations == operations
 
 
-def test_replacements():
+def test_replacement_encoding_is_stable():
     one = Replacement(7, 5, 3, 4, (0,), b"packed", 2)
     replace = ReplaceSpacesOp(
         "its last good state", [one], {4096: 3}, "room-", "gold", WithCaller("ci"), "why", "s", 1, [9]
@@ -205,7 +205,7 @@ def test_replacements():
     assert decode_command(raw).operations == operations
 
 
-def test_replacements_of_parts():
+def test_partial_replacement_encoding_is_stable():
     one = Replacement(7, 5, 3, 4, (0,), b"packed")
     operations = [
         ReplacePartsOp("@good", [one], {4096: 3}, "room-", "gold", everywhere=True, steps=[KvStep("set", "k")])
@@ -215,7 +215,7 @@ def test_replacements_of_parts():
     assert decode_command(raw).operations == operations
 
 
-def test_an_owner():
+def test_owner_operation_encoding_is_stable():
     operations = [
         TakeOverOp("a", WithCaller("ci"), 7, leave=True),
         OwnedTx("a", [(5, memoryview(b"new"))], Seat(3, 4, 2), 7, size=9, owner=7),
@@ -226,21 +226,21 @@ def test_an_owner():
     assert decode_command(raw).operations == operations
 
 
-def test_a_copy():
+def test_delete_copy_encoding_is_stable():
     operations = [DeleteCopyOp("a", WithCaller("ci"), 7)]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-copy.bin", raw)
     assert decode_command(raw).operations == operations
 
 
-def test_a_delete_with_a_condition():
+def test_conditional_delete_encoding_is_stable():
     operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-unchanged.bin", raw)
     assert decode_command(raw).operations == operations
 
 
-def test_creating_transaction():
+def test_creating_transaction_encoding_is_stable():
     operations = [CreatingTx("a:~", [(0, memoryview(b"x"))], Key("put 00", bytes(16)), size=1, if_empty=True)]
     assert decode_command((GOLDEN / "command-creating.bin").read_bytes()).operations == operations
     operations[0].if_note_crc = 7
@@ -249,7 +249,7 @@ def test_creating_transaction():
     assert decode_command(raw).operations == operations
 
 
-def test_joint_transaction():
+def test_joint_transaction_encoding_is_stable():
     parts = [Tx("a", [(0, memoryview(b"x"))], etag=(5, 7, 12), size=1), OwnedTx("b", [], size=9, owner=8)]
     operations = [JointTx(parts, "7" * 32, Key("k", bytes(16)))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
@@ -258,14 +258,14 @@ def test_joint_transaction():
     golden("retry-key.bin", retry_key(operations[0]).key.encode())
 
 
-def test_a_drawn_session():
+def test_random_session_encoding_is_stable():
     operations = [OpenDrawnSessionOp(WithCaller("ci"), 2**62 + 7)]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-drawn.bin", raw)
     assert decode_command(raw).operations == operations
 
 
-def test_keys():
+def test_key_operation_encoding_is_stable():
     steps = [KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("cas", "c", b"1", 0, 7), KvStep("delete-tree", "d/")]
     turn = RollbackKvOp("a/", 7, WithCaller("ci"), "why")
     operations = [KvOp(steps, Key("k", b"\x08" * 16)), KvOp(steps[:1]), turn]
@@ -274,14 +274,14 @@ def test_keys():
     assert decode_command(raw).operations == operations
 
 
-def test_undo_of_keys():
+def test_key_undo_encoding_is_stable():
     operations = [UndoKvOp("a/", 7, WithCaller("ci"), "why")]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-kv-undo.bin", raw)
     assert decode_command(raw).operations == operations
 
 
-def test_who_asks():
+def test_caller_encoding_is_stable():
     operations = [
         RollbackOp("a", "@v1", ident=WithCaller("operators", Key("k", b"\x07" * 16))),
         DeleteSpaceOp("a", WithCaller("ci", Seat(1, 2, 1))),
@@ -292,7 +292,7 @@ def test_who_asks():
     assert decode_command(raw).operations == operations
 
 
-def test_authors():
+def test_author_encoding_is_stable():
     operations = [
         Tx("a", [(0, memoryview(b"ab"))], ident=Authored(7, Seat(1, 2, 1))),
         RollbackOp("a", "@v1", ident=Authored(Author("ann", "shop 1.2", "10.0.0.7"), Key("k", b"\x07" * 16))),
@@ -303,14 +303,14 @@ def test_authors():
     assert decode_command(raw).operations == operations
 
 
-def test_a_policy():
+def test_set_policy_encoding_is_stable():
     change = SetPolicyOp("a", {"ring": 3, "ttl_s": None}, Key("k", b"\x06" * 16), 3)
     raw = encode_command([change], stamp_ms=1, wall_ms=2)
     golden("command-policy.bin", raw)
     assert decode_command(raw).operations == [change]
 
 
-def test_a_configuration():
+def test_configuration_encoding_is_stable():
     configure = Configure(CONFIGURATION, Key("k", b"\x03" * 16))
     raw = encode_command([configure], stamp_ms=1, wall_ms=2)
     golden("command-configure.bin", raw)
@@ -324,7 +324,7 @@ def test_a_configuration():
         decode_command(encode_command([configure, Tick()], stamp_ms=1, wall_ms=2))
 
 
-def test_a_level():
+def test_raise_level_encoding_is_stable():
     raised = RaiseLevel(Build(2, "0.2.0"))
     raw = encode_command([raised], stamp_ms=1, wall_ms=2)
     golden("command-level.bin", raw)
@@ -354,7 +354,7 @@ def records() -> list[memoryview]:
     return [registry.book.raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
 
 
-def test_undo_records():
+def test_undo_record_encoding_is_stable():
     found = records()
     golden("undo-records.bin", b"".join(found))
     first, second, turn = [decode_record(raw) for raw in found]
@@ -370,7 +370,7 @@ def test_undo_records():
     assert turn.rollback == (2, 1, 1, 2, 2)
 
 
-def test_an_undo_record_of_a_shorter_last_page():
+def test_truncated_tail_undo_record_encoding_is_stable():
     """From level 3 on it has the bytes that were cut off. They take no log_seq of their own."""
     rig = Rig(level=1)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
@@ -408,7 +408,7 @@ def story_events() -> bytes:
     return msgspec.msgpack.encode(rig.machine.events(0))
 
 
-def test_events():
+def test_event_encoding_is_stable():
     golden("events.bin", story_events())
     found = msgspec.msgpack.decode((GOLDEN / "events.bin").read_bytes(), type=list[EventRecord])
     back = ["snapshot.created", "rollback.confirmed"]
@@ -418,7 +418,7 @@ def test_events():
     assert [(event.seq, event.type) for event in found] == list(enumerate(types, 1))
 
 
-def test_digests():
+def test_digests_match_the_documented_format():
     def digest(context: str, content: bytes) -> bytes:
         return blake3(content, derive_key_context=context).digest(length=16)
 
@@ -443,7 +443,7 @@ if __name__ == "__main__":
     (GOLDEN / "digests.bin").write_bytes(page + leaf + root_digest(4096, 77, [(3, leaf)]))
 
 
-def test_a_block_of_the_archive():
+def test_archive_block_encoding_is_stable():
     """Compressed bytes depend on the library's version, so the file has the four parts before compression."""
     rig = Rig(level=1)
     follower = rig.undo.follow(0)

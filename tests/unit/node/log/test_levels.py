@@ -1,4 +1,4 @@
-"""Feature levels in the state: raised by the log, kept by checkpoints, told apart by digests, refused where unknown."""
+"""The feature level is raised through the log, stored in checkpoints, covered by digests, and refused if unknown."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def reopen(folder: Path, build: Build) -> None:
         heaps.close()
 
 
-def test_it_goes_up_only(tmp_path):
+def test_level_never_decreases(tmp_path):
     node = DurableNode(str(tmp_path), [], level=1)
     registry = node.machine.registry
     assert registry.level == 1 and registry.needs == FIRST
@@ -63,7 +63,7 @@ def test_it_goes_up_only(tmp_path):
     assert registry.needs == Build(4, "1.0")
 
 
-def test_a_restart_knows_it_from_the_checkpoint_and_from_the_log(tmp_path):
+def test_restart_recovers_the_level_from_checkpoint_and_log(tmp_path):
     node = raised(tmp_path)
     log = node.log
     node.close()
@@ -76,7 +76,7 @@ def test_a_restart_knows_it_from_the_checkpoint_and_from_the_log(tmp_path):
     assert node.machine.registry.limits == msgspec.structs.replace(LIMITS, spaces_max=SPACES_MAX)
 
 
-def test_the_row_that_holds_it(tmp_path):
+def test_checkpoint_head_encoding_is_stable(tmp_path):
     raw = head(raised(tmp_path))
     assert raw.hex() == GOLDEN.read_text().strip(), "it is written differently now: that needs a new version"
     assert msgspec.msgpack.decode(raw, type=CheckpointHead).meta.raised == Raised(SECOND, LIMITS)
@@ -103,7 +103,7 @@ def test_a_release_without_levels_refuses_the_state(tmp_path):
     assert msgspec.convert(msgspec.msgpack.decode(head(node))[-1], FirstMeta).limits == LIMITS
 
 
-def test_a_build_that_cannot_do_it_leaves_the_files_alone(tmp_path):
+def test_unsupported_level_is_refused_without_modifying_files(tmp_path):
     newer = Build(LEVEL + 1, "9.0.0")
     raised(tmp_path, newer).close()
     reopen(tmp_path, newer)
@@ -127,14 +127,14 @@ def digests(folder: Path, build: Build) -> list[bytes | None]:
     return [*found, node.storage.base.digest]
 
 
-def test_audits_and_checkpoints_tell_levels_apart(tmp_path):
+def test_audit_and_checkpoint_digests_depend_on_the_level(tmp_path):
     found = [digest for build in (FIRST, SECOND, THIRD) for digest in digests(tmp_path / str(build.level), build)]
     assert None not in found and len(set(found)) == 6
     assert digests(tmp_path / "again", SECOND) == found[2:4]
 
 
 @pytest.mark.parametrize("level", range(2, LEVEL + 1))
-def test_a_state_that_was_copied_is_stored_as_it_came(level: int) -> None:
+def test_state_metadata_is_reencoded_byte_for_byte(level: int) -> None:
     """Also below the level that brought its newest members: digests cover these bytes, and older builds read them."""
     limits = Raised(Build(level, "1.0"), StateLimits()).stored
     meta = StateMeta(7, 1, 5, 0, "c", {}, limits, 0, 0, {}, 0)

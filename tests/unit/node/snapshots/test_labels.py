@@ -1,5 +1,4 @@
-"""Labelled snapshots: a bound of their own from level UPDATE_HOLDERS on, who hears of those that go, and ways back to
-before an update."""
+"""Tests the separate limit for labelled snapshots, the reports of evictions, and rollbacks to before an update."""
 
 from __future__ import annotations
 
@@ -49,7 +48,7 @@ def expired(rig: Rig) -> list[dict]:
     return [event.body for event in rig.machine.events(0) if event.type == "snapshot.expired"]
 
 
-def test_unlabelled_ones_push_no_label_out(rig):
+def test_unlabelled_snapshots_do_not_evict_labelled_ones(rig):
     rig.apply(CreateSpaceOp("a", policy={"ring": 2}), TakeSnapshotsOp(["a"], label="good"))
     for _ in range(5):
         rig.apply(TakeSnapshotsOp(["a"]), Tx("a", [(0, b"x")]), RollbackOp("a", snapshot="@good"))
@@ -57,7 +56,7 @@ def test_unlabelled_ones_push_no_label_out(rig):
     assert rig.machine.space("a").policy.labelled == 64
 
 
-def test_whoever_pushes_a_label_out_hears_of_it_and_whoever_asks_for_it_later(rig):
+def test_evicted_label_is_reported_in_the_response_and_in_later_lookups(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 2}))
     quiet = [rig.one(TakeSnapshotsOp(["a"], label=label)) for label in ("v1", "v2")]
     told = rig.one(TakeSnapshotsOp(["a"], label="v3"))
@@ -71,7 +70,7 @@ def test_whoever_pushes_a_label_out_hears_of_it_and_whoever_asks_for_it_later(ri
     assert refused(rig.machine.snapshot("a", "@v0"))[1] == "space 'a' has no snapshot '@v0'"
 
 
-def test_what_is_remembered_is_bounded_and_only_of_labels_that_name_nothing(rig):
+def test_removed_labels_are_bounded_and_can_be_reused(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 1}))
     rig.apply(*(TakeSnapshotsOp(["a"], label=f"v{number}") for number in range(REMOVED_MAX + 3)))
     space = rig.machine.registry.by_name["a"]
@@ -80,7 +79,7 @@ def test_what_is_remembered_is_bounded_and_only_of_labels_that_name_nothing(rig)
     assert rig.machine.snapshot("a", "@v5").id == REMOVED_MAX + 6
 
 
-def test_a_pinned_one_stays_and_unpinning_says_what_goes(rig):
+def test_pinned_label_is_retained_and_unpinning_reports_its_eviction(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 1}), TakeSnapshotsOp(["a"], label="good", pin="default"))
     rig.apply(TakeSnapshotsOp(["a"], label="v2"))
     assert ids(rig) == [2, 1]
@@ -88,7 +87,7 @@ def test_a_pinned_one_stays_and_unpinning_says_what_goes(rig):
     assert ids(rig) == [2]
 
 
-def test_an_answer_names_a_few(rig):
+def test_eviction_notice_lists_at_most_three_snapshots(rig):
     for name in "abcde":
         rig.apply(CreateSpaceOp(name, policy={"labelled": 1}))
     rig.apply(TakeSnapshotsOp(list("abcde"), label="v1"))
@@ -106,7 +105,7 @@ def test_the_snapshot_of_the_newest_import_is_in_no_ring(rig):
     assert ids(rig) == [8, 7, 6]
 
 
-def test_back_to_before_an_update_by_its_name(rig):
+def test_rollback_to_before_an_update_finds_its_snapshot_by_label(rig):
     rig.apply(CreateSpaceOp("a", policy={"ring": 1, "labelled": 2}), Tx("a", [(0, b"old")]))
     rig.apply(OpenUpdateOp("v2", 5000, ["a"]), Tx("a", [(0, b"new")]))
     assert refused(rig.one(RollbackOp("a", snapshot="update:v2")))[0] == "update_in_progress"
@@ -127,7 +126,7 @@ def test_back_to_before_an_update_by_its_name(rig):
     assert "name its time: " in detail, "which is kept for longer"
 
 
-def test_a_space_made_after_an_update_over_its_name_was_not_in_it():
+def test_space_created_after_an_update_cannot_be_rolled_back_to_it():
     rig = Rig(limits=StateLimits(update_spaces_max=0))  # so that spaces are known to it by their prefix alone
     rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("a2"))
     rig.apply(OpenUpdateOp("v2", 5000, prefix="a"), ConfirmUpdateOp(1), DeleteSpaceOp("a2"))
@@ -139,7 +138,7 @@ def test_a_space_made_after_an_update_over_its_name_was_not_in_it():
         assert (code, detail) == ("not_found", f"space {name!r} was made after update 1 ('v2') began")
 
 
-def test_a_policy_changes_in_what_is_named(rig):
+def test_set_policy_changes_only_the_specified_fields(rig):
     rig.apply(CreateSpaceOp("a", policy={"ring": 3, "interval_s": 1}), *(TakeSnapshotsOp(["a"]) for _ in range(3)))
     rig.apply(*(TakeSnapshotsOp(["a"], label=label) for label in ("v1", "v2")))
     done = rig.one(SetPolicyOp("a", {"ring": 1, "labelled": 1, "interval_s": 5}))
@@ -160,7 +159,7 @@ def test_a_policy_changes_in_what_is_named(rig):
     assert refused(rig.one(SetPolicyOp("b", {"ring": 2})))[0] == "not_found"
 
 
-def test_before_the_level_all_is_as_it_was():
+def test_labelled_snapshots_share_the_requested_ring_at_the_old_level():
     rig = Rig(level=UPDATE_HOLDERS - 1)
     assert refused(rig.one(CreateSpaceOp("a", policy={"labelled": 3})))[1] == "policy has no member 'labelled'"
     rig.apply(CreateSpaceOp("a", policy={"ring": 2}), TakeSnapshotsOp(["a"], label="good"))
@@ -184,7 +183,7 @@ def test_an_upgrade_removes_nothing():
     assert ids(rig) == [141, *before]
 
 
-def test_a_restart_remembers(tmp_path):
+def test_removed_labels_survive_a_restart(tmp_path):
     node = DurableNode(str(tmp_path), [], level=1)
     node.apply(CreateSpaceOp("a", policy={"ring": 1}), TakeSnapshotsOp(["a"], label="v0"), now_ms=1_000)
     node.apply(RAISED, now_ms=0)
@@ -200,7 +199,7 @@ def test_a_restart_remembers(tmp_path):
     node.close()
 
 
-def test_a_label_that_somebody_deleted_does_not_come_to_mean_something_else() -> None:
+def test_deleted_label_is_not_reinterpreted_as_a_time() -> None:
     """`room@14:05` is a time only where there never was such a label."""
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), TakeSnapshotsOp(["a"], label="14:05"), TakeSnapshotsOp(["a"], label="ttl", ttl_ms=5))

@@ -1,4 +1,4 @@
-"""Kinds, rules, labels, rings, pins, time to live, forks, consistent cuts and the policy's timer."""
+"""Tests snapshot kinds, labels, rings, pins, expiry, forks, snapshots of several spaces, and periodic snapshots."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def decide(**changes):
         ({"policy": PolicyRecord(dirty_pages_min=0)}, None),
     ],
 )
-def test_decide_snapshot(changes, reason):
+def test_decide_snapshot_returns_the_threshold_that_was_reached(changes, reason):
     assert decide(**changes) == reason
 
 
@@ -96,14 +96,14 @@ def test_decide_snapshot(changes, reason):
         {"ring": True},
     ],
 )  # fmt: skip
-def test_bad_policies_are_named(member, rig):
+def test_invalid_policy_error_names_the_field(member, rig):
     with pytest.raises(ValueError, match=next(iter(member))):
         make_policy(member)
     if member.get("ring") is not True:
         assert code(rig.one(CreateSpaceOp("b", policy=member))) == "bad_request"
 
 
-def test_kinds_and_bases(rig):
+def test_each_snapshot_kind_has_the_correct_base(rig):
     rig.apply(Tx("a", [(0, b"x" * PAGE * 3)]))
     rows = [take(rig)]
     rig.apply(Tx("a", [(0, b"y")]))
@@ -121,7 +121,7 @@ def test_kinds_and_bases(rig):
     assert (info.baseline, info.last_snapshot, info.dirty_pages, info.baseline_dirty_pages) == (4, 4, 0, 0)
 
 
-def test_the_automatic_rules_are_silent_before_a_baseline(rig):
+def test_automatic_snapshots_require_a_baseline(rig):
     rig.apply(*[Tx("a", [(page * PAGE, b"x")]) for page in range(40)])
     assert ids(rig) == []
     take(rig)
@@ -137,7 +137,7 @@ def test_the_automatic_rules_are_silent_before_a_baseline(rig):
     assert first.kind == "full" and rig.machine.space("a").baseline == 2
 
 
-def test_lvc_delta_and_the_counter_that_a_rollback_takes_back(rig):
+def test_rollback_restores_the_transaction_count_for_lvc_delta(rig):
     rig.apply(CreateSpaceOp("b", policy={"lvc_delta": 3}))
     rig.apply(TakeSnapshotsOp(["b"]), Tx("b", [(0, b"1")]), Tx("b", [(0, b"2")]), RollbackOp("b", snapshot="1"))
     rig.apply(Tx("b", [(0, b"1")]), Tx("b", [(0, b"2")]))
@@ -146,7 +146,7 @@ def test_lvc_delta_and_the_counter_that_a_rollback_takes_back(rig):
     assert [info.reason for info in rig.machine.snapshots("b")] == ["lvc_delta", "rollback", "requested"]
 
 
-def test_labels_name_the_newest_living_one(rig):
+def test_label_refers_to_its_newest_existing_snapshot(rig):
     take(rig, label="v1")
     take(rig, label="v1")
     assert rig.machine.snapshot("a", "@v1").id == 2
@@ -158,7 +158,7 @@ def test_labels_name_the_newest_living_one(rig):
         assert code(rig.one(TakeSnapshotsOp(["a"], label=bad))) == "bad_request"
 
 
-def test_rings_of_requested_and_automatic_ones(rig):
+def test_rollback_snapshots_do_not_evict_requested_ones(rig):
     rig.apply(CreateSpaceOp("b", policy={"ring": 2}))
     for _ in range(4):
         rig.apply(Tx("b", [(0, b"x")]), TakeSnapshotsOp(["b"]))
@@ -169,7 +169,7 @@ def test_rings_of_requested_and_automatic_ones(rig):
     assert events(rig).count(("snapshot.expired", 5)) == 1
 
 
-def test_a_full_ring_keeps_the_snapshot_that_one_goes_back_to(rig):
+def test_full_ring_keeps_the_rollback_target(rig):
     """It was dropped for the state that was left, and could not be gone back to a second time."""
     rig.apply(CreateSpaceOp("b", policy={"ring": 2, "lvc_delta": 1}), TakeSnapshotsOp(["b"]))
     rig.apply(*(Tx("b", [(0, text)]) for text in (b"2", b"3")))
@@ -186,7 +186,7 @@ def test_a_full_ring_keeps_the_snapshot_that_one_goes_back_to(rig):
     assert ids(rig, "b") == [9, 8, 7, 3, 1]
 
 
-def test_pins_keep_and_unpinning_lets_go(rig):
+def test_pinned_snapshot_is_retained_until_its_last_pin_is_removed(rig):
     rig.apply(CreateSpaceOp("b", policy={"ring": 1}))
     assert rig.one(TakeSnapshotsOp(["b"], pin="default")).snapshots[0].pins == ["default"]
     rig.apply(TakeSnapshotsOp(["b"]), TakeSnapshotsOp(["b"]))
@@ -222,7 +222,7 @@ def test_time_to_live_is_replicated_time(rig):
     ]
 
 
-def test_confirm_against_expiry_is_decided_by_log_order(rig):
+def test_snapshot_expires_before_a_rollback_in_the_same_entry(rig):
     take(rig, ttl_ms=1000)
     rig.now_ms += 1000
     assert code(rig.one(RollbackOp("a", snapshot="1"))) == "not_found"
@@ -234,7 +234,7 @@ def test_the_policy_has_a_default_time_to_live(rig):
     assert rig.machine.snapshot("b", "1").expires_ms == rig.now_ms + 3_600_000 + 1500
 
 
-def test_the_interval_takes_one_when_something_changed(rig):
+def test_interval_snapshot_is_taken_only_after_a_change(rig):
     rig.apply(CreateSpaceOp("b", policy={"interval_s": 1}))
     rig.now_ms += 1000
     rig.apply(Tick())
@@ -261,7 +261,7 @@ def test_a_tiny_interval_does_not_spin(rig):
     assert ids(rig, "b") == [1] and rig.machine.next_due_ms() == rig.now_ms + 100
 
 
-def test_what_would_not_fit_a_record_is_refused(rig):
+def test_out_of_range_arguments_are_refused(rig):
     take(rig)
     assert code(rig.one(Tx("a", [(0, b"x")], tx_id="x" * 129))) == "bad_request"
     assert code(rig.one(TakeSnapshotsOp(["a"], ttl_ms=10**12 + 1))) == "bad_request"
@@ -271,7 +271,7 @@ def test_what_would_not_fit_a_record_is_refused(rig):
     assert code(rig.one(RollbackOp("a", snapshot="9" * 30))) == "not_found"
 
 
-def test_one_cut_over_many_spaces(rig):
+def test_snapshot_of_several_spaces_is_atomic(rig):
     for name in ("p-1", "p-2", "q"):
         rig.apply(CreateSpaceOp(name), Tx(name, [(0, name.encode())]))
     done = rig.one(TakeSnapshotsOp(prefix="p-", label="cut"))
@@ -283,7 +283,7 @@ def test_one_cut_over_many_spaces(rig):
     assert code(rig.one(TakeSnapshotsOp(["q"], prefix="p"))) == "bad_request"
 
 
-def test_a_fork_shares_and_then_goes_its_own_way(rig):
+def test_fork_starts_from_a_snapshot_and_changes_independently(rig):
     rig.apply(Tx("a", [(0, b"origin")]), TakeSnapshotsOp(["a"], label="base"), Tx("a", [(0, b"O")]))
     created = rig.one(CreateSpaceOp("f", from_space="a", from_snapshot="@base"))
     assert isinstance(created, SpaceDone) and created.created
@@ -301,7 +301,7 @@ def test_a_fork_shares_and_then_goes_its_own_way(rig):
     assert rig.bytes_of("f") == b"origiN!"
 
 
-def test_creation_agrees_with_what_was_given_only(rig):
+def test_creating_an_existing_space_compares_only_specified_settings(rig):
     assert rig.one(CreateSpaceOp("a", page_size=4096)).created is False
     assert rig.one(CreateSpaceOp("a", policy={"ring": 16})).created is False
     assert code(rig.one(CreateSpaceOp("a", page_size=8192))) == "conflict"
@@ -322,7 +322,7 @@ def test_epochs_never_repeat_for_a_name(rig):
     assert code(rig.one(Tx("a", [(0, b"x")], epoch=3))) == "stale_epoch"
 
 
-def test_a_rollback_can_be_rolled_back_and_says_what_it_did(rig):
+def test_rollback_reports_its_effect_and_can_be_undone(rig):
     rig.apply(Tx("a", [(0, b"good")]), TakeSnapshotsOp(["a"], label="good"), Tx("a", [(0, b"evil")]))
     done = rig.one(RollbackOp("a", snapshot="@good", reason="bad update"))
     assert done == RollbackDone(3, 2, 2, 1, 1, 2, 1, True, undone=1)
@@ -336,7 +336,7 @@ def test_a_rollback_can_be_rolled_back_and_says_what_it_did(rig):
     assert rig.bytes_of("a") == b"evil"
 
 
-def test_events_are_dense_and_gone_only_for_what_was_asked():
+def test_events_are_consecutive_and_gaps_are_reported_only_for_requested_types():
     from lastgood_server.node.tables.events import EventBook
 
     book = EventBook(3)
@@ -350,7 +350,7 @@ def test_events_are_dense_and_gone_only_for_what_was_asked():
     assert [event.seq for event in book.after(4, types=frozenset({"snapshot.created"}), space="s1")] == [6, 10]
 
 
-def test_after_the_last_interval_snapshots_and_writes_go_on(rig: Rig):
+def test_snapshots_and_writes_continue_after_the_interval_counter_saturates(rig: Rig):
     """A service that takes one with each of its ticks is there in two years. The entry would have ended every node."""
     other = (
         rig.apply(CreateSpaceOp("b"), Tx("b", [(0, b"b")]), TakeSnapshotsOp(["b"]))
@@ -369,7 +369,7 @@ def test_after_the_last_interval_snapshots_and_writes_go_on(rig: Rig):
     assert rig.bytes_of("a") == b"y"
 
 
-def test_few_automatic_ones_of_the_last_hour_stay_and_push_out_nothing_else(rig):
+def test_recent_automatic_snapshots_are_thinned_without_evicting_others(rig):
     """A busy space takes one every few seconds: sixteen of them cost more than its state, and soon none was left of
     before a rollback."""
     rig.apply(CreateSpaceOp("b", policy={"lvc_delta": 1}), TakeSnapshotsOp(["b"]))

@@ -1,4 +1,4 @@
-"""Adopting another space's snapshot, and the spaces in which streams arrive."""
+"""Tests the adoption of another space's snapshot, and the hidden spaces that receive streams."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def rig(level: int) -> Rig:
     return made
 
 
-def test_a_space_becomes_what_the_snapshot_is_and_goes_back(rig: Rig) -> None:
+def test_adoption_replaces_the_content_and_can_be_rolled_back(rig: Rig) -> None:
     before, wanted = rig.bytes_of("a"), rig.bytes_of("b", snapshot="1")
     at = rig.machine.space("a")
     done = rig.one(AdoptOp("a", "b", "1", epoch=at.epoch, if_lvc=at.lvc))
@@ -74,7 +74,7 @@ def test_a_space_becomes_what_the_snapshot_is_and_goes_back(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("level", [BULK_OPERATIONS - 1])
-def test_an_older_version_that_came_by_another_space_is_told_by_its_own_number(rig: Rig) -> None:
+def test_recall_reports_the_version_that_it_restores(rig: Rig) -> None:
     at = rig.machine.space("a").lvc
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == 30
     rig.one(RaiseLevel(THIS))
@@ -84,7 +84,7 @@ def test_an_older_version_that_came_by_another_space_is_told_by_its_own_number(r
     assert (told, rig.machine.space("a").lvc) == ([30, at + 1, 7], at + 3)
 
 
-def test_versions_of_the_other_space_never_pass_for_own_ones(rig: Rig) -> None:
+def test_adopted_pages_get_the_new_version_of_the_target_space(rig: Rig) -> None:
     """Equal versions of a page in one space mean equal bytes: what was adopted has a version of its own."""
     versions = {row.page: row.version for row in rig.machine.pages("a", limit=10_000)}
     done = rig.one(AdoptOp("a", "b", "1"))
@@ -107,7 +107,7 @@ def test_versions_of_the_other_space_never_pass_for_own_ones(rig: Rig) -> None:
         (AdoptOp("small", "b", "1"), "too_large"),
     ],
 )
-def test_refused_without_effect(rig: Rig, asked: AdoptOp, code: str) -> None:
+def test_invalid_adoption_is_refused_without_effect(rig: Rig, asked: AdoptOp, code: str) -> None:
     rig.one(CreateSpaceOp("wide", page_size=8192))
     rig.one(CreateSpaceOp("small", max_pages=2))
     before = rig.bytes_of("a"), rig.machine.space("a")
@@ -117,7 +117,7 @@ def test_refused_without_effect(rig: Rig, asked: AdoptOp, code: str) -> None:
     assert (rig.bytes_of("a"), rig.machine.space("a")) == before
 
 
-def test_two_machines_that_share_leaves_differently_agree(rig: Rig) -> None:
+def test_reverted_page_count_does_not_depend_on_shared_leaves(rig: Rig) -> None:
     """Whether leaf objects are shared is local; what adoption changes is not (a fork, then back into its origin)."""
     rig.one(CreateSpaceOp("c", from_space="a", from_snapshot="@old"))
     rig.one(Tx("c", [(5, memoryview(b"x"))]))
@@ -127,7 +127,7 @@ def test_two_machines_that_share_leaves_differently_agree(rig: Rig) -> None:
     assert done.pages_reverted == present
 
 
-def test_what_arrives_is_not_listed_and_goes_with_its_last_snapshot(rig: Rig) -> None:
+def test_receiving_space_is_hidden_and_expires_with_its_last_snapshot(rig: Rig) -> None:
     assert rig.one(CreateSpaceOp(STAGING)).code == "bad_request"  # nothing in it would ever expire
     assert rig.one(CreateSpaceOp(STAGING[:-1], policy={"ttl_s": TTL_S})).code == "bad_request"
     rig.one(CreateSpaceOp(STAGING, policy={"ttl_s": TTL_S}))
@@ -147,7 +147,7 @@ def test_what_arrives_is_not_listed_and_goes_with_its_last_snapshot(rig: Rig) ->
     assert not isinstance(rig.machine.space("a"), Refusal)
 
 
-def test_digest_rows_make_the_root(rig: Rig) -> None:
+def test_root_can_be_computed_from_digest_rows(rig: Rig) -> None:
     pinned = pin_snapshot(rig.machine.registry, "a", "@old")
     root = rig.root(pinned.uid, 1)
     rows = pinned.digest_rows(0, 2) + pinned.digest_rows(2, 100)
@@ -161,7 +161,7 @@ def test_digest_rows_make_the_root(rig: Rig) -> None:
     assert len(pages) == 3 * PAGE
 
 
-def test_what_a_space_begins_as_or_becomes_is_kept_by_the_same_entry(rig):
+def test_labelled_snapshot_of_new_content_excludes_the_next_write(rig):
     """Whoever writes next, at once even, does not get into that snapshot."""
     sent = rig.bytes_of("b", snapshot="1")
     created, _ = rig.apply(CreateSpaceOp("c", from_space="b", from_snapshot="1", label="v7"), Tx("c", [(0, b"next")]))

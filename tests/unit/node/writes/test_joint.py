@@ -3,7 +3,7 @@
 import pytest
 
 from lastgood_server.node.apply.disk_reserve import slots_needed, undo_bytes
-from lastgood_server.node.apply.touched import touched
+from lastgood_server.node.apply.touched import touched_spaces
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.results import JointDone, Replayed
 from tests.unit.node.rig import Rig
@@ -62,4 +62,4 @@ def test_all_parts_count_for_disk_space_and_watches(rig):
     singles = joint("a1", "b").parts
     assert ops.takes_room(operation) and undo_bytes([operation]) == undo_bytes(singles)
     assert slots_needed(registry, [operation]) == slots_needed(registry, singles)
-    assert touched([operation], registry) == {"a1", "b"}
+    assert touched_spaces([operation], registry) == {"a1", "b"}

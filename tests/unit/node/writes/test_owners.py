@@ -1,4 +1,4 @@
-"""The owner of a space alone may write, and is no part of the state that goes back."""
+"""Only the owner of a space may write to it, and a rollback does not change the owner."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_only_the_owner_replaces_the_content(rig):
     check_references(rig.heaps)
 
 
-def test_a_rollback_leaves_the_owner(rig):
+def test_rollback_preserves_the_owner(rig):
     owner = rig.one(TakeOverOp("a")).epoch
     rig.one(OwnedTx("a", [(0, memoryview(b"x"))], owner=owner))
     back = rig.one(RollbackOp("a", "@savepoint"))
@@ -88,7 +88,7 @@ def test_a_rollback_leaves_the_owner(rig):
     assert rig.one(Tx("a", [(0, memoryview(b"y"))])).lvc == 1
 
 
-def test_a_restart_and_a_copy_know_the_owner(rig):
+def test_owner_survives_freeze_and_restore(rig):
     owner = rig.one(TakeOverOp("a")).epoch
     for _ in range(2):
         rig.machine.restore(rig.machine.freeze(whole=True))

@@ -1,4 +1,4 @@
-"""Most writes are small, and take a way of their own: what comes of them is what the long way gives."""
+"""The fast path for small transactions produces the same results as the general path."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def some_tx(rng: Random, space, ident: Seat | None = None) -> Tx:
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(20)))
-def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
+def test_fast_and_general_paths_produce_the_same_state(tmp_path, monkeypatch, seed):
     """Alone and with others in an entry, some of them twice; undo windows reach each of their bounds."""
     rng, small, seq = Random(seed), 0, 0
     level = LEVEL if seed % 4 < 2 else 1
@@ -85,7 +85,7 @@ def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
 
 
 @pytest.mark.parametrize("small", [True, False])
-def test_a_state_that_gets_shorter_keeps_what_was_cut_and_no_page(tmp_path, monkeypatch, small):
+def test_shrinking_state_logs_only_the_truncated_bytes(tmp_path, monkeypatch, small):
     """Every state is there again, by reading and by going back, and a save counts some hundred bytes."""
     if not small:
         monkeypatch.setattr(lastgood_server.node.writes.small_writes, "is_small", lambda *asked: False)
@@ -114,7 +114,7 @@ def test_a_state_that_gets_shorter_keeps_what_was_cut_and_no_page(tmp_path, monk
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_power_cut_leaves_what_shorter_states_were_before(tmp_path, seed):
+def test_history_of_shrinking_states_survives_a_power_cut(tmp_path, seed):
     """Before, during and after a checkpoint: the undo log is cut back to it, and made again from the journal."""
     rng, states, log, disk = Random(seed), [b""], [], SimDisk(seed)
     options = {"disk": disk, "checkpoint_folder": str(tmp_path), "limits": StateLimits()}
@@ -136,7 +136,7 @@ def test_a_power_cut_leaves_what_shorter_states_were_before(tmp_path, seed):
     assert [node.machine.read("room", 0, None, at_lvc=lvc).data for lvc in range(len(states))] == states
 
 
-def test_a_long_entry_of_small_writes_lets_the_loop_run(tmp_path):
+def test_long_entry_of_small_writes_yields_to_the_event_loop(tmp_path):
     node, outcomes = DurableNode(str(tmp_path), []), []
     node.apply(CreateSpaceOp("room"), now_ms=0)
     writes = [Tx("room", [(0, memoryview(b"x"))]) for _ in range(200)]

@@ -1,4 +1,4 @@
-"""Conditions, bounds and effects of one transaction; staged ones; the undo window and its bounds."""
+"""Tests the conditions, limits and effects of transactions, as well as staging, retries and the undo window."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def code(outcome) -> str:
     return outcome.code
 
 
-def test_a_write_reads_back_and_zeros_are_between(rig):
+def test_write_is_readable_and_gaps_read_as_zeros(rig):
     done = rig.one(Tx("a", [(10_000, b"xyz")]))
     assert done == TxDone(1, 1, 1, f"{rig.index}-0")
     assert rig.bytes_of("a") == bytes(10_000) + b"xyz"
@@ -70,7 +70,7 @@ def test_ranges_apply_in_order_and_the_last_wins(rig):
         pytest.param(198 * PAGE, 2 * PAGE + 3, bytes(2 * PAGE) + b"end", id="the-last-page-is-there"),
     ],
 )
-def test_zeros_of_pages_that_were_not_there_take_no_room_in_the_undo_log(rig, offset, nbytes, kept):
+def test_absent_pages_take_no_disk_space_in_the_undo_log(rig, offset, nbytes, kept):
     rig.apply(Tx("a", [(PAGE - 1, b"x"), (200 * PAGE, b"end")]))
     content, window = rig.bytes_of("a"), rig.machine.registry.by_name["a"].window
     live, counted = rig.undo.live_bytes, window.bytes
@@ -84,7 +84,7 @@ def test_zeros_of_pages_that_were_not_there_take_no_room_in_the_undo_log(rig, of
     assert rig.bytes_of("a") == content and rig.machine.space("a").pages == 2
 
 
-def test_conditions_are_checked_in_order_and_nothing_happens(rig):
+def test_conditions_are_checked_in_order_and_refusals_have_no_effect(rig):
     rig.apply(Tx("a", [(0, b"one")]))
     before = rig.machine.space("a")
     assert code(rig.one(Tx("a", [(0, b"x")], epoch=9, lvc=9, etag=(9, 9, 9)))) == "stale_epoch"
@@ -99,7 +99,7 @@ def test_conditions_are_checked_in_order_and_nothing_happens(rig):
     assert isinstance(rig.one(Tx("a", [(0, b"x")], epoch=1, lvc=1, etag=(1, 1, 1), pages={0: 1, 7: 0})), TxDone)
 
 
-def test_bounds(rig):
+def test_size_and_range_limits_are_enforced(rig):
     rig.apply(CreateSpaceOp("small", max_pages=2))
     assert isinstance(rig.one(Tx("small", [(2 * PAGE - 1, b"x")])), TxDone)
     assert code(rig.one(Tx("small", [(0, b"ok"), (2 * PAGE - 1, b"xy")]))) == "too_large"
@@ -117,7 +117,7 @@ def test_long_writes_become_ranges_of_a_mebibyte(rig):
     assert rig.bytes_of("a") == b"\0\0\0" + block
 
 
-def test_a_lower_size_cuts_and_a_higher_one_shows_zeros(rig):
+def test_shrinking_truncates_and_growing_appends_zeros(rig):
     rig.apply(Tx("a", [(0, b"z" * (3 * PAGE))]))
     rig.apply(Tx("a", [], size=PAGE + 1))
     rig.apply(Tx("a", [], size=2 * PAGE))
@@ -127,7 +127,7 @@ def test_a_lower_size_cuts_and_a_higher_one_shows_zeros(rig):
     assert rig.bytes_of("a") == b"z" * (3 * PAGE)
 
 
-def test_a_staged_transaction_is_one(rig):
+def test_staged_transaction_commits_atomically(rig):
     block = b"s" * (1 << 20)
     for part in range(3):
         assert rig.one(StagePart("up", part, [(part << 20, block)])) == NoResult()
@@ -158,7 +158,7 @@ def test_staged_parts_expire_and_are_bounded():
     assert code(rig.one(Tx("a", [], stage="one", stage_parts=1))) == "no_leader"
 
 
-def test_parts_are_gone_with_their_commit_whatever_its_outcome_and_can_be_dropped_without_one():
+def test_staged_parts_are_discarded_by_a_refused_commit_or_a_drop():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"))
     commits = [Tx("a", [], stage="up", stage_parts=2), Tx("a", [], lvc=7, stage="up", stage_parts=1), drop_stage("up")]
@@ -169,7 +169,7 @@ def test_parts_are_gone_with_their_commit_whatever_its_outcome_and_can_be_droppe
         assert rig.machine.registry.stages.nbytes == 0
 
 
-def test_a_range_that_goes_on_in_the_next_part_is_still_one():
+def test_range_split_across_staged_parts_counts_once():
     rig = Rig(limits=StateLimits(tx_ranges_max=3))
     rig.apply(CreateSpaceOp("a"))
     rig.one(StagePart("up", 0, [(0, b"1"), (4, b"2")]))
@@ -191,7 +191,7 @@ def test_a_staged_transaction_may_have_more_ranges(level, ranges_max):
 # ---------------------------------------------------------------- exactly once
 
 
-def test_a_key_answers_what_was_decided(rig):
+def test_retry_with_an_idempotency_key_returns_the_stored_result(rig):
     key = Key("k", b"f" * 16)
     first = rig.one(Tx("a", [(0, b"1")], key))
     assert rig.one(Tx("a", [(0, b"1")], key)) == Replayed(first)
@@ -202,13 +202,13 @@ def test_a_key_answers_what_was_decided(rig):
     assert rig.one(Tx("a", [(0, b"2")], Key("r", b"f" * 16), lvc=9)) == Replayed(refused)
 
 
-def test_refusals_of_the_moment_are_not_kept(rig):
+def test_bad_request_is_not_stored_under_its_idempotency_key(rig):
     key = Key("k", b"f" * 16)
     assert code(rig.one(Tx("a", [], key))) == "bad_request"
     assert isinstance(rig.one(Tx("a", [(0, b"1")], key)), TxDone)
 
 
-def test_a_key_is_forgotten_after_an_hour(rig):
+def test_idempotency_key_expires_after_an_hour(rig):
     key = Key("k", b"f" * 16)
     rig.one(Tx("a", [(0, b"1")], key))
     rig.now_ms += HOUR_MS - 1
@@ -243,7 +243,7 @@ def test_a_session_applies_each_sequence_once():
     assert rig.machine.space("a").lvc == 3
 
 
-def test_at_the_limit_the_session_unused_for_longest_ends_on_a_restored_node_too():
+def test_session_limit_evicts_the_least_recently_used_even_after_restore():
     rigs = [Rig(limits=StateLimits(sessions_max=4)) for _ in range(2)]
     for rig in rigs:
         rig.apply(CreateSpaceOp("a"), *[OpenSessionOp()] * 4)
@@ -340,7 +340,7 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
 
 
 @pytest.mark.parametrize("staged", [False, True])
-def test_many_small_records_make_way_for_a_large_one_a_part_at_a_time(monkeypatch, staged):
+def test_eviction_for_a_large_undo_record_proceeds_incrementally(monkeypatch, staged):
     monkeypatch.setattr(window, "EVICTED_MAX", 10)
     monkeypatch.setattr(window, "SLICE_RECORDS", 10)
     # Later levels finish the eviction within the entry, as staged transactions always did.
@@ -365,7 +365,7 @@ def test_many_small_records_make_way_for_a_large_one_a_part_at_a_time(monkeypatc
         assert rig.machine.registry.book.bytes <= 20_000
 
 
-def test_spaces_that_come_and_go_leave_nothing_in_the_order_of_the_oldest():
+def test_purged_spaces_leave_nothing_in_the_eviction_queue():
     rig = Rig()
     rig.apply(CreateSpaceOp("stays"), Tx("stays", [(0, b"x")]))
     for _ in range(50):
@@ -383,7 +383,7 @@ def test_dead_records_are_released_from_the_undo_log():
     assert rig.undo.live_bytes == 0
 
 
-def test_a_rollback_to_an_lvc_is_a_job_and_the_space_says_so(rig):
+def test_rollback_to_an_lvc_runs_in_slices_and_is_shown_in_the_space_state(rig):
     for page in range(300):
         rig.apply(Tx("a", [(page * PAGE, b"x")]))
     raw = encode_command([Tx("a", [(1, b"q")]), RollbackOp("a", to_lvc=0)], stamp_ms=1, wall_ms=1)
@@ -399,7 +399,7 @@ def test_a_rollback_to_an_lvc_is_a_job_and_the_space_says_so(rig):
     assert rig.machine.applied_index == rig.index + 1
 
 
-def test_writing_zeros_makes_a_page_present_and_no_other_root(rig):
+def test_writing_zeros_allocates_a_page_without_changing_the_root(rig):
     rig.apply(Tx("a", [], size=2 * PAGE), TakeSnapshotsOp(["a"]))
     rig.apply(Tx("a", [(0, bytes(10))]), TakeSnapshotsOp(["a"]))
     assert rig.machine.space("a").pages == 1

@@ -1,4 +1,4 @@
-"""Pages that are replaced many at a time have the effects of pages that are touched one by one."""
+"""Replacing many pages together has the same effect as writing them one by one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.writes.transact import touch_page
-from lastgood_server.node.writes.whole_pages import image_of, replace_pages
+from lastgood_server.node.writes.whole_pages import read_before_image, replace_pages
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
 
@@ -30,7 +30,7 @@ def with_history(seed: int) -> Rig:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_replaced_together_or_touched_one_by_one(seed):
+def test_vectorized_replacement_equals_page_by_page_writes(seed):
     block = random.Random(seed).randbytes(PAGES * PAGE)
     seen = []
     for together in (True, False):
@@ -42,7 +42,7 @@ def test_replaced_together_or_touched_one_by_one(seed):
         leaf = space.table.own(0)
         touch_page(space, leaf, 5, lvc, touched)  # by an earlier range of the same transaction
         if together:
-            image, missing = image_of(space.heap, leaf.slots, len(before))
+            image, missing = read_before_image(space.heap, leaf.slots, len(before))
             assert image + bytes(missing) == before
             replace_pages(space, leaf, 0, memoryview(block), lvc, touched)
         else:
@@ -62,7 +62,7 @@ def test_absent_pages_at_the_end_of_an_image_are_only_counted():
     rig.one(Tx("a", [(3 * PAGE, b"x" * PAGE)], size=9 * PAGE + 7))
     space = rig.machine.registry.by_name["a"]
     slots = space.table.own(0).slots
-    assert image_of(space.heap, slots, 9 * PAGE + 7) == (bytes(3 * PAGE) + b"x" * PAGE, 5 * PAGE + 7)
-    assert image_of(space.heap, slots, 3 * PAGE + 5) == (bytes(3 * PAGE) + b"xxxxx", 0)
-    assert image_of(space.heap, slots[4:], PAGE) == (b"", PAGE)
-    assert image_of(space.heap, slots, 0) == (b"", 0)
+    assert read_before_image(space.heap, slots, 9 * PAGE + 7) == (bytes(3 * PAGE) + b"x" * PAGE, 5 * PAGE + 7)
+    assert read_before_image(space.heap, slots, 3 * PAGE + 5) == (bytes(3 * PAGE) + b"xxxxx", 0)
+    assert read_before_image(space.heap, slots[4:], PAGE) == (b"", PAGE)
+    assert read_before_image(space.heap, slots, 0) == (b"", 0)

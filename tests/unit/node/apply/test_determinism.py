@@ -1,4 +1,4 @@
-"""Apply gives the same result whatever a node has in memory."""
+"""Apply produces the same result regardless of what a node has in memory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
 
-def test_a_rollback_to_a_prepared_state_with_the_present_pages_is_the_same_after_a_restart(tmp_path) -> None:
+def test_rollback_to_prepared_state_with_current_pages_is_identical_after_restart(tmp_path) -> None:
     node = DurableNode(str(tmp_path), [])
     node.apply(CreateSpaceOp("a1"), now_ms=1_000)
     node.apply(Tx("a1", [(0, memoryview(b"bad!"))]), Tx("a1", [], size=0), now_ms=2_000)

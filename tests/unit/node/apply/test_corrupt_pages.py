@@ -1,4 +1,4 @@
-"""Rotten pages while entries are applied: nothing is decided differently, and no wrong byte is read or copied."""
+"""Corrupt pages do not change the results of apply, and their bytes are never read or copied."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def three_pages() -> tuple[Rig, Rotter]:
 
 
 @pytest.mark.parametrize("unread", [False, True])
-def test_an_entry_that_meets_rot_waits_and_goes_on_where_it_was(unread):
+def test_entry_waits_for_a_corrupt_page_and_resumes_after_repair(unread):
     rig, rotter = three_pages()
     plain, _ = three_pages()
     rotter.rot(*slot_of(rig, "a", 1), unread=unread)
@@ -55,7 +55,7 @@ def test_an_entry_that_meets_rot_waits_and_goes_on_where_it_was(unread):
     check_references(rig.heaps)
 
 
-def test_operations_before_it_in_the_entry_are_applied_once():
+def test_operations_before_a_corrupt_page_are_applied_once():
     rig, rotter = three_pages()
     rotter.rot(*slot_of(rig, "a", 2), unread=False)
     job = begin(rig, Tx("a", [(0, b"1")]), Tx("a", [(PAGE, b"2")]), Tx("a", [(2 * PAGE, b"3")]), TakeSnapshotsOp(["a"]))
@@ -88,7 +88,7 @@ def test_a_staged_commit_keeps_its_parts_while_it_waits():
     assert done.lvc == 2 and rig.bytes_of("a") == b"s" * 2 * PAGE + b"x" * PAGE
 
 
-def test_a_rollback_to_an_lvc_waits_with_the_space_as_it_was():
+def test_rollback_to_an_lvc_leaves_the_space_unchanged_while_waiting():
     rig, rotter = three_pages()
     rig.apply(*[Tx("a", [(page * PAGE + 10, b"new" * 9)]) for page in range(3)], TakeSnapshotsOp(["a"]))
     rig.root(rig.machine.registry.by_name["a"].uid, 2)
@@ -107,7 +107,7 @@ def test_a_rollback_to_an_lvc_waits_with_the_space_as_it_was():
     check_references(rig.heaps)
 
 
-def test_without_anybody_who_repairs_the_node_halts():
+def test_corrupt_page_halts_the_node_if_repairs_are_disabled():
     rig, rotter = three_pages()
     rig.machine.repairs = False
     rotter.rot(*slot_of(rig, "a", 1), unread=False)
@@ -124,7 +124,7 @@ class WithoutShrinkingReplacements(RandomLog):
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(3)))
-def test_rot_at_any_time_changes_nothing(tmp_path, seed):
+def test_random_corruption_does_not_change_the_replicated_state(tmp_path, seed):
     """A node whose pages rot before entries and one whose pages do not: all replicated state is equal at the end."""
     random_log = WithoutShrinkingReplacements(seed).start()
     rng = Random(seed)
@@ -162,7 +162,7 @@ def test_rot_at_any_time_changes_nothing(tmp_path, seed):
     twin.close()
 
 
-def test_a_slot_is_repaired_only_by_what_has_its_digest(tmp_path):
+def test_slot_repair_requires_a_matching_digest(tmp_path):
     rig, rotter = three_pages()
     heap, slot = slot_of(rig, "a", 1)
     told = []
@@ -179,7 +179,7 @@ def test_a_slot_is_repaired_only_by_what_has_its_digest(tmp_path):
     assert not heap.rotten and heap.flag_of[slot] == HASHED | VERIFIED and rig.bytes_of("a") == b"x" * 3 * PAGE
 
 
-def test_a_disk_that_does_not_keep_the_right_bytes_is_said_to(monkeypatch):
+def test_repair_fails_if_the_disk_does_not_store_the_correct_bytes(monkeypatch):
     rig, rotter = three_pages()
     heap, slot = slot_of(rig, "a", 1)
     rotter.rot(heap, slot, unread=True)

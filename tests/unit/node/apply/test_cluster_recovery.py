@@ -1,4 +1,4 @@
-"""A cluster made anew from a survivor: what is stored stays, and no number of the old cluster comes again."""
+"""A cluster that is recovered from one surviving node keeps its data, and reuses no number of the old cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def write(data: bytes, **conditions: object) -> Tx:
     return Tx("a", [(0, memoryview(data))], **conditions)  # type: ignore[arg-type]
 
 
-def test_what_is_stored_stays_and_every_number_is_new() -> None:
+def test_recovery_keeps_data_and_advances_all_counters() -> None:
     rig = Rig()
     rig.one(CreateSpaceOp("a"))
     session = rig.one(OpenSessionOp())
@@ -55,7 +55,7 @@ def test_what_is_stored_stays_and_every_number_is_new() -> None:
 FIRST = InitCluster("games", {"n1": "a", "n2": "b", "n3": "c"})
 
 
-def test_clusters_of_one_name_have_keys_of_their_own() -> None:
+def test_clusters_with_the_same_name_have_different_keys() -> None:
     keys = []
     for incarnations in ({"n1": "a"}, {"n1": "b"}):
         rig = Rig()
@@ -92,7 +92,7 @@ def test_a_successor_knows_its_ancestors_and_their_members(tmp_path) -> None:
     node.close()
 
 
-def test_below_its_level_a_successor_is_another_cluster_and_no_more() -> None:
+def test_recovery_below_the_lineage_level_records_no_ancestors() -> None:
     rig = Rig(level=CLUSTER_LINEAGE - 1)
     rig.one(FIRST)
     before = rig.machine.registry.cluster_key
