@@ -43,37 +43,48 @@ class KeyChanges:
 
     def run(self, steps: list[KvStep], reason: str | None) -> Slices:
         """Runs the steps atomically. The client's `reason` is included in the events of changed routes."""
-        key_table, entry = self.registry.kv, self.catalogue.moment
+        key_table = self.registry.kv
+        entry = self.catalogue.moment
         since_seq = key_table.meta.log_seq
         yield from run_steps(key_table, steps, entry.index, entry.wall_ms)
         emit_route_events(self.registry, entry, since_seq, reason)
 
     def roll_back(self, operation: RollbackKvOp, position: int) -> Slices:
-        registry, entry = self.registry, self.catalogue.moment
+        """Rolls keys back, fences the spaces of the affected routes, and emits the events."""
+        registry = self.registry
+        entry = self.catalogue.moment
         since_seq = registry.kv.meta.log_seq
-        for done in roll_back_keys(registry, operation, entry.index, entry.wall_ms):
-            if isinstance(done, KvRolledBack):
-                # As by `lastgood route rollback`: the version that has lost a space must not write to it any more.
-                for prefix in (
-                    rerouted_space_prefixes(registry.kv, since_seq) if registry.level >= ROUTE_ROLLBACK_FENCING else ()
-                ):
-                    registry.counter += 1
-                    end = BulkEnd(to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.placed())
-                    registry.add_bulk(end)
+        for result in roll_back_keys(registry, operation, entry.index, entry.wall_ms):
+            if isinstance(result, KvRolledBack):
+                if registry.level >= ROUTE_ROLLBACK_FENCING:
+                    self._fence_rerouted_spaces(since_seq)
                 body = {
                     "prefix": operation.prefix,
-                    "to_index": done.to_index,
-                    "keys": done.keys,
+                    "to_index": result.to_index,
+                    "keys": result.keys,
                     "reason": operation.reason,
                 }
                 registry.events.add(entry.index, "kv.rollback", "", entry.wall_ms, body)
-            yield done
+            yield result
         emit_route_events(registry, entry, since_seq, operation.reason)
+
+    def _fence_rerouted_spaces(self, since_seq: int) -> None:
+        """Gives new epochs to the spaces of changed routes, as `lastgood route rollback` does.
+
+        A service version that no longer serves a space must not be able to write to it.
+        """
+        registry = self.registry
+        for prefix in rerouted_space_prefixes(registry.kv, since_seq):
+            registry.counter += 1
+            fence = BulkEnd(to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.placed())
+            registry.add_bulk(fence)
 
     def restore(self, covered_keys: KeptKeys, reason: str | None) -> Iterator[None]:
         """Restores the keys that an update covers. This ignores the capacity limits, so that it cannot fail."""
-        key_table, entry = self.registry.kv, self.catalogue.moment
-        since_seq, index = key_table.meta.log_seq, key_table.next_index(entry.index)
+        key_table = self.registry.kv
+        entry = self.catalogue.moment
+        since_seq = key_table.meta.log_seq
+        index = key_table.next_index(entry.index)
         # Keys that were created during the update have no saved row, and are deleted.
         current_keys = dict.fromkeys(key for key, _ in key_table.below(covered_keys.prefix))
         yield from restore_rows(key_table, current_keys | covered_keys.rows, index)
@@ -162,7 +173,9 @@ def _get_tree(key_table: KvBook, step: KvStep) -> list[KvFound]:
 
 def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
     """Runs a step on one key. Returns its result rows, which include the value only for reads, or an error message."""
-    verb, key, row = step.verb, step.key, key_table.get(step.key)
+    verb = step.verb
+    key = step.key
+    row = key_table.get(step.key)
     if verb in ("cas", "delete-cas", "check-index"):
         current_index = 0 if row is None else row.modify_index
         if verb == "delete-cas" and row is None:
@@ -231,26 +244,36 @@ SCANNED_PER_SLICE: Final = 10_000
 def changes(
     key_table: KvBook, prefix: str, limit: int, *, exact: bool = False
 ) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
-    """Finds the newest changes below a prefix, newest first, each with the row that it made. Yields None between two
-    slices, in which keys may change, and at last the changes. `exact`: not those of longer keys."""
+    """Finds the latest changes of the keys with the prefix, or with `exact`, of only that key.
+
+    Yields None between slices, during which keys may change. Finally yields the changes, newest first, each with the
+    row that it produced.
+    """
     matches = str.__eq__ if exact else str.startswith
-    log, seq = list(key_table.log), key_table.meta.log_seq
-    found: list[KvChange] = []
-    while log and len(found) < limit:
-        found += [change for change in reversed(log[-SCANNED_PER_SLICE:]) if matches(change.key, prefix)]
-        del log[-SCANNED_PER_SLICE:]
+    unscanned_log = list(key_table.log)
+    start_seq = key_table.meta.log_seq
+    matching_changes: list[KvChange] = []
+    while unscanned_log and len(matching_changes) < limit:
+        matching_changes += [
+            change for change in reversed(unscanned_log[-SCANNED_PER_SLICE:]) if matches(change.key, prefix)
+        ]
+        del unscanned_log[-SCANNED_PER_SLICE:]
         yield None
-    # By key, the row before the change that was seen last.
-    later = {
-        change.key: change.before for change in islice(reversed(key_table.log), max(0, key_table.meta.log_seq - seq))
-    }
-    made = []
-    for change in found[:limit]:
-        became = later[change.key] if change.key in later else key_table.rows.get(change.key)
-        later[change.key] = change.before
-        if became is not None:  # else the key's deletion, and so its later row, is forgotten
-            made.append((change, became))
-    yield made
+
+    # A change stores only the row that it replaced. The row that it produced is the one that the key's next change
+    # replaced, or else the current row.
+    changes_during_scan = islice(reversed(key_table.log), max(0, key_table.meta.log_seq - start_seq))
+    row_before_next_change = {change.key: change.before for change in changes_during_scan}
+    history = []
+    for change in matching_changes[:limit]:
+        if change.key in row_before_next_change:
+            new_row = row_before_next_change[change.key]
+        else:
+            new_row = key_table.rows.get(change.key)
+        row_before_next_change[change.key] = change.before
+        if new_row is not None:  # Otherwise, the change was a deletion whose tombstone has been evicted.
+            history.append((change, new_row))
+    yield history
 
 
 OldRows = dict[str, KvRow | None]  # The earlier row of each key, or None if it had none.
@@ -263,22 +286,32 @@ def has_fleet_map(key_table: KvBook) -> bool:
 
 
 def _rollback_filter(registry: Registry, prefix: str) -> Callable[[str], bool]:
-    """Returns a test of whether a rollback of that prefix covers a key.
+    """Returns a predicate for the keys that a rollback of the prefix covers.
 
-    The keys that `lastgood apply` and a fleet keep for themselves record what has been done. With older values it would
-    be done again, so they go back only if the prefix names them. A deleted key of `apply` does come back: without it,
-    the file would be applied again too.
+    The system keys of `lastgood apply` and of a fleet record completed work, which older values would cause to run
+    again. They are therefore rolled back only if the prefix selects them explicitly. A deleted key of `lastgood apply`
+    is always restored, because its absence would also cause the file to be applied again.
     """
     key_table = registry.kv
-    in_fleet = (
-        has_fleet_map(key_table) if registry.level >= FLEET_MAP_VALIDATION else key_table.get(FLEET_MAP) is not None
-    )
-    own = (APPLIED_KEYS, FLEET_KEYS) if in_fleet else (APPLIED_KEYS,)
-    stay = tuple(one for one in own if registry.level >= PROTECTED_SYSTEM_KEYS and not prefix.startswith(one))
-    return lambda key: (
-        key.startswith(prefix)
-        and (not key.startswith(stay) or (key.startswith(APPLIED_KEYS) and key_table.get(key) is None))
-    )
+    if registry.level >= FLEET_MAP_VALIDATION:
+        is_in_fleet = has_fleet_map(key_table)
+    else:
+        is_in_fleet = key_table.get(FLEET_MAP) is not None
+    system_prefixes = (APPLIED_KEYS, FLEET_KEYS) if is_in_fleet else (APPLIED_KEYS,)
+    protected_prefixes: tuple[str, ...] = ()
+    if registry.level >= PROTECTED_SYSTEM_KEYS:
+        protected_prefixes = tuple(
+            system_prefix for system_prefix in system_prefixes if not prefix.startswith(system_prefix)
+        )
+
+    def is_covered(key: str) -> bool:
+        if not key.startswith(prefix):
+            return False
+        if not key.startswith(protected_prefixes):
+            return True
+        return key.startswith(APPLIED_KEYS) and key_table.get(key) is None
+
+    return is_covered
 
 
 def past(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
@@ -287,7 +320,8 @@ def past(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refu
     Yields None between slices, and finally the rows or a refusal. Only the history of these keys must still be
     retained, however often other keys have changed.
     """
-    key_table, is_covered = registry.kv, _rollback_filter(registry, prefix)
+    key_table = registry.kv
+    is_covered = _rollback_filter(registry, prefix)
     if index > key_table.meta.newest:
         yield Refusal("bad_request", f"index is {index}, the newest change of any key is {key_table.meta.newest}")
         return
@@ -312,7 +346,8 @@ def past(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refu
 
 def before_change(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
     """Finds the rows with the prefix that the change `index` replaced. Yields like `past`."""
-    key_table, is_covered = registry.kv, _rollback_filter(registry, prefix)
+    key_table = registry.kv
+    is_covered = _rollback_filter(registry, prefix)
     is_log_truncated = len(key_table.log) < key_table.meta.log_seq
     if is_log_truncated and index <= key_table.log[0].index:  # The oldest retained change may be incomplete.
         oldest_index = key_table.log[0].index + 1
@@ -339,14 +374,16 @@ def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Ref
     Yields None between slices, and finally the index, or a refusal if the retained history cannot prove it. A time
     before the cluster's known history is also refused, because it would look like a time without keys.
     """
-    key_table, log_position = registry.kv, registry.clock.when(at_ms)
+    key_table = registry.kv
+    log_position = registry.clock.when(at_ms)
     index = key_table.log[0].index - 1 if key_table.log else key_table.meta.newest
     is_retained = len(key_table.log) == key_table.meta.log_seq
     for count, change in enumerate(reversed(key_table.log), 1):
         # The index of a change exceeds that of its log entry after entries with several changes, so it can only prove
         # that the change had happened, never that it had not.
         if change.at_ms <= at_ms or log_position.had(change.index, change.at_ms):
-            index, is_retained = change.index, True
+            index = change.index
+            is_retained = True
             break
         if count % SCANNED_PER_SLICE == 0:
             yield None
@@ -373,22 +410,32 @@ def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Ref
 
 
 def roll_back_keys(registry: Registry, operation: RollbackKvOp, log_index: int, at_ms: int) -> Iterator[Result | None]:
-    """Rolls keys back. Yields None between two slices, and at last the result. It is a change like any other, so it can
-    be rolled back too."""
-    found: OldRows | Refusal | None = None
-    key_table, undoes = registry.kv, isinstance(operation, UndoKvOp)
-    for found in (before_change if undoes else past)(registry, operation.prefix, operation.index):
-        if found is None:
+    """Rolls keys back with an ordinary change, which can itself be rolled back.
+
+    Yields None between slices, and finally the result.
+    """
+    key_table = registry.kv
+    undoes_one_change = isinstance(operation, UndoKvOp)
+    find_old_rows = before_change if undoes_one_change else past
+    old_rows: OldRows | Refusal | None = None
+    for old_rows in find_old_rows(registry, operation.prefix, operation.index):
+        if old_rows is None:
             yield None
-    if found is None or isinstance(found, Refusal):
-        yield found
+    if old_rows is None or isinstance(old_rows, Refusal):
+        yield old_rows
         return
+
     index = key_table.next_index(log_index)
-    yield from restore_rows(key_table, found, index)
-    refusal, changed = check_capacity(key_table), key_table.changing
-    for _ in key_table.commit(index, at_ms) if refusal is None else key_table.revert():
-        yield None
-    yield refusal or KvRolledBack(key_table.meta.newest, operation.index - undoes, changed)
+    yield from restore_rows(key_table, old_rows, index)
+    refusal = check_capacity(key_table)
+    if refusal is not None:
+        yield from key_table.revert()
+        yield refusal
+        return
+    changed_count = key_table.changing
+    yield from key_table.commit(index, at_ms)
+    target_index = operation.index - 1 if undoes_one_change else operation.index
+    yield KvRolledBack(key_table.meta.newest, target_index, changed_count)
 
 
 def restore_rows(key_table: KvBook, old_rows: Mapping[str, KvRow | None], index: int) -> Iterator[None]:

@@ -44,10 +44,14 @@ def replace_pages(
     heap = space.heap
     start = page & 255
     stop = start + len(block) // space.page_size
-    slots, versions, marks = leaf.slots[start:stop], leaf.versions[start:stop], leaf.marks[start:stop]
+    slots = leaf.slots[start:stop]
+    versions = leaf.versions[start:stop]
+    marks = leaf.marks[start:stop]
     rows = np.empty(stop - start, _UNDO_PAGE_DTYPE)
     rows["page"] = np.arange(page, page + len(rows))
-    rows["version"], rows["mark"], rows["present"] = versions, marks, slots != 0
+    rows["version"] = versions
+    rows["mark"] = marks
+    rows["present"] = slots != 0
     page_entries.append(rows[versions != lvc].tobytes())
     versions[:] = lvc
     # A page's mark is the snapshot interval of its last write. Pages that are already dirty are not counted again.
