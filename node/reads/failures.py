@@ -16,7 +16,7 @@ from lastgood_server.node.log.commands import UPDATE
 from lastgood_server.node.log.levels import SAFE_BULK_PRUNING, SCOPED_UPDATE_LABELS
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
-from lastgood_server.node.writes.keys import ROUTES
+from lastgood_server.node.writes.routes import ROUTES
 
 DUE_SOON_MS: Final = 10_000  # an update that is due within this time may expire before a new entry is applied
 # These succeed however full the table is, so they are only counted.

@@ -10,7 +10,8 @@ from lastgood_server.node.log.results import KeptKeys, KvRow, Refusal, UpdateInf
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.tables.keys import BYTES_MAX, KEYS_MAX, KvChange
 from lastgood_server.node.tables.lineage import recoveries
-from lastgood_server.node.writes.keys import ROUTES, OldRows, before_change, changes, has_fleet_map, keys_then, past
+from lastgood_server.node.writes.key_history import OldRows, before_change, changes, has_fleet_map, keys_then, past
+from lastgood_server.node.writes.routes import ROUTES
 
 
 class KeyReader(Reader):

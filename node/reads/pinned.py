@@ -23,7 +23,7 @@ from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves, sealed_pages
 from lastgood_server.node.rollback.catch_up import find, live_view
-from lastgood_server.node.snapshots.take import before_update, unknown_snapshot
+from lastgood_server.node.snapshots.labels import before_update, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.state.space import SnapshotState

@@ -12,7 +12,7 @@ from lastgood_server.node.log.results import OPEN, Refusal, UpdateInfo, UpdatePa
 from lastgood_server.node.reads.at_time import read_small_record
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.snapshots.take import before_update
+from lastgood_server.node.snapshots.labels import before_update
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.writes.catalogue import in_progress, unknown_space

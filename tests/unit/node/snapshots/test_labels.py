@@ -23,7 +23,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
-from lastgood_server.node.snapshots.take import REMOVED_MAX
+from lastgood_server.node.snapshots.labels import REMOVED_MAX
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 

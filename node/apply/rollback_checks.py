@@ -1,0 +1,97 @@
+"""Checks the conditions of a rollback or an adoption of one space, and finds its target."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from lastgood_server.node.log.commands import (
+    UPDATE,
+    AdoptOp,
+    OwnedAdoptOp,
+    RecallOp,
+    RollbackOp,
+)
+from lastgood_server.node.log.levels import (
+    BULK_OPERATIONS,
+)
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.rollback.revert import outside_window
+from lastgood_server.node.snapshots.labels import before_update, unknown_snapshot
+from lastgood_server.node.state.registry import (
+    Registry,
+)
+from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.writes.catalogue import check_label, check_reason, in_progress, unknown_space
+from lastgood_server.node.writes.transact import (
+    check_owner,
+    stale_epoch,
+)
+
+FindSpace: TypeAlias = Callable[[str], SpaceState | None]  # Apply and readers each have their own lookup by name.
+
+
+def _space_to_revert(registry: Registry, operation: RollbackOp | AdoptOp, find: FindSpace) -> SpaceState | Refusal:
+    """Checks the conditions that `RollbackOp` and `AdoptOp` have in common, and returns the space."""
+    space = find(operation.space)
+    if space is None:
+        return unknown_space(operation.space)
+    if operation.epoch is not None and operation.epoch != space.epoch:
+        return stale_epoch(space, operation.epoch)
+    # An import counts as a write: only the owner may make it, and an open update rolls it back like any other write.
+    is_import = isinstance(operation, AdoptOp) and not isinstance(operation, RecallOp)
+    if is_import:
+        refusal = check_owner(space, operation.owner if isinstance(operation, OwnedAdoptOp) else 0)
+        if refusal is not None:
+            return refusal
+    is_allowed_during_update = is_import and registry.level >= BULK_OPERATIONS
+    if not is_allowed_during_update and (update_id := registry.update_over(space)):
+        return in_progress(update_id, f"space {space.name!r}")
+    if operation.if_lvc is not None and operation.if_lvc != space.lvc:
+        return Refusal("conflict", f"if.lvc is {operation.if_lvc}, the space stands at {space.lvc}")
+    return check_reason(operation.reason) or space
+
+
+def check_adopt(registry: Registry, adopt: AdoptOp, find: FindSpace) -> tuple[SpaceState, SnapshotState] | Refusal:
+    """Checks the conditions of an `AdoptOp`, and finds the snapshot of the other space."""
+    space = _space_to_revert(registry, adopt, find)
+    if isinstance(space, Refusal):
+        return space
+    if adopt.label is not None and (refusal := check_label(adopt.label)) is not None:
+        return refusal
+    source_space = find(adopt.from_space)
+    if source_space is None:
+        return unknown_space(adopt.from_space)
+    target = source_space.find(adopt.from_snapshot)
+    if target is None:
+        return unknown_snapshot(source_space, adopt.from_snapshot)
+    if source_space is space:
+        return Refusal("bad_request", f"{space.name!r} goes back to its own snapshots by a rollback")
+    if source_space.page_size != space.page_size:
+        detail = (
+            f"page_size of {source_space.name!r} is {source_space.page_size}, that of {space.name!r} {space.page_size}"
+        )
+        return Refusal("conflict", detail)
+    size_max = space.max_pages * space.page_size
+    if target.facts.size > size_max:
+        return Refusal("too_large", f"the snapshot has {target.facts.size} bytes, {space.name!r} ends at {size_max}")
+    return space, target
+
+
+def check_rollback(
+    registry: Registry, rollback: RollbackOp, find: FindSpace
+) -> tuple[SpaceState, SnapshotState | None] | Refusal:
+    """Checks the conditions of a rollback. Returns the space and the target snapshot, which is None for an LVC."""
+    space = _space_to_revert(registry, rollback, find)
+    if isinstance(space, Refusal):
+        return space
+    if (rollback.snapshot is None) == (rollback.to_lvc is None):
+        return Refusal("bad_request", "exactly one of a snapshot and an lvc is needed")
+    if rollback.snapshot is not None and rollback.snapshot.startswith(UPDATE):
+        update_snapshot = before_update(registry, space, rollback.snapshot.removeprefix(UPDATE))
+        return update_snapshot if isinstance(update_snapshot, Refusal) else (space, update_snapshot)
+    if rollback.snapshot is not None:
+        target = space.find(rollback.snapshot)
+        return (space, target) if target is not None else unknown_snapshot(space, rollback.snapshot)
+    refusal = outside_window(space, rollback.to_lvc or 0)
+    return refusal if refusal is not None else (space, None)

@@ -1,0 +1,52 @@
+"""Fires timers and expires idle sessions and idempotency keys as replicated time advances.
+
+Thousands may be due simultaneously, after a pause or because they were created together, so the work is divided into
+slices. The deadlines of updates are handled by `Updater.expire`.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from lastgood_server.node.state.registry import (
+    PREPARED_TTL,
+    SNAPSHOT_INTERVAL,
+    SNAPSHOT_TTL,
+    SPACE_GONE,
+    Registry,
+)
+from lastgood_server.node.writes.catalogue import Catalogue
+
+EXPIRED_KEYS_PER_SLICE: Final = 64
+
+
+def run_due_timers(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
+    """Runs everything that is due at `registry.now_ms`, yielding between slices."""
+    now_ms = registry.now_ms
+    if registry.has_stale_timers:
+        yield from registry.drop_stale_timers()
+    while registry.timers and registry.timers[0][0] <= now_ms:
+        # The subject is a space's uid, a bulk operation's number or a stage's name, depending on the kind.
+        due_ms, kind, subject, snapshot_id = heapq.heappop(registry.timers)
+        if kind == SNAPSHOT_TTL:
+            catalogue.expire_snapshot(int(subject), snapshot_id)
+        elif kind == SNAPSHOT_INTERVAL:
+            space = registry.by_uid.get(int(subject))
+            if space is not None:
+                yield from space.table.finish_in_slices()
+            catalogue.take_interval_snapshot(int(subject), due_ms)
+        elif kind == SPACE_GONE:
+            yield from catalogue.purge_if_expired(int(subject))
+        elif kind == PREPARED_TTL:
+            registry.bulk.expire(int(subject))
+        else:  # STAGE_TTL
+            next_due_ms = registry.stages.expire(str(subject), now_ms)
+            if next_due_ms is not None:
+                registry.set_timer(next_due_ms, kind, subject)
+        yield
+    while registry.idempotency.expire_session(now_ms):  # The leader proposes no tick for idle sessions.
+        yield
+    while registry.idempotency.expire_keys(now_ms, EXPIRED_KEYS_PER_SLICE):
+        yield

@@ -1,0 +1,54 @@
+"""Handles a space that is deleted and created again while an update covers it.
+
+The recreated space gets a new policy and new snapshots. The old ones are preserved until the update ends, because its
+rollback would restore them.
+"""
+
+from __future__ import annotations
+
+from lastgood_server.node.snapshots.take import EntryTime, settle_snapshot
+from lastgood_server.node.state.image import Before
+from lastgood_server.node.state.packed_policy import kept_policy, policy_in, say_policy
+from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.tables.events import EventBook
+
+
+def begin_recreation(space: SpaceState) -> None:
+    """Preserves the settings and snapshots of a deleted space that is being recreated, until its update ends.
+
+    Only the first call during an update has an effect.
+    """
+    if space.before is None:
+        policy = say_policy(kept_policy(space.policy, (), 0, (), None, ()))
+        space.before = Before(policy, space.max_pages, space.forked_from, space.snapshot_seq)
+        space.cover_before()
+
+
+def end_recreation(
+    space: SpaceState, entry: EntryTime, events: EventBook, *, back: bool, but: SnapshotState | None = None
+) -> None:
+    """Ends the update for a space that may have been recreated during it.
+
+    `back` means that the update is being rolled back, which restores the original settings. The preserved snapshots
+    become subject to normal retention again, except for `but`, which the caller still needs.
+    """
+    original = space.before
+    space.before = None
+    if original is None:
+        return
+    if back:
+        policy = policy_in(original.policy)
+        if policy.interval_s != space.policy.interval_s:
+            space.interval_due_ms = None
+        space.policy = policy
+        space.max_pages = original.max_pages
+        space.forked_from = original.forked_from
+    last_preserved_id = original.snapshots
+    released_snapshots = [
+        snapshot for snapshot in space.snapshots.values() if snapshot.id <= last_preserved_id and snapshot is not but
+    ]
+    for snapshot in released_snapshots:
+        space.set_covered(snapshot, covered=False)
+    for snapshot in released_snapshots:
+        if not snapshot.pins and not snapshot.dropped:
+            settle_snapshot(space, snapshot, entry, events)
