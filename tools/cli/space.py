@@ -273,10 +273,10 @@ def _counter_rows(info: lastgood.SpaceInfo) -> list[tuple[str, str]]:
     if upcoming.note:
         ratio += f" (ignored below {info.policy.dirty_pages_min} dirty pages)"
     return [
-        ("next_snapshot", f"{upcoming.kind} ({upcoming.reason})" if upcoming.reason else upcoming.kind),
-        ("dirty_counter", ratio),
-        ("lvc_counter", f"{upcoming.lvc_delta.value} of {upcoming.lvc_delta.threshold} transactions"),
-        ("chain_counter", f"{upcoming.chain.value} of {upcoming.chain.threshold} incremental snapshots"),
+        ("next snapshot", f"{upcoming.kind} ({upcoming.reason})" if upcoming.reason else upcoming.kind),
+        ("dirty counter", ratio),
+        ("lvc counter", f"{upcoming.lvc_delta.value} of {upcoming.lvc_delta.threshold} transactions"),
+        ("chain counter", f"{upcoming.chain.value} of {upcoming.chain.threshold} incremental snapshots"),
     ]
 
 
