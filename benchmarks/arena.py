@@ -134,7 +134,7 @@ def _measure_memory(told: Connection) -> None:
         for number in range(64):
             ways[number](number)
             arena.snapshot()
-        told.send((base, _status("VmHWM"), arena._history.held * PAGE, without))
+        told.send((base, _status("VmHWM"), arena._history.before_image_count * PAGE, without))
 
 
 def _status(field: str) -> int:

@@ -97,12 +97,12 @@ def test_a_snapshot_stays_what_it_was(arena: Arena) -> None:
         assert b"".join(state.page(page) for page in range(PAGES)) == then
         assert part.tobytes() == then[5 * PAGE - 3 :][: part.nbytes]
         assert (state.number, state.label, state.size, state.owner_lives) == (taken.number, "good", PAGES * PAGE, True)
-        assert arena._holds.orphans > 0
+        assert arena._pins.orphan_count > 0
         with pytest.raises(NoSuchSnapshot, match="'good'"):
             reader.snapshot("good")
     del whole, part
     until(lambda: not arena.serve().holders())
-    until(lambda: arena._holds.orphans == 0)
+    until(lambda: arena._pins.orphan_count == 0)
 
 
 def test_a_lease_lasts_as_long_as_its_last_view(arena: Arena) -> None:
@@ -172,7 +172,13 @@ def test_what_is_no_reader_does_no_harm(arena: Arena) -> None:
     silent = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     silent.connect(path)
     chance = random.Random(1)
-    wrong = [b"\xff" * 10, wire.encode(wire.LeaseRefusal("x", "y")), wire.encode(wire.Ask(2)), b"\x80", b"x" * 60_000]
+    wrong = [
+        b"\xff" * 10,
+        wire.encode(wire.LeaseRefusal("x", "y")),
+        wire.encode(wire.LeaseRequest(2)),
+        b"\x80",
+        b"x" * 60_000,
+    ]
     for message in wrong + [chance.randbytes(chance.randrange(1, 100)) for _ in range(50)]:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as client:
             client.connect(path)
@@ -183,9 +189,9 @@ def test_what_is_no_reader_does_no_harm(arena: Arena) -> None:
             assert client.recv(4096) == b""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as client:
         client.connect(path)
-        client.send(wire.encode(wire.Ask(wire.VERSION)))
+        client.send(wire.encode(wire.LeaseRequest(wire.VERSION)))
         client.recv(4096)  # and its descriptors are dropped
-        client.send(wire.encode(wire.Ask(wire.VERSION)))  # a second lease on one connection: none
+        client.send(wire.encode(wire.LeaseRequest(wire.VERSION)))  # a second lease on one connection: none
         assert client.recv(4096) == b""
     until(lambda: not arena.serve().holders())
     with attach(arena._settings.path).snapshot() as state:
@@ -331,7 +337,7 @@ def test_a_forked_owner_serves_nobody_and_harms_nobody(arena: Arena) -> None:
         warnings.simplefilter("ignore", DeprecationWarning)  # newer Pythons doubt it beside threads; that is the test
         child = os.fork()
     if child == 0:
-        os._exit(0 if arena._closed else 1)
+        os._exit(0 if arena._closed_reason else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     assert state.owner_lives
     with attach(arena._settings.path).snapshot() as other:
@@ -342,8 +348,12 @@ def test_a_forked_owner_serves_nobody_and_harms_nobody(arena: Arena) -> None:
 def test_golden_messages() -> None:
     table = np.arange(8, dtype=np.uint32)[::-1].copy()
     frames = np.frombuffer(bytes(range(256)) * (8 * PAGE // 256), dtype=np.uint8).reshape(8, PAGE)
-    fd = wire.make_table(table, wire.page_sums(frames, table))
-    said: list[Any] = [wire.Ask(1, None), wire.Ask(1, "good"), wire.Grant(7, "good", 99, PAGE, 8, 100)]
+    fd = wire.create_table_file(table, wire.page_checksums(frames, table))
+    said: list[Any] = [
+        wire.LeaseRequest(1, None),
+        wire.LeaseRequest(1, "good"),
+        wire.Grant(7, "good", 99, PAGE, 8, 100),
+    ]
     said.append(wire.LeaseRefusal("lease_refused", "no more"))
     messages = [wire.encode(one) for one in said]
     lines = [len(message).to_bytes(2, "big") + message for message in messages]
@@ -363,7 +373,7 @@ def test_any_frames_in_a_row(numbers: list[int], ascending: bool, frames_a_page:
     fd = linux.memfd_create("test", linux.MFD_CLOEXEC)
     os.write(fd, b"".join(bytes([number]) * size for number in range(16)))
     keeps = np.zeros(1)
-    row = reader_module.stitched(keeps, fd, table, size)
+    row = reader_module.map_contiguously(keeps, fd, table, size)
     os.close(fd)
     assert row[::size].tolist() == table.tolist() and row[size - 1 :: size].tolist() == table.tolist()
     assert not row.flags.writeable
@@ -372,4 +382,4 @@ def test_any_frames_in_a_row(numbers: list[int], ascending: bool, frames_a_page:
 def test_too_scattered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader_module, "RUNS_MAX", 3)
     with pytest.raises(ArenaError, match="4 ranges, but the limit is 3"):
-        reader_module.stitched(None, -1, np.array([1, 3, 5, 7], dtype=np.uint32), PAGE)
+        reader_module.map_contiguously(None, -1, np.array([1, 3, 5, 7], dtype=np.uint32), PAGE)

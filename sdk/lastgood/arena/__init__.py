@@ -27,4 +27,4 @@ from lastgood.arena.reader import attach as attach
 from lastgood.arena.settings import Settings as Settings
 from lastgood.arena.views import Record as Record
 
-__all__ = [name for name, one in globals().items() if getattr(one, "__module__", "").startswith("lastgood.")]
+__all__ = [name for name, member in globals().items() if getattr(member, "__module__", "").startswith("lastgood.")]

@@ -1,4 +1,4 @@
-"""Errors of arenas, beside those of spaces (`lastgood.errors`)."""
+"""The exceptions of arenas. Commits and loads can also raise those in `lastgood.errors`."""
 
 from __future__ import annotations
 
@@ -6,30 +6,32 @@ from lastgood.errors import LastgoodError
 
 
 class ArenaError(LastgoodError):
-    """Base of all errors of arenas. Nothing happened: the arena is as it was."""
+    """The base class of arena errors. The arena is unchanged."""
 
 
 class TrackingUnavailable(ArenaError):
-    """The kernel does not report written pages: it is too old, of another architecture, or forbids it to this
-    process."""
+    """The kernel cannot report written pages: it is too old, runs on an unsupported architecture, or denies
+    permission.
+    """
 
 
 class ArenaFull(ArenaError):
-    """The file system has no room for the pages of a snapshot. The written pages still count as written."""
+    """There is not enough disk space for a snapshot. The written pages remain dirty."""
 
 
 class ArenaBusy(ArenaError):
-    """Another process has the arena in that folder open."""
+    """Another process owns the arena's directory, or other threads have kept the arena busy for too long."""
 
 
 class ArenaDamaged(ArenaError):
-    """The files of an arena can't be used: a newer version, other sizes, or damage. Call `load()` to copy the
-    cluster's state."""
+    """The files of an arena are corrupt, have a newer format, or were created with different sizes. Call `load()` to
+    copy the cluster's state.
+    """
 
 
 class NoSuchSnapshot(ArenaError):
-    """The snapshot is not in the ring, or no longer."""
+    """The snapshot never existed or has been dropped from the ring."""
 
 
 class LeaseRefused(ArenaError):
-    """Readers can't lease any more snapshots now. The message names the limit."""
+    """The owner refused to lease a snapshot to a reader. The message gives the reason, such as a limit."""

@@ -1,4 +1,4 @@
-"""Files of an arena: in a folder that one process owns at a time, or only in memory."""
+"""Opens the files of an arena, either in memory or in a directory that one process owns at a time."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import sys
 
 from lastgood import linux
 from lastgood.arena.errors import ArenaBusy, ArenaError
-from lastgood.arena.index import NAMES
+from lastgood.arena.index import INDEX_FILE_NAMES
 from lastgood.files.durable import overwrite_in_place, sync_folder, write_at
 
 
-def memory_file(name: str) -> int:
-    """Creates a file in memory that can be sealed but not executed: `vm.memfd_noexec` = 2 allows no others."""
+def create_memory_file(name: str) -> int:
+    """Creates a sealable in-memory file. It is not executable, as the setting `vm.memfd_noexec = 2` requires."""
     flags = linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING
     try:
         return linux.memfd_create(name, flags | linux.MFD_NOEXEC_SEAL)
@@ -24,68 +24,72 @@ def memory_file(name: str) -> int:
         return linux.memfd_create(name, flags)  # an older kernel
 
 
-class Folder:
-    """Opens the files of one arena. `index` is None if the arena is only in memory."""
+class ArenaDirectory:
+    """Owns the open files of one arena.
+
+    `pages_fd` is the file of frames (see `pool.py`). `index_fds` are the two index files, or None for an in-memory
+    arena.
+    """
 
     def __init__(self, path: str | None) -> None:
-        """Creates the folder if needed; its parent must exist. Raises ArenaBusy, OSError."""
+        """Creates the directory if necessary, and locks it. Raises ArenaBusy or OSError."""
         self.path = path
-        self.index: tuple[int, int] | None = None
+        self.index_fds: tuple[int, int] | None = None
         self._fds: list[int] = []
         if path is None:
             if sys.platform != "linux":
                 raise ArenaError(f"arenas require Linux, but the platform is {sys.platform}")
-            self.pages = self._keep(memory_file("lastgood-arena"))
+            self.pages_fd = self._track_fd(create_memory_file("lastgood-arena"))
             return
         try:
             os.makedirs(path, mode=0o700, exist_ok=True)
-            lock = self._open("lock")
+            lock_fd = self._open("lock")
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise ArenaBusy(f"another process, or another arena in this process, owns {path}") from None
-            self.index = (self._open(NAMES[0]), self._open(NAMES[1]))
-            self.pages = self._open("pages")
+            self.index_fds = (self._open(INDEX_FILE_NAMES[0]), self._open(INDEX_FILE_NAMES[1]))
+            self.pages_fd = self._open("pages")
         except BaseException:
             self.close()
             raise
 
     def _open(self, name: str) -> int:
-        fd = self._keep(os.open(os.path.join(self.path or "", name), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        fd = self._track_fd(os.open(os.path.join(self.path or "", name), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         if not os.fstat(fd).st_size:
             overwrite_in_place(fd)
         return fd
 
-    def _keep(self, fd: int) -> int:
+    def _track_fd(self, fd: int) -> int:
         self._fds.append(fd)
         return fd
 
-    def looked_at(self) -> bool:
-        """Tells whether readers of an earlier owner still map the frames. Each of them holds a lock."""
+    def has_readers(self) -> bool:
+        """Returns whether readers of a previous owner still map the frames. Each reader holds a shared lock."""
         if self.path is None:
             return False
         try:
-            fcntl.flock(self.pages, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self.pages_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
-        fcntl.flock(self.pages, fcntl.LOCK_UN)
+        fcntl.flock(self.pages_fd, fcntl.LOCK_UN)
         return False
 
-    def renew_pages(self, frames: list[int], page_size: int, *, durable: bool) -> None:
+    def replace_pages_file(self, frames: list[int], page_size: int, *, durable: bool) -> None:
         """Copies these frames to a new file, which replaces the old one. Readers keep the old one. Raises OSError."""
-        new = self._open("pages.new")
-        os.ftruncate(new, 0)
+        new_fd = self._open("pages.new")
+        os.ftruncate(new_fd, 0)
         for frame in frames:
-            write_at(new, os.pread(self.pages, page_size, frame * page_size), frame * page_size)
+            write_at(new_fd, os.pread(self.pages_fd, page_size, frame * page_size), frame * page_size)
         if durable:
-            os.fdatasync(new)
+            os.fdatasync(new_fd)
         os.rename(os.path.join(self.path or "", "pages.new"), os.path.join(self.path or "", "pages"))
-        self._fds.remove(self.pages)
-        os.close(self.pages)
-        self.pages = new
+        self._fds.remove(self.pages_fd)
+        os.close(self.pages_fd)
+        self.pages_fd = new_fd
 
     def sync(self) -> None:
-        """Syncs the names in the folder, for arenas that must survive a power cut."""
+        """Makes the directory entries durable, for arenas that must survive a power failure."""
         if self.path is not None:
             sync_folder(self.path)
 

@@ -1,8 +1,12 @@
-"""The ring of an arena's local snapshots: which frame holds which page in each of them. Does no I/O.
+"""Tracks the ring of an arena's local snapshots, without doing any I/O.
 
-The table names the frame of each page in the newest snapshot. For each step to a newer snapshot, an entry lists the
-pages that changed and the frames that held them before. Undoing the entries, newest first, gives the table of any
-snapshot in the ring. Each frame, except the one of zeros, belongs either to the table or to one entry.
+A *frame* is a slot in the pool that stores one copy of a page. A *table* maps each page of a snapshot to its frame.
+Only the table of the newest snapshot is stored. Each snapshot but the oldest has an undo entry, which lists the pages
+that it changed and their previous frames. Undoing the entries, newest first, yields the table of any snapshot in the
+ring.
+
+Invariant: every frame of the ring belongs either to the table or to exactly one entry. The exception is frame 0, which
+contains zeros and is shared by all pages that were never written.
 """
 
 from __future__ import annotations
@@ -22,9 +26,9 @@ PageNumbers = Sequence[int] | npt.NDArray[np.int64]
 
 
 class LocalSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot in the ring of this process.
+    """A snapshot in the local ring of an arena.
 
-    `number` is counted over the life of the arena. `at_ns` is the wall clock, for display.
+    `number` increases over the lifetime of the arena. `at_ns` is the wall-clock time, and is for display only.
     """
 
     number: int
@@ -35,89 +39,89 @@ class LocalSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(slots=True)
-class Entry:
-    """Pages that snapshot `of` changed, and the frames that held them in the snapshot before."""
+class UndoEntry:
+    """The pages that `snapshot` changed, and the frames that held them in the preceding snapshot."""
 
-    of: LocalSnapshot
+    snapshot: LocalSnapshot
     pages: Sequence[int] | npt.NDArray[np.int64]
-    before: Sequence[int] | npt.NDArray[np.uint32]
+    previous_frames: Sequence[int] | npt.NDArray[np.uint32]
 
 
 class History:
-    """A ring of at most `ring` snapshots, oldest first. Frames that only older snapshots need are limited to
-    `frames_max`."""
+    """A ring of at most `ring` snapshots, oldest first, whose before-images occupy at most `frames_max` frames."""
 
     def __init__(self, pages: int, ring: int, frames_max: int) -> None:
         self.ring = ring
         self.frames_max = frames_max
         self.table: Table = np.zeros(pages, dtype=np.uint32)
-        self.rows = self.table.data  # faster than the array for a few numbers
+        self.table_view = self.table.data  # faster than the array for a few numbers
         self.snapshots: deque[LocalSnapshot] = deque()
-        self.entries: deque[Entry] = deque()
+        self.entries: deque[UndoEntry] = deque()
         """`entries[i]` leads from `snapshots[i + 1]` back to `snapshots[i]`."""
-        self.held = 0
+        self.before_image_count = 0
         """Number of frames that belong to entries."""
 
     # ------------------------------------------------------------ forward
 
-    def make_room(self, count: int, more: int = 1) -> list[int]:
-        """Drops the oldest snapshots until `more` new ones, with `count` changed pages, fit in. Returns the freed
-        frames.
+    def evict_to_fit(self, page_count: int, new_snapshots: int = 1) -> list[int]:
+        """Drops the oldest snapshots until `new_snapshots` with `page_count` changed pages fit into the ring.
 
-        The newest snapshot always stays.
+        Returns the freed frames. The newest snapshot is never dropped.
         """
-        free: list[int] = []
-        while self.entries and (len(self.snapshots) + more > self.ring or self.held + count > self.frames_max):
-            free.extend(self.drop_oldest())
-        return free
+        freed_frames: list[int] = []
+        while self.entries and (
+            len(self.snapshots) + new_snapshots > self.ring or self.before_image_count + page_count > self.frames_max
+        ):
+            freed_frames.extend(self.drop_oldest())
+        return freed_frames
 
     def drop_oldest(self) -> Sequence[int]:
         """Drops the oldest snapshot; there must be two or more. Returns the frames that only it needed."""
         self.snapshots.popleft()
         entry = self.entries.popleft()
-        self.held -= len(entry.before)
-        before = entry.before
-        return before.tolist() if isinstance(before, np.ndarray) else before
+        self.before_image_count -= len(entry.previous_frames)
+        previous_frames = entry.previous_frames
+        return previous_frames.tolist() if isinstance(previous_frames, np.ndarray) else previous_frames
 
     def add_few(self, snapshot: LocalSnapshot, pages: list[int], frames: list[int]) -> None:
-        """Adds a snapshot in which `pages` moved to `frames`. Does the same as `add`, faster for a few pages."""
-        rows = self.rows
-        before = [rows[page] for page in pages]
+        """Like `add`, but faster for a few pages."""
+        table_view = self.table_view
+        previous_frames = [table_view[page] for page in pages]
         for page, frame in zip(pages, frames, strict=True):
-            rows[page] = frame
-        self._append(snapshot, pages, before)
+            table_view[page] = frame
+        self._append(snapshot, pages, previous_frames)
 
     def add(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: Table) -> None:
         """Adds a snapshot in which `pages` moved to `frames`."""
-        before = self.table[pages]
+        previous_frames = self.table[pages]
         self.table[pages] = frames
-        self._append(snapshot, pages, before)
+        self._append(snapshot, pages, previous_frames)
 
-    def _append(self, snapshot: LocalSnapshot, pages: PageNumbers, before: Sequence[int] | Table) -> None:
+    def _append(self, snapshot: LocalSnapshot, pages: PageNumbers, previous_frames: Sequence[int] | Table) -> None:
         if self.snapshots:
-            self.entries.append(Entry(snapshot, pages, before))
-            self.held += len(before)
+            self.entries.append(UndoEntry(snapshot, pages, previous_frames))
+            self.before_image_count += len(previous_frames)
         self.snapshots.append(snapshot)
 
     def amend(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: Table) -> list[int]:
         """Replaces the newest snapshot by `snapshot`, in which `pages` moved to `frames`. Returns the freed frames."""
-        before = self.table[pages]
+        previous_frames = self.table[pages]
         self.table[pages] = frames
         self.snapshots[-1] = snapshot
         if not self.entries:
-            free: list[int] = before.tolist()
-            return free
+            freed_frames: list[int] = previous_frames.tolist()
+            return freed_frames
         entry = self.entries[-1]
-        known = np.asarray(entry.pages, dtype=np.int64)
-        new = ~np.isin(pages, known)
-        self.entries[-1] = Entry(
+        entry_pages = np.asarray(entry.pages, dtype=np.int64)
+        is_first_change = ~np.isin(pages, entry_pages)
+        self.entries[-1] = UndoEntry(
             snapshot,
-            np.concatenate((known, pages[new])),
-            np.concatenate((np.asarray(entry.before, dtype=np.uint32), before[new])),
+            np.concatenate((entry_pages, pages[is_first_change])),
+            np.concatenate((np.asarray(entry.previous_frames, dtype=np.uint32), previous_frames[is_first_change])),
         )
-        self.held += int(np.count_nonzero(new))
-        gone: list[int] = before[~new].tolist()
-        return gone
+        self.before_image_count += int(np.count_nonzero(is_first_change))
+        superseded_frames: list[int] = previous_frames[~is_first_change].tolist()
+        return superseded_frames
 
     # ------------------------------------------------------------ back
 
@@ -131,48 +135,53 @@ class History:
         if isinstance(wanted, LocalSnapshot):
             wanted = wanted.number
         text = wanted.removeprefix("@") if isinstance(wanted, str) else wanted
-        for place in range(len(self.snapshots) - 1, -1, -1):
-            found = self.snapshots[place]
+        for ring_index in range(len(self.snapshots) - 1, -1, -1):
+            found = self.snapshots[ring_index]
             if text == (found.label if isinstance(text, str) else found.number):
-                return place
+                return ring_index
         kept = f"{self.snapshots[0].number} to {self.snapshots[-1].number}"
         raise NoSuchSnapshot(f"there is no snapshot {wanted!r} in the ring, which has {kept}")
 
     def frames(self) -> Table:
         """Returns all frames that the snapshots in the ring need, in any order."""
-        return np.concatenate([self.table, *(np.asarray(entry.before, dtype=np.uint32) for entry in self.entries)])
+        return np.concatenate(
+            [self.table, *(np.asarray(entry.previous_frames, dtype=np.uint32) for entry in self.entries)]
+        )
 
-    def table_of(self, place: int) -> Table:
-        """Returns a copy of the table of the snapshot at that position."""
+    def table_of(self, ring_index: int) -> Table:
+        """Returns a copy of the table of the snapshot at `ring_index`."""
         table = self.table.copy()
-        for at in range(len(self.entries) - 1, place - 1, -1):
-            table[self.entries[at].pages] = self.entries[at].before
+        for entry_index in range(len(self.entries) - 1, ring_index - 1, -1):
+            table[self.entries[entry_index].pages] = self.entries[entry_index].previous_frames
         return table
 
-    def go_back(self, place: int) -> tuple[npt.NDArray[np.int64], list[int]]:
-        """Drops all snapshots after that position. Returns the pages that moved, and the freed frames."""
-        moved: list[npt.NDArray[np.int64]] = []
-        free: list[int] = []
-        while len(self.entries) > place:
+    def roll_back(self, ring_index: int) -> tuple[npt.NDArray[np.int64], list[int]]:
+        """Drops all snapshots after `ring_index`. Returns the pages whose frames changed, and the freed frames."""
+        moved_pages: list[npt.NDArray[np.int64]] = []
+        freed_frames: list[int] = []
+        while len(self.entries) > ring_index:
             entry = self.entries.pop()
             self.snapshots.pop()
             pages = np.asarray(entry.pages, dtype=np.int64)
-            free.extend(self.table[pages].tolist())
-            self.table[pages] = entry.before
-            self.held -= len(entry.before)
-            moved.append(pages)
-        return (np.unique(np.concatenate(moved)) if moved else np.empty(0, dtype=np.int64)), free
+            freed_frames.extend(self.table[pages].tolist())
+            self.table[pages] = entry.previous_frames
+            self.before_image_count -= len(entry.previous_frames)
+            moved_pages.append(pages)
+        return (np.unique(np.concatenate(moved_pages)) if moved_pages else np.empty(0, dtype=np.int64)), freed_frames
 
 
-class Holds:
-    """Counts which frames are pinned by readers and commits, and which of them only stay because of that."""
+class SnapshotPins:
+    """Prevents the reuse of the frames of snapshots that readers or commits are using.
 
-    def __init__(self, frames: int) -> None:
-        self._frames = frames
+    An *orphan* is a frame that the ring no longer needs, but that is still pinned. It is freed with its last pin.
+    """
+
+    def __init__(self, frame_count: int) -> None:
+        self._frame_count = frame_count
         self._tables: dict[int, Table] = {}
-        self._users: dict[int, int] = {}
-        self._count: npt.NDArray[np.uint16] = np.zeros(0, dtype=np.uint16)
-        self._orphan: npt.NDArray[np.bool_] = np.zeros(0, dtype=bool)
+        self._pins_by_snapshot: dict[int, int] = {}
+        self._pins_by_frame: npt.NDArray[np.uint16] = np.zeros(0, dtype=np.uint16)
+        self._is_orphan: npt.NDArray[np.bool_] = np.zeros(0, dtype=bool)
 
     def __len__(self) -> int:
         """Number of pinned snapshots."""
@@ -183,41 +192,41 @@ class Holds:
         return self._tables[number]
 
     @property
-    def orphans(self) -> int:
-        """Number of frames that only stay because they are pinned."""
-        return int(np.count_nonzero(self._orphan))
+    def orphan_count(self) -> int:
+        """The number of frames that are allocated only because they are pinned."""
+        return int(np.count_nonzero(self._is_orphan))
 
     def add(self, number: int, table: Table) -> None:
-        """Pins snapshot `number` once more. `table` is its table, which must not change."""
-        self._users[number] = self._users.get(number, 0) + 1
+        """Adds a pin to snapshot `number`. The caller must not modify its `table` afterwards."""
+        self._pins_by_snapshot[number] = self._pins_by_snapshot.get(number, 0) + 1
         if number in self._tables:
             return
-        if not len(self._count):
-            self._count = np.zeros(self._frames, dtype=np.uint16)
-            self._orphan = np.zeros(self._frames, dtype=bool)
+        if not len(self._pins_by_frame):
+            self._pins_by_frame = np.zeros(self._frame_count, dtype=np.uint16)
+            self._is_orphan = np.zeros(self._frame_count, dtype=bool)
         self._tables[number] = table
-        self._count[table] += 1  # except for the frame of zeros, a table names each frame once
+        self._pins_by_frame[table] += 1  # except for the frame of zeros, a table names each frame once
 
-    def end(self, number: int) -> list[int]:
+    def remove(self, number: int) -> list[int]:
         """Removes one pin. Returns the frames that are free now."""
-        self._users[number] -= 1
-        if self._users[number]:
+        self._pins_by_snapshot[number] -= 1
+        if self._pins_by_snapshot[number]:
             return []
-        del self._users[number]
+        del self._pins_by_snapshot[number]
         table = self._tables.pop(number)
-        self._count[table] -= 1
-        free = table[self._orphan[table] & (self._count[table] == 0)]
-        self._orphan[free] = False
-        freed: list[int] = free.tolist()
-        return freed
+        self._pins_by_frame[table] -= 1
+        unpinned_orphans = table[self._is_orphan[table] & (self._pins_by_frame[table] == 0)]
+        self._is_orphan[unpinned_orphans] = False
+        freed_frames: list[int] = unpinned_orphans.tolist()
+        return freed_frames
 
-    def keep(self, free: list[int]) -> list[int]:
-        """Returns those of `free` that are not pinned. `end` returns the others later."""
+    def defer_pinned(self, unused_frames: list[int]) -> list[int]:
+        """Returns the unused frames that can be freed now. The pinned ones become orphans until `remove`."""
         if not self._tables:
-            return free
-        frames = np.asarray(free, dtype=np.int64)
-        held = self._count[frames] > 0
-        held[frames == 0] = False
-        self._orphan[frames[held]] = True
-        rest: list[int] = frames[~held].tolist()
-        return rest
+            return unused_frames
+        frames = np.asarray(unused_frames, dtype=np.int64)
+        is_pinned = self._pins_by_frame[frames] > 0
+        is_pinned[frames == 0] = False
+        self._is_orphan[frames[is_pinned]] = True
+        unpinned_frames: list[int] = frames[~is_pinned].tolist()
+        return unpinned_frames

@@ -1,4 +1,4 @@
-"""Settings of an arena, checked as a whole before anything is opened."""
+"""The settings of an arena, which are validated together before any file is opened."""
 
 from __future__ import annotations
 
@@ -14,13 +14,18 @@ RING_MAX: Final = 1024
 
 @dataclass(frozen=True)
 class Settings:
-    """Settings of an arena.
+    """The settings of an arena.
 
-    `ring`: number of snapshots kept. `ring_bytes_max`: limit for before-images, 0 for four times the size; the oldest
-    snapshots are dropped first. `leases_max`: number of snapshots that readers may use at the same time; each may take
-    as much room as the arena. `path`: folder for the files; without it the ring is in memory and ends with the process.
-    `durable`: snapshots are synced to disk before a call returns, so they survive a power cut; otherwise they only
-    survive the process. `wait_s`: time limit for `steady()`.
+    - `path`: the directory for the arena's files. Without it, the ring is kept in memory and is lost when the process
+      exits.
+    - `ring`: the number of snapshots to retain.
+    - `ring_bytes_max`: the limit for before-images; 0 means four times the arena's size. The oldest snapshots are
+      dropped first.
+    - `leases_max`: the number of snapshots that readers may use concurrently. Each can occupy as many bytes as the
+      arena.
+    - `durable`: whether snapshots are synced to disk before a call returns, so that they survive a power failure.
+      Otherwise they survive only a crash of the process.
+    - `wait_s`: the timeout for waits that involve `steady()`.
     """
 
     page_size: int = 4096
@@ -33,12 +38,12 @@ class Settings:
     wait_s: float = 10.0
 
     def check(self, size: int) -> None:
-        """Raises ValueError, which names the wrong setting and its limit."""
-        page = self.page_size
-        if page not in (4096, 8192, 16384, 32768, 65536):
-            raise ValueError(f"page_size must be a power of two from 4096 to 65536, not {page}")
-        if size <= 0 or size % page or size > SIZE_MAX:
-            raise ValueError(f"size must be a multiple of {page} up to {SIZE_MAX}, not {size}")
+        """Raises a ValueError that names the first invalid setting and its limit."""
+        page_size = self.page_size
+        if page_size not in (4096, 8192, 16384, 32768, 65536):
+            raise ValueError(f"page_size must be a power of two from 4096 to 65536, not {page_size}")
+        if size <= 0 or size % page_size or size > SIZE_MAX:
+            raise ValueError(f"size must be a multiple of {page_size} up to {SIZE_MAX}, not {size}")
         if not 2 <= self.ring <= RING_MAX:
             raise ValueError(f"ring must be 2 to {RING_MAX} snapshots, not {self.ring}")
         if self.ring_bytes_max and self.ring_bytes_max < size:
@@ -51,10 +56,9 @@ class Settings:
             raise ValueError(f"the parent directory of {self.path} does not exist")
 
     def ring_frames(self, size: int) -> int:
-        """Returns the limit for frames that only older snapshots need."""
+        """Returns the limit for before-images, in frames. A frame stores one copy of a page."""
         return (self.ring_bytes_max or 4 * size) // self.page_size
 
     def frames_max(self, size: int) -> int:
-        """Returns the limit for all frames: of zeros, the newest snapshot, the ring, a running and a waiting commit,
-        and leases."""
+        """Returns the number of frames that are needed in the worst case."""
         return 1 + self.ring_frames(size) + (3 + self.leases_max) * (size // self.page_size)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 import lastgood
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.arena import Arena, ArenaBusy, ArenaDamaged, ArenaError, SyncArena
-from lastgood.arena.link import transactions
+from lastgood.arena.link import group_into_transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
 from tests.tiers import slow_after
 from tests.unit.sdk.arena.linked import PAGES, made
@@ -256,7 +256,7 @@ async def test_what_is_sent_is_of_one_moment(room: Room) -> None:
     space.tx = watched
     await arena.commit()
     assert b"".join(sent) == b"2" * (PAGES * PAGE)
-    assert arena._holds.orphans == 0 and len(arena._holds) == 0
+    assert arena._pins.orphan_count == 0 and len(arena._pins) == 0
 
 
 @pytest.mark.parametrize("wait", [True, False])
@@ -293,7 +293,7 @@ async def test_what_waits_is_sent_by_whoever_comes_next(room: Room) -> None:
     gate.set()
     lost, *others = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(lost, UnknownOutcome) and [done.pages for done in others] == [1, 0]
-    assert room.content[0] == 3 and room.sent == 1 and len(arena._holds) == 0
+    assert room.content[0] == 3 and room.sent == 1 and len(arena._pins) == 0
 
 
 async def test_a_load_is_not_undone_by_what_waited(room: Room) -> None:
@@ -368,7 +368,7 @@ def test_a_refused_space_leaves_the_folder_free(url: str, tmp_path: Path, kind: 
 )
 def test_every_page_is_sent_once_and_within_bounds(starts: set[int], length: int, page_size: int) -> None:
     pages = np.unique([start + at for start in starts for at in range(length)]).astype(np.int64)
-    parts = transactions(pages, page_size)
+    parts = group_into_transactions(pages, page_size)
     sent: list[int] = []
     for ranges in parts:
         assert 0 < len(ranges) <= TX_RANGES_MAX
@@ -381,9 +381,9 @@ def test_every_page_is_sent_once_and_within_bounds(starts: set[int], length: int
 @pytest.mark.parametrize("apart", [1, 2, 21, 1000])
 def test_64_mib_are_one_transaction_wherever_they_lie(apart: int) -> None:
     pages = np.arange(16385) * apart
-    (whole,) = transactions(pages[:-1], PAGE)
+    (whole,) = group_into_transactions(pages[:-1], PAGE)
     assert len(whole) <= TX_RANGES_MAX and sum(count for _, count in whole) == 16384
-    assert transactions(pages, PAGE) == [whole, [(16384 * apart, 1)]]
+    assert group_into_transactions(pages, PAGE) == [whole, [(16384 * apart, 1)]]
 
 
 @pytest.mark.parametrize("tracking", BOTH)
@@ -393,7 +393,7 @@ async def test_the_first_load_trusts_no_file(
     room: Room, tmp_path: Path, tracking: str, left: bytes, commits_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a power failure the index may be whole, and the frames not. Files of 0.5.0 have no checksums."""
-    monkeypatch.setattr("lastgood.arena.local.frame_sums", lambda frames, read: b"")
+    monkeypatch.setattr("lastgood.arena.local.frame_checksums", lambda frames, read: b"")
     path, frames = str(tmp_path / "arena"), tmp_path / "arena" / "pages"
     with Arena(await room.open(), PAGES * PAGE, path=path, tracking=tracking) as arena:
         arena.memory[: 3 * PAGE] = b"1" * (3 * PAGE)
@@ -445,7 +445,7 @@ async def test_spoilt_files_never_reach_the_space(
 @pytest.mark.parametrize(("apart", "lengths"), [(2, [1024]), (40, [1024, 1024, 952])])
 def test_with_few_ranges_small_gaps_are_sent_too(apart: int, lengths: list[int]) -> None:
     pages = np.arange(3000) * apart
-    parts = transactions(pages, PAGE, 1024)
+    parts = group_into_transactions(pages, PAGE, 1024)
     assert [len(part) for part in parts] == lengths
     assert {first + at for part in parts for first, count in part for at in range(count)} >= set(pages.tolist())
 
@@ -464,13 +464,13 @@ async def test_a_process_that_ended_before_its_load_leaves_nothing_to_recover(ro
 async def test_a_write_beside_a_load_is_committed(room: Room, monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     await (await room.open()).write(0, b"there")
     arena = made(await room.open())
-    take = arena._take
+    take = arena._take_snapshot
 
     def meddled(label: str | None) -> Any:
         arena.memory[page * PAGE + 7] = 1
         return take(label)
 
-    monkeypatch.setattr(arena, "_take", meddled)
+    monkeypatch.setattr(arena, "_take_snapshot", meddled)
     await arena.load()
     await arena.commit()
     assert room.content == bytes(arena.memory)

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from lastgood.arena import TrackingUnavailable, kernel
-from lastgood.arena.kernel import Faults, KernelTracker, choose
+from lastgood.arena.kernel import FaultSampler, KernelTracker, choose_tracker
 from tests.unit.sdk.arena.tracking import BOTH, PAGE, WHY_NOT, Memory
 
 
@@ -31,7 +31,7 @@ def test_each_write_is_reported_once(kind: str, page_size: int) -> None:
             memory.live[page, 0] += 1
         assert memory.look(tracker) == pages
         assert memory.look(tracker) == []
-    tracker.forget()
+    tracker.close()
 
 
 @pytest.mark.parametrize("kind", BOTH)
@@ -43,7 +43,7 @@ def test_random_writes(kind: str) -> None:
         pages = np.unique(chance.integers(0, 257, int(chance.integers(1, 100))))
         memory.live[pages, int(chance.integers(0, PAGE))] += 1
         assert memory.look(tracker) == pages.tolist()
-    tracker.forget()
+    tracker.close()
 
 
 @pytest.mark.parametrize("kind", BOTH)
@@ -61,7 +61,7 @@ def test_writes_by_the_operating_system_count(kind: str) -> None:
     os.close(reader)
     os.close(writer)
     assert memory.look(tracker) == [3, 4, 5]
-    tracker.forget()
+    tracker.close()
 
 
 def test_an_answer_in_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +77,7 @@ def test_an_answer_in_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
             memory.live[pages, -5] += 1
             assert memory.look(tracker) == pages
             assert memory.look(tracker) == []
-        tracker.forget()
+        tracker.close()
 
 
 @pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "-")
@@ -96,7 +96,7 @@ def test_a_page_that_is_written_during_a_long_scan_comes_once(monkeypatch: pytes
     memory.live[pages, 0] += 1
     monkeypatch.setattr(kernel.fcntl, "ioctl", beside_a_writer)
     assert memory.look(tracker) == memory.look(tracker) == pages
-    tracker.forget()
+    tracker.close()
 
 
 @pytest.mark.parametrize("kind", BOTH)
@@ -122,7 +122,7 @@ def test_no_write_falls_between_two_looks(kind: str) -> None:
         thread.join()
     memory.look(tracker)
     assert np.array_equal(memory.seen[1:], memory.live)
-    tracker.forget()
+    tracker.close()
 
 
 @pytest.mark.parametrize("kind", BOTH)
@@ -147,26 +147,26 @@ def test_few_writes_by_whomever(kind: str) -> None:
             asks = other if number % 7 == 0 else None
             found = asks.submit(memory.look, tracker).result() if asks else memory.look(tracker)
             assert found == sorted(wrote)
-    tracker.forget()
+    tracker.close()
 
 
 def test_faults_of_this_thread_are_known_by_address() -> None:
     """Not a matter of right or wrong but of speed: without them each look is at all pages."""
     memory = Memory(64)
     try:
-        faults, tracker = Faults(), memory.tracker("kernel")
+        faults, tracker = FaultSampler(), memory.tracker("kernel")
     except TrackingUnavailable as error:
         pytest.skip(str(error))
     memory.live[:] = 1
     known = 0
     for number in range(100):  # other faults may come between at any time
         memory.look(tracker)
-        faults.since()
+        faults.take_addresses()
         memory.live[number % 64, 7] += 1
-        found = faults.since()
+        found = faults.take_addresses()
         known += found == [memory.address + number % 64 * PAGE + 7]
     assert known > 50
-    tracker.forget()
+    tracker.close()
     faults.close()
     faults.close()
 
@@ -177,17 +177,17 @@ def _refused() -> KernelTracker:
 
 def test_the_other_way_is_taken_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
     memory = Memory(2)
-    kernel._said.discard("this kernel is too old for the test")
+    kernel._logged_reasons.discard("this kernel is too old for the test")
     with caplog.at_level(logging.WARNING, logger="lastgood.arena"):
         for _ in range(3):
-            assert choose("auto", _refused, lambda: memory.tracker("compare")).kind == "compare"  # type: ignore
+            assert choose_tracker("auto", _refused, lambda: memory.tracker("compare")).kind == "compare"  # type: ignore
     assert [record.getMessage() for record in caplog.records] == [
         "arena.compares_pages: this kernel is too old for the test"
     ]
     with pytest.raises(TrackingUnavailable):
-        choose("kernel", _refused, lambda: memory.tracker("compare"))  # type: ignore
+        choose_tracker("kernel", _refused, lambda: memory.tracker("compare"))  # type: ignore
     with pytest.raises(ValueError, match="'guess'"):
-        choose("guess", _refused, lambda: memory.tracker("compare"))  # type: ignore
+        choose_tracker("guess", _refused, lambda: memory.tracker("compare"))  # type: ignore
 
 
 def test_what_the_kernel_refuses_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

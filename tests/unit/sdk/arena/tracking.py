@@ -32,7 +32,7 @@ class Memory:
         return KernelTracker(self.address, self.live.size, self.page_size)
 
     def look(self, tracker: Tracker) -> list[int]:
-        pages = [int(page) for page in tracker.written()]
+        pages = [int(page) for page in tracker.take_written()]
         for page in pages:
             self.seen[page + 1] = self.live[page]
         return pages
@@ -41,7 +41,7 @@ class Memory:
 def kernel_tracks() -> str:
     """Why the kernel's way can't be tried here, or nothing."""
     try:
-        Memory(1).tracker("kernel").forget()
+        Memory(1).tracker("kernel").close()
     except TrackingUnavailable as error:
         return str(error)
     return ""
