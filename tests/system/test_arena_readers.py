@@ -25,7 +25,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood import linux
-from lastgood.arena import Arena, ArenaDamaged, ArenaError, LeaseRefused, NoSuchSnapshot, attach, linked, wire
+from lastgood.arena import Arena, ArenaDamaged, ArenaError, LeaseRefused, NoSuchSnapshot, attach, leases, wire
 from lastgood.arena import reader as reader_module
 from tests.waiting import until
 
@@ -141,7 +141,7 @@ def test_bounds_are_met_with_a_reason(arena: Arena, monkeypatch: pytest.MonkeyPa
         reader.snapshot()
     open_ones += [reader.snapshot(open_ones[0].number) for _ in range(5)]  # one that is held already costs nothing
     assert sorted(arena.serve().holders().values()) == [1, 6]
-    monkeypatch.setattr(linked, "CONNECTIONS_MAX", 7)
+    monkeypatch.setattr(leases, "CONNECTIONS_MAX", 7)
     with pytest.raises(LeaseRefused, match="7 readers"):
         reader.snapshot(open_ones[0].number)
     monkeypatch.undo()

@@ -61,8 +61,6 @@ class History:
         self.before_image_count = 0
         """Number of frames that belong to entries."""
 
-    # ------------------------------------------------------------ forward
-
     def evict_to_fit(self, page_count: int, new_snapshots: int = 1) -> list[int]:
         """Drops the oldest snapshots until `new_snapshots` with `page_count` changed pages fit into the ring.
 
@@ -123,24 +121,22 @@ class History:
         superseded_frames: list[int] = previous_frames[~is_first_change].tolist()
         return superseded_frames
 
-    # ------------------------------------------------------------ back
+    def find(self, selector: LocalSnapshot | int | str | None) -> int:
+        """Returns the index of a snapshot in the ring. Raises NoSuchSnapshot.
 
-    def find(self, wanted: LocalSnapshot | int | str | None) -> int:
-        """Returns the position of a snapshot in the ring. None means the newest, a label the newest with that label.
-
-        Raises NoSuchSnapshot.
+        None selects the newest snapshot, and a label selects the newest one with that label.
         """
-        if wanted is None:
+        if selector is None:
             return len(self.snapshots) - 1
-        if isinstance(wanted, LocalSnapshot):
-            wanted = wanted.number
-        text = wanted.removeprefix("@") if isinstance(wanted, str) else wanted
+        if isinstance(selector, LocalSnapshot):
+            selector = selector.number
+        label_or_number = selector.removeprefix("@") if isinstance(selector, str) else selector
         for ring_index in range(len(self.snapshots) - 1, -1, -1):
-            found = self.snapshots[ring_index]
-            if text == (found.label if isinstance(text, str) else found.number):
+            snapshot = self.snapshots[ring_index]
+            if label_or_number == (snapshot.label if isinstance(label_or_number, str) else snapshot.number):
                 return ring_index
-        kept = f"{self.snapshots[0].number} to {self.snapshots[-1].number}"
-        raise NoSuchSnapshot(f"there is no snapshot {wanted!r} in the ring, which has {kept}")
+        number_range = f"{self.snapshots[0].number} to {self.snapshots[-1].number}"
+        raise NoSuchSnapshot(f"there is no snapshot {selector!r} in the ring, which has {number_range}")
 
     def frames(self) -> Table:
         """Returns all frames that the snapshots in the ring need, in any order."""
@@ -205,7 +201,7 @@ class SnapshotPins:
             self._pins_by_frame = np.zeros(self._frame_count, dtype=np.uint16)
             self._is_orphan = np.zeros(self._frame_count, dtype=bool)
         self._tables[number] = table
-        self._pins_by_frame[table] += 1  # except for the frame of zeros, a table names each frame once
+        self._pins_by_frame[table] += 1  # only frame 0 can occur twice in a table
 
     def remove(self, number: int) -> list[int]:
         """Removes one pin. Returns the frames that are free now."""

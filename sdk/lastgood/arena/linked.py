@@ -7,26 +7,18 @@ change.
 
 from __future__ import annotations
 
-import array
-import fcntl
 import os
-import selectors
-import socket
-import struct
-import threading
 from collections.abc import Callable, Container
 from dataclasses import dataclass
-from typing import Final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from lastgood import linux
-from lastgood.arena import wire
-from lastgood.arena.errors import ArenaError, ArenaFull, LeaseRefused, NoSuchSnapshot
+from lastgood.arena.errors import ArenaError, ArenaFull, LeaseRefused
 from lastgood.arena.history import LocalSnapshot, Table
 from lastgood.arena.index import Position
+from lastgood.arena.leases import LeaseServer
 from lastgood.arena.local import LocalArena
 from lastgood.arena.settings import Settings
 from lastgood.arena.wire import SOCKET, Checksums, page_checksums
@@ -60,8 +52,6 @@ class LinkedArena(LocalArena):
     def __init__(self, size: int, settings: Settings, clock: Callable[[], int], *, has_space: bool = False) -> None:
         self._lease_server: LeaseServer | None = None
         super().__init__(size, settings, clock, has_space=has_space)
-
-    # ------------------------------------------------------------ readers
 
     def serve(self, path: str | None = None) -> LeaseServer:
         """Lets other processes of this user read snapshots (`lastgood.arena.attach`) until the arena is closed.
@@ -123,8 +113,10 @@ class LinkedArena(LocalArena):
         with self._gate:
             snapshot = self._snapshot_for_commit()
             self._pins.add(snapshot.number, self._history.table.copy())
-            last_change, known = self._state.last_change, self._state.position
-            pages = np.flatnonzero(last_change > np.uint64(known.number if known is not None else 0)).astype(np.int64)
+            last_change = self._state.last_change
+            position = self._state.position
+            committed_number = position.number if position is not None else 0
+            pages = np.flatnonzero(last_change > np.uint64(committed_number)).astype(np.int64)
             table = self._pins.table(snapshot.number)
             return PinnedSnapshot(snapshot.number, self.mark, table, pages, last_change[pages])
 
@@ -213,208 +205,18 @@ class LinkedArena(LocalArena):
             self.generation += 1
             size = self.page_size
             for page, content in fetched.items():
-                if self._mapping[page * size : (page + 1) * size] != content:  # or it would need a before-image
+                # Writing an identical page would create a needless before-image.
+                if self._mapping[page * size : (page + 1) * size] != content:
                     self.memory[page * size : (page + 1) * size] = content
             self.generation += 1
             snapshot = self._take_snapshot(None)
-            # A write of another thread may have got into the snapshot. The next commit then sends its pages.
+            # If the snapshot includes a concurrent write, it counts as uncommitted, so the next commit sends its pages.
             copied_pages = np.flatnonzero(self._state.last_change == np.uint64(snapshot.number)).tolist()
             matches_cluster = all(
                 self.frames_bytes(self._history.table, page, 1) == fetched.get(page) for page in copied_pages
             )
-            self._state.position = msgspec.structs.replace(
-                position, number=snapshot.number if matches_cluster else snapshot.number - 1
-            )
+            committed_number = snapshot.number if matches_cluster else snapshot.number - 1
+            self._state.position = msgspec.structs.replace(position, number=committed_number)
             if self._index is not None:
                 self._index.record_commit(self._state.position, self._floor)
             return snapshot
-
-
-# ------------------------------------------------------------------
-# Serves readers: a thread grants leases over a Unix socket. A lease ends when its socket closes.
-#
-# A lease protects a snapshot without a time limit: its frames are not reused. So leases are only granted if there is
-# room for the worst case: `leases_max` different snapshots, each as large as the arena, and up to `CONNECTIONS_MAX`
-# connections. Other readers are refused, with the limit. The owner never has to wait.
-
-CONNECTIONS_MAX: Final = 256
-_CREDENTIALS: Final = struct.Struct("iII")
-_CODES_BY_ERROR: Final[dict[type[Exception], str]] = {NoSuchSnapshot: "no_such_snapshot", LeaseRefused: "lease_refused"}
-
-
-@dataclass
-class _Lease:
-    """A snapshot that readers use: the descriptor of its table, and the number of readers."""
-
-    fd: int
-    reader_count: int = 0
-
-
-class LeaseServer:
-    """Serves the readers of one arena on the socket at `path`. Pages that they have mapped remain valid after
-    `close`.
-    """
-
-    def __init__(self, arena: LinkedArena, path: str, leases_max: int) -> None:
-        """Raises OSError if the socket can't be made. Replaces a socket that a dead owner left behind."""
-        self.path = path
-        self._owns_path = True
-        self._arena = arena
-        self._leases_max = leases_max
-        self._leases_by_snapshot: dict[int, _Lease] = {}
-        self._snapshot_by_reader: dict[socket.socket, int] = {}
-        self._selector = selectors.DefaultSelector()
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._listener.setblocking(False)
-        self._wake_read, self._wake_write = os.pipe()
-        os.set_blocking(self._wake_read, False)
-        os.set_blocking(self._wake_write, False)
-        try:
-            if os.path.exists(path):
-                os.unlink(path)
-            self._listener.bind(path)
-            os.chmod(path, 0o600)
-            self._listener.listen(64)
-        except BaseException:
-            self._close_all()
-            raise
-        self._selector.register(self._listener, selectors.EVENT_READ)
-        self._selector.register(self._wake_read, selectors.EVENT_READ)
-        self._thread = threading.Thread(target=self._run, name="lastgood-arena-readers", daemon=True)
-        self._thread.start()
-
-    def holders(self) -> dict[int, int]:
-        """Returns the number of connections for each leased snapshot."""
-        return {number: lease.reader_count for number, lease in list(self._leases_by_snapshot.items())}
-
-    def close(self) -> None:
-        """Refuses new readers, and ends all leases. Idempotent."""
-        if self._wake_write >= 0:
-            os.write(self._wake_write, b"x")
-            self._thread.join()
-            self._close_all()
-
-    def abandon(self) -> None:
-        """Closes the descriptors in a forked child. The thread and the name of the socket belong to the parent."""
-        self._owns_path = False
-        self._close_all()
-
-    def _close_all(self) -> None:
-        for reader in list(self._snapshot_by_reader):
-            reader.close()
-        self._snapshot_by_reader.clear()
-        self._listener.close()
-        self._selector.close()
-        for lease in self._leases_by_snapshot.values():
-            os.close(lease.fd)
-        self._leases_by_snapshot.clear()
-        for fd in (self._wake_read, self._wake_write):
-            if fd >= 0:
-                os.close(fd)
-        self._wake_read = self._wake_write = -1
-        if self._owns_path and os.path.exists(self.path):
-            os.unlink(self.path)
-
-    # ------------------------------------------------------------ the thread
-
-    def _run(self) -> None:
-        """The main loop of the server thread. All of the following methods run on that thread."""
-        while True:
-            for key, _ in self._selector.select():
-                if key.fd == self._wake_read:
-                    self._disconnect_all()
-                    return
-                if key.fileobj is self._listener:
-                    self._accept()
-                elif isinstance(key.fileobj, socket.socket):
-                    self._on_readable(key.fileobj)
-
-    def _accept(self) -> None:
-        try:
-            reader, _ = self._listener.accept()
-        except OSError:
-            return  # the reader has left
-        reader.setblocking(False)
-        if len(self._snapshot_by_reader) >= CONNECTIONS_MAX:
-            self._refuse(reader, LeaseRefused(f"{CONNECTIONS_MAX} readers are connected, which is the limit"))
-            reader.close()
-            return
-        credentials = reader.getsockopt(socket.SOL_SOCKET, linux.SO_PEERCRED, _CREDENTIALS.size)
-        _pid, uid, _gid = _CREDENTIALS.unpack(credentials)
-        if uid not in (0, os.getuid()):
-            self._refuse(reader, LeaseRefused(f"the arena belongs to user {os.getuid()}, not user {uid}"))
-            reader.close()
-            return
-        self._snapshot_by_reader[reader] = -1
-        self._selector.register(reader, selectors.EVENT_READ)
-
-    def _on_readable(self, reader: socket.socket) -> None:
-        """Handles a lease request. The end of the stream, or a second message, ends the connection and its lease."""
-        try:
-            message = reader.recv(wire.MESSAGE_BYTES_MAX)
-        except BlockingIOError:
-            return
-        except OSError:
-            message = b""
-        if not message or self._snapshot_by_reader[reader] >= 0:
-            self._disconnect(reader)
-            return
-        try:
-            request = wire.decode(message)
-            if not isinstance(request, wire.LeaseRequest):
-                raise ArenaError("expected a request from the reader, got a response")
-            self._grant(reader, request)
-        except (ArenaError, OSError) as error:
-            self._refuse(reader, error)
-            self._disconnect(reader)
-
-    def _grant(self, reader: socket.socket, request: wire.LeaseRequest) -> None:
-        arena = self._arena
-        snapshot = arena.hold_snapshot(
-            request.snapshot, None if len(self._leases_by_snapshot) < self._leases_max else self._leases_by_snapshot
-        )
-        number = snapshot.number
-        try:
-            lease = self._leases_by_snapshot.get(number)
-            if lease is None:
-                fd = wire.create_table_file(arena.held_table(number), arena.held_sums(number))
-                lease = self._leases_by_snapshot[number] = _Lease(fd)
-            lease.reader_count += 1
-        except BaseException:
-            arena.end_hold(number)
-            raise
-        self._snapshot_by_reader[reader] = number
-        page_count = arena.size // arena.page_size
-        grant = wire.Grant(number, snapshot.label, snapshot.at_ns, arena.page_size, page_count, arena.frames_max)
-        frames_fd = arena.open_frames()
-        try:
-            # The lock belongs to this opened file, which lives as long as the reader's mapping. It shows the next owner
-            # that the frames are still read (test_a_new_owner_leaves_old_readers_their_bytes).
-            fcntl.flock(frames_fd, fcntl.LOCK_SH)
-            descriptors = array.array("i", [frames_fd, lease.fd])
-            reader.sendmsg([wire.encode(grant)], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors)])
-        finally:
-            os.close(frames_fd)
-
-    def _refuse(self, reader: socket.socket, error: Exception) -> None:
-        code = _CODES_BY_ERROR.get(type(error), "arena_error")
-        try:
-            reader.send(wire.encode(wire.LeaseRefusal(code, str(error)[:1024])))
-        except OSError:
-            pass  # the reader has left
-
-    def _disconnect(self, reader: socket.socket) -> None:
-        number = self._snapshot_by_reader.pop(reader)
-        self._selector.unregister(reader)
-        reader.close()
-        if number >= 0:
-            lease = self._leases_by_snapshot[number]
-            lease.reader_count -= 1
-            if lease.reader_count == 0:
-                del self._leases_by_snapshot[number]
-                os.close(lease.fd)
-            self._arena.end_hold(number)
-
-    def _disconnect_all(self) -> None:
-        for reader in list(self._snapshot_by_reader):
-            self._disconnect(reader)

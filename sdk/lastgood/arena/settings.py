@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from typing import Final
 
-from lastgood.arena.kernel import Tracking
+from lastgood.arena.tracking import Tracking
 
 SIZE_MAX: Final = 64 << 30
 RING_MAX: Final = 1024
@@ -61,4 +61,6 @@ class Settings:
 
     def frames_max(self, size: int) -> int:
         """Returns the number of frames that are needed in the worst case."""
-        return 1 + self.ring_frames(size) + (3 + self.leases_max) * (size // self.page_size)
+        full_copies = 3 + self.leases_max  # the newest snapshot, a commit in flight, a queued commit, and the leases
+        zero_frames = 1
+        return zero_frames + self.ring_frames(size) + full_copies * (size // self.page_size)

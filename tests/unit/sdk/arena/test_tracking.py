@@ -14,8 +14,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from lastgood.arena import TrackingUnavailable, kernel
-from lastgood.arena.kernel import FaultSampler, KernelTracker, choose_tracker
+from lastgood.arena import TrackingUnavailable, kernel, tracking
+from lastgood.arena.faults import FaultSampler
+from lastgood.arena.kernel import KernelTracker
+from lastgood.arena.tracking import choose_tracker
 from tests.unit.sdk.arena.tracking import BOTH, PAGE, WHY_NOT, Memory
 
 
@@ -177,7 +179,7 @@ def _refused() -> KernelTracker:
 
 def test_the_other_way_is_taken_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
     memory = Memory(2)
-    kernel._logged_reasons.discard("this kernel is too old for the test")
+    tracking._logged_reasons.discard("this kernel is too old for the test")
     with caplog.at_level(logging.WARNING, logger="lastgood.arena"):
         for _ in range(3):
             assert choose_tracker("auto", _refused, lambda: memory.tracker("compare")).kind == "compare"  # type: ignore

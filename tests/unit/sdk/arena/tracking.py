@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from lastgood.arena import TrackingUnavailable
-from lastgood.arena.kernel import CompareTracker, KernelTracker, Tracker
+from lastgood.arena.kernel import KernelTracker
+from lastgood.arena.tracking import CompareTracker, Tracker
 
 PAGE = 4096
 
