@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from typing import Any, Final
 
-from lastgood.changing.origins import MISSING, Origin, Origins, Path, member, path_text
+from lastgood.changing.origins import MISSING, Origin, Origins, Path, get_field, path_text
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import has_fields
 
@@ -20,63 +20,77 @@ _SHARED_BY_COPIES: Final = (str, bytes, int, float)  # even by deepcopy
 _CACHED_INTEGERS: Final = range(-5, 257)
 
 
-def check_no_copies(origins: Origins, visited: list[tuple[Path, Any]]) -> None:
-    """Raises Unsavable if it is unclear whether undeclared fields were removed on purpose. `visited` has the objects
-    of all changed states."""
-    remaining_ids = {id(instance) for _, instance in visited}
+def check_no_copies(origins: Origins, saved_objects: list[tuple[Path, Any]]) -> None:
+    """Raises Unsavable if it is unclear whether undeclared fields were removed on purpose.
+
+    `saved_objects` lists the objects and dicts of all changed states, with their paths.
+    """
+    remaining_ids = {id(instance) for _, instance in saved_objects}
     removed_by_class = defaultdict(list)
     for identity, origin in origins.objects.items():
         if origin.undeclared and identity not in remaining_ids:
             removed_by_class[origin.node.cls].append(origin)
-    for removed in removed_by_class.values():
-        if (original := _find_copied(removed, origins, visited)) is not None:
-            where = path_text(original.path)
+    for removed_origins in removed_by_class.values():
+        if (original := _find_copied(removed_origins, origins, saved_objects)) is not None:
+            location = path_text(original.path)
             raise Unsavable(
-                f"{where} has the undeclared field {next(iter(original.undeclared))!r}, and was replaced by an object "
+                f"{location} has the undeclared field {next(iter(original.undeclared))!r}, and was replaced by an object "
                 "that may be a copy; nothing was saved. Modify the object in place, declare the field, or use an "
                 "untyped change",
-                path=where,
+                path=location,
             )
 
 
-def _find_copied(removed: list[Origin], origins: Origins, visited: list[tuple[Path, Any]]) -> Origin | None:
-    kind = type(removed[0].instance)
-    names = [declared.name for declared in removed[0].node.fields]
-    peers = [(path, instance) for path, instance in visited if type(instance) is kind]
-    if kind is dict:  # a TypedDict has no class of its own at run time
-        peers = [(path, instance) for path, instance in peers if not instance.keys().isdisjoint(names)]
-    added = [(path, instance) for path, instance in peers if id(instance) not in origins.objects]
-    if not added:
+def _find_copied(
+    removed_origins: list[Origin], origins: Origins, saved_objects: list[tuple[Path, Any]]
+) -> Origin | None:
+    """Returns a removed object of which a new object may be a copy. All of `removed_origins` have the same class."""
+    cls = type(removed_origins[0].instance)
+    field_names = [declared_field.name for declared_field in removed_origins[0].node.fields]
+    peers = [(path, instance) for path, instance in saved_objects if type(instance) is cls]
+    if cls is dict:  # a TypedDict has no class of its own at run time
+        peers = [(path, instance) for path, instance in peers if not instance.keys().isdisjoint(field_names)]
+    added_objects = [(path, instance) for path, instance in peers if id(instance) not in origins.objects]
+    if not added_objects:
         return None
-    if len(added) == len(peers):
-        return removed[0]
+    if len(added_objects) == len(peers):
+        return removed_origins[0]
 
-    loaded_paths = {path: origins.objects[id(owner)].path for path, owner in visited if id(owner) in origins.objects}
-    mapping_paths = {path for path, _ in visited}
-    places = {_path_at_load(path, loaded_paths) for path, _ in added}
-    keys = {path[-1] for path, _ in added if path[:-1] in mapping_paths and path[:-1] not in loaded_paths}
-    grown_lists = {_path_at_load(path, loaded_paths)[:-1] for path, _ in added if path[:-1] not in mapping_paths}
-    evicted_paths = _evicted_paths(origins, visited, loaded_paths)
-    contents = {repr([member(instance, name) for name in names]) for _, instance in added}
-    added_traits = {trait for _, instance in added for trait in _field_traits(instance, names)}
-    kept_traits = {trait for _, peer in peers if id(peer) in origins.objects for trait in _field_traits(peer, names)}
-    for origin in removed:
+    loaded_paths = {
+        path: origins.objects[id(owner)].path for path, owner in saved_objects if id(owner) in origins.objects
+    }
+    mapping_paths = {path for path, _ in saved_objects}
+    added_paths = {_path_at_load(path, loaded_paths) for path, _ in added_objects}
+    added_keys = {path[-1] for path, _ in added_objects if path[:-1] in mapping_paths and path[:-1] not in loaded_paths}
+    grown_lists = {
+        _path_at_load(path, loaded_paths)[:-1] for path, _ in added_objects if path[:-1] not in mapping_paths
+    }
+    evicted_paths = _evicted_paths(origins, saved_objects, loaded_paths)
+    added_contents = {repr([get_field(instance, name) for name in field_names]) for _, instance in added_objects}
+    added_traits = {trait for _, instance in added_objects for trait in _field_traits(instance, field_names)}
+    survivor_traits = {
+        trait for _, peer in peers if id(peer) in origins.objects for trait in _field_traits(peer, field_names)
+    }
+    for origin in removed_origins:
         path = origin.path
         is_evicted = any(path[: length + 1] in evicted_paths for length in range(len(path)))
-        is_equal = repr([member(origin.instance, name) for name in names]) in contents
-        if not is_evicted and (is_equal or path in places or path[-1] in keys):
+        is_equal = repr([get_field(origin.instance, name) for name in field_names]) in added_contents
+        if not is_evicted and (is_equal or path in added_paths or path[-1] in added_keys):
             return origin
-        shared_traits = added_traits.intersection(_field_traits(origin.instance, names, by_identity=is_evicted))
-        if (is_evicted or path[:-1] in grown_lists) and _has_own_value(origin, kept_traits):
-            shared_traits -= kept_traits
+        shared_traits = added_traits.intersection(_field_traits(origin.instance, field_names, by_identity=is_evicted))
+        if (is_evicted or path[:-1] in grown_lists) and _has_distinctive_value(origin, survivor_traits):
+            shared_traits -= survivor_traits
         if shared_traits:
             return origin
     return None
 
 
-def _field_traits(instance: Any, names: list[str], *, by_identity: bool = False) -> Iterator[Hashable]:
-    for name in names:
-        value = member(instance, name)
+def _field_traits(instance: Any, field_names: list[str], *, by_identity: bool = False) -> Iterator[Hashable]:
+    """Yields the traits of an object's fields. With `by_identity`, strings and numbers that are merely equal do not
+    match.
+    """
+    for name in field_names:
+        value = get_field(instance, name)
         if value is not MISSING and value is not None:
             yield name, id(value)
             if not (by_identity and type(value) in _SHARED_BY_COPIES):
@@ -95,33 +109,39 @@ def _has_identity(value: Any) -> bool:
     return type(value) in (float, list, dict, set) or has_fields(type(value))
 
 
-def _has_own_value(origin: Origin, kept_traits: set[Hashable]) -> bool:
+def _has_distinctive_value(origin: Origin, survivor_traits: set[Hashable]) -> bool:
     """Returns whether an object has a string or number whose identity would reveal a copy."""
-    for declared in origin.node.fields:
-        value = member(origin.instance, declared.name)
-        if type(value) in _SHARED_BY_COPIES and _has_identity(value) and (declared.name, id(value)) not in kept_traits:
+    for declared_field in origin.node.fields:
+        value = get_field(origin.instance, declared_field.name)
+        if (
+            type(value) in _SHARED_BY_COPIES
+            and _has_identity(value)
+            and (declared_field.name, id(value)) not in survivor_traits
+        ):
             return True
     return False
 
 
-def _evicted_paths(origins: Origins, visited: list[tuple[Path, Any]], loaded_paths: dict[Path, Path]) -> set[Path]:
+def _evicted_paths(
+    origins: Origins, saved_objects: list[tuple[Path, Any]], loaded_paths: dict[Path, Path]
+) -> set[Path]:
     """Returns the loaded paths of the items that were dropped from one end of a list that has grown at the other."""
-    mapping_paths = {path for path, _ in visited}
+    mapping_paths = {path for path, _ in saved_objects}
     indexes_by_list = defaultdict(list)  # the index of each item at the load, or None if it is new in the list
-    for path, _ in visited:
+    for path, _ in saved_objects:
         if isinstance(path[-1], int) and path[:-1] not in mapping_paths:
             list_path = _path_at_load(path, loaded_paths)[:-1]
             loaded_path = loaded_paths.get(path, ())
-            is_kept = loaded_path[:-1] == list_path and isinstance(loaded_path[-1], int)
-            indexes_by_list[list_path].append(loaded_path[-1] if is_kept else None)
+            was_in_list = loaded_path[:-1] == list_path and isinstance(loaded_path[-1], int)
+            indexes_by_list[list_path].append(loaded_path[-1] if was_in_list else None)
     evicted_paths = set()
     for origin in origins.objects.values():
         index = origin.path[-1]
         if isinstance(index, int) and (indexes := indexes_by_list.get(origin.path[:-1])):
             first, last = indexes[0], indexes[-1]
-            left_at_front = last is None and first is not None and index < first
-            left_at_back = first is None and last is not None and index > last
-            if left_at_front or left_at_back:
+            evicted_at_front = last is None and first is not None and index < first
+            evicted_at_back = first is None and last is not None and index > last
+            if evicted_at_front or evicted_at_back:
                 evicted_paths.add(origin.path)
     return evicted_paths
 

@@ -1,4 +1,7 @@
-"""Pauses other writers for a `change` that keeps losing to them. The conditions of its save still decide."""
+"""Pauses other writers for a `change` that repeatedly conflicts with them.
+
+A pause only improves the chance of success. The save remains conditional, so correctness does not depend on it.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +19,24 @@ PAUSE_S: Final = 1.2  # includes time for the load and the save
 
 
 class WriterPause:
-    """The pauses of one call."""
+    """Decides when one call of `change` pauses other writers, and begins and ends those pauses."""
 
     def __init__(
-        self, ask: Callable[[PauseWrites], Awaitable[object]], names: Sequence[str], *, is_enabled: bool
+        self, send: Callable[[PauseWrites], Awaitable[object]], names: Sequence[str], *, is_enabled: bool
     ) -> None:
-        self._ask = ask
+        self._send = send
         self._names = list(names)
         self._pauses_left = PAUSES_MAX if is_enabled else 0
         self._lost_attempts = 0
         self._tx_id = ""
         self.is_due = False
-        self.held_names: set[str] = set()
+        self.paused_names: set[str] = set()
         """The spaces that may be paused, including those whose request has had no response."""
 
     def record_loss(self, contended_name: str | None, function_s: float) -> None:
+        """Records a conflict, and decides whether the next attempt pauses. `function_s` is the run time of the caller's
+        function.
+        """
         self._lost_attempts += 1
         self._names.sort(key=lambda name: name != contended_name)
         can_help = self._pauses_left > 0 and function_s <= FUNCTION_S_MAX
@@ -41,21 +47,21 @@ class WriterPause:
         self._tx_id = tx_id
         # The contended space goes first. If another call has paused it, pausing the others would be useless.
         await self._request(self._names[0], PAUSE_S)
-        if self.held_names:
+        if self.paused_names:
             self._pauses_left -= 1
             await asyncio.gather(*(self._request(name, PAUSE_S) for name in self._names[1:]))
 
     async def end(self) -> None:
         """Releases the spaces after an attempt that did not save. If this fails, the pauses still expire."""
-        if self.held_names:
-            await asyncio.gather(*(self._request(name, 0) for name in self.held_names))
-            self.held_names.clear()
+        if self.paused_names:
+            await asyncio.gather(*(self._request(name, 0) for name in self.paused_names))
+            self.paused_names.clear()
 
     async def _request(self, name: str, duration_s: float) -> None:
-        self.held_names.add(name)
+        self.paused_names.add(name)
         try:
-            await self._ask(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s, replace=False))
+            await self._send(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s, replace=False))
         except Refused:
-            self.held_names.discard(name)
+            self.paused_names.discard(name)
         except (LastgoodError, RuntimeError):  # there was no response, or the client is closed
             pass

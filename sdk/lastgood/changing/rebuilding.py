@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
-from lastgood.changing.origins import ATOMS, Origin, Origins, Path, path_text
+from lastgood.changing.origins import SCALAR_TYPES, Origin, Origins, Path, path_text
 from lastgood.memento import exact
-from lastgood.memento.defaults import ROWS
+from lastgood.memento.defaults import COLLECTION_TYPES
 from lastgood.memento.frame import Kind, Unsavable
 from lastgood.memento.plain import pack_plain
 
@@ -35,69 +35,74 @@ class Rebuilder:
     differs_from_class: bool = False
 
     def rebuild(self, value: Any, path: Path) -> Any:
-        """Raises Unsavable if stored data would be lost."""
-        kind: Any = type(value)
-        if kind in ATOMS:
+        """Returns `value` as plain data. Raises Unsavable if stored data would be lost."""
+        cls: Any = type(value)
+        if cls in SCALAR_TYPES:
             return value
         if isinstance(value, dict):
             return self._rebuild_object(value, value, path)
-        if isinstance(value, ROWS):
+        if isinstance(value, COLLECTION_TYPES):
             items = [self.rebuild(item, (*path, index)) for index, item in enumerate(value)]
             try:
-                return kind(items) if self.encoding is Kind.PLAIN and kind in ROWS else items
+                return cls(items) if self.encoding is Kind.PLAIN and cls in COLLECTION_TYPES else items
             except TypeError:  # the members of a set have become dicts
                 return items
-        if (names := _field_names(kind)) is None:
+        if (names := _field_names(cls)) is None:
             return self._rebuild_scalar(value, path)
-        config = getattr(kind, "__struct_config__", None)
+        config = getattr(cls, "__struct_config__", None)
         fields = {config.tag_field: config.tag} if config and config.tag is not None else {}
         for name, stored_name in names:
-            inner = getattr(value, name, msgspec.UNSET)
-            if inner is not msgspec.UNSET and not (self.excluded and f"{kind.__name__}.{name}" in self.excluded):
-                fields[stored_name] = inner
-        rebuilt = self._rebuild_object(value, fields, path)
-        return list(rebuilt.values()) if config and config.array_like else rebuilt
+            field_value = getattr(value, name, msgspec.UNSET)
+            if field_value is not msgspec.UNSET and not (self.excluded and f"{cls.__name__}.{name}" in self.excluded):
+                fields[stored_name] = field_value
+        rebuilt_fields = self._rebuild_object(value, fields, path)
+        return list(rebuilt_fields.values()) if config and config.array_like else rebuilt_fields
 
     def _rebuild_scalar(self, value: Any, path: Path) -> Any:
         if id(value) not in self.origins.json_values:
             return value.value if isinstance(value, Enum) else value
-        _, stored = self.origins.json_values[id(value)]
+        _, stored_value = self.origins.json_values[id(value)]
         if self.encoding is Kind.JSON:
-            return stored
-        return _as_float(stored, path) if self.was_json and type(value) is float else value
+            return stored_value
+        return _as_float(stored_value, path) if self.was_json and type(value) is float else value
 
     def _rebuild_object(self, instance: Any, fields: dict[Any, Any], path: Path) -> dict[Any, Any]:
         self.visited.append((path, instance))
-        rebuilt = {
-            key.value if isinstance(key, Enum) else key: inner
-            if type(inner) in ATOMS
-            else self.rebuild(inner, (*path, key))
-            for key, inner in fields.items()
+        rebuilt_fields = {
+            key.value if isinstance(key, Enum) else key: field_value
+            if type(field_value) in SCALAR_TYPES
+            else self.rebuild(field_value, (*path, key))
+            for key, field_value in fields.items()
         }
         origin = self.origins.objects.get(id(instance))
         if origin is None:
-            return rebuilt
+            return rebuilt_fields
         for name, default in origin.removed.items() if self.omits_defaults else ():
             if fields.get(name, default) == default:
-                rebuilt.pop(name, None)
+                rebuilt_fields.pop(name, None)
                 self.differs_from_class = True
             elif self.has_codec:
-                where = path_text((*path, name))
-                raise Unsavable(f"cannot change {where}: a newer codec has removed or renamed this field", path=where)
-            elif self.is_versioned and origin.undeclared:
-                where = path_text((*path, name))
+                location = path_text((*path, name))
                 raise Unsavable(
-                    f"cannot change {where}: the state's schema lacks this field, and may store it under another name, "
+                    f"cannot change {location}: a newer codec has removed or renamed this field", path=location
+                )
+            elif self.is_versioned and origin.undeclared:
+                location = path_text((*path, name))
+                raise Unsavable(
+                    f"cannot change {location}: the state's schema lacks this field, and may store it under another name, "
                     f"such as {next(iter(origin.undeclared))!r}; pass the current codec to change()",
-                    path=where,
+                    path=location,
                 )
         if origin.undeclared:
-            rebuilt = self._undeclared_fields(origin) | rebuilt
+            rebuilt_fields = self._undeclared_fields(origin) | rebuilt_fields
             self.differs_from_class = True
         # The stored order of the fields keeps the write small.
-        return {name: None for name in origin.stored if name in rebuilt} | rebuilt
+        return {name: None for name in origin.stored if name in rebuilt_fields} | rebuilt_fields
 
     def _undeclared_fields(self, origin: Origin) -> dict[Any, Any]:
+        """Returns the undeclared fields of an object in this state's encoding. Raises Unsavable if that would alter
+        them.
+        """
         fields = origin.undeclared
         if origin.encoding is self.encoding:
             return fields
@@ -107,22 +112,26 @@ class Rebuilder:
             fields = exact.with_numbers(fields, lambda number: _as_float(number, origin.path))
             is_exact = self.encoding is Kind.PLAIN or pack_plain(fields, "fields", exact=True).kind is Kind.STRUCT
         if not is_exact:
-            where = path_text(origin.path)
-            raise Unsavable(f"the undeclared fields of {where} do not fit the encoding of their new state", path=where)
+            location = path_text(origin.path)
+            raise Unsavable(
+                f"the undeclared fields of {location} do not fit the encoding of their new state", path=location
+            )
         return fields
 
 
 def _as_float(number: float, path: Path) -> float:
     if exact.is_long(number):
-        where = path_text(path)
-        raise Unsavable(f"{number!r:.80} in {where} would be rounded: the state cannot be saved as JSON", path=where)
+        location = path_text(path)
+        raise Unsavable(
+            f"{number!r:.80} in {location} would be rounded: the state cannot be saved as JSON", path=location
+        )
     return float(number)
 
 
 @lru_cache(maxsize=256)
-def _field_names(kind: Any) -> list[tuple[str, str]] | None:
+def _field_names(cls: Any) -> list[tuple[str, str]] | None:
     """Returns the attribute name and the stored name of each field, or None if the class is not saved by fields."""
-    if issubclass(kind, msgspec.Struct):
-        return list(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else getattr(kind, "__attrs_attrs__", None)
+    if issubclass(cls, msgspec.Struct):
+        return list(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else getattr(cls, "__attrs_attrs__", None)
     return None if fields is None else [(field.name, field.name) for field in fields]

@@ -25,7 +25,7 @@ class _Entry(NamedTuple):
 
 
 class RecentStates:
-    """The cache of one client, by the name of the space. It evicts the least recently saved state."""
+    """Caches the states of one client by space name, and evicts the least recently saved one."""
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -47,17 +47,17 @@ class RecentStates:
         self._insert(name, _Entry(entry.version, None, ENTRY_BYTES))
         return None
 
-    def remember(self, name: str, loaded: Version, saved: Version, placed: Placed | None) -> None:
+    def remember(self, name: str, loaded_version: Version, saved_version: Version, placed: Placed | None) -> None:
         """Records a save. A miss costs an extra request, so only the version is kept while other clients write too."""
         if placed is None or len(placed.memento) < STATE_BYTES_MIN:
             self._remove(name)
             return
-        is_shared = name in self._entries and self._entries[name].version != loaded
+        has_other_writers = name in self._entries and self._entries[name].version != loaded_version
         size_bytes = ENTRY_BYTES + len(placed.memento) + RUN_BYTES * len(placed.runs)
-        if is_shared or size_bytes > self._bytes_max:
-            self._insert(name, _Entry(saved, None, ENTRY_BYTES))
+        if has_other_writers or size_bytes > self._bytes_max:
+            self._insert(name, _Entry(saved_version, None, ENTRY_BYTES))
         else:
-            self._insert(name, _Entry(saved, placed, size_bytes))
+            self._insert(name, _Entry(saved_version, placed, size_bytes))
 
     def _insert(self, name: str, entry: _Entry) -> None:
         self._remove(name)

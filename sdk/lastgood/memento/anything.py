@@ -1,8 +1,8 @@
-"""Mementos without an explicit codec, for `Space.save` and `Space.load`.
+"""Packs and unpacks states without an explicit codec, for `Space.save` and `Space.load`.
 
-Dataclasses and Structs are saved as msgpack with fields by name, plain values as in `plain.py`, a NumPy array as a map
-of its type, shape and bytes. Programs that change their classes often, or must leave out fields, use a codec with
-versions instead.
+Dataclasses and Structs are saved as msgpack maps of their fields, plain values as described in `plain.py`, and a NumPy
+array as a map of its dtype, shape and bytes. A program that changes its classes often, or must exclude fields, should
+use a versioned codec instead.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 import msgspec.inspect
 
 from lastgood.memento import exact
-from lastgood.memento.defaults import Defaults
+from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.offenders import DEPTH_MAX
@@ -24,8 +24,8 @@ from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
 from lastgood.memento.structs import Codec, Later, StructCodec, encoded
 
-VALUE: Final = "value"
-ARRAY: Final = "ndarray"
+VALUE_SCHEMA: Final = "value"
+ARRAY_SCHEMA: Final = "ndarray"
 READABLE: Final[dict[Kind, Callable[..., Any]]] = {
     Kind.STRUCT: msgspec.msgpack.decode,
     Kind.JSON: msgspec.json.decode,
@@ -42,31 +42,34 @@ class _Array(msgspec.Struct):
     data: bytes
 
 
-def pack_anything(value: Any, later: Later | None = None) -> Memento:
-    """Packs any value that `Space.save` takes. Raises Unsavable with its path for one that can't be encoded.
-    `later`: see `pack_plain`."""
+def pack_anything(value: Any, deferred_checks: Later | None = None) -> Memento:
+    """Packs any value that `Space.save` accepts. See `pack_plain` for `deferred_checks`.
+
+    Raises Unsavable with the path of a part that cannot be encoded.
+    """
     if isinstance(value, Memento):
         return value
-    kind: Any = type(value)
-    if has_fields(kind) or hasattr(kind, "DESCRIPTOR"):
-        codec = _codec_of(kind)
-        return codec.pack_soon(value, later) if isinstance(codec, StructCodec) else codec.pack(value)
+    cls: Any = type(value)
+    if has_fields(cls) or hasattr(cls, "DESCRIPTOR"):
+        codec = _codec_of(cls)
+        return codec.pack_soon(value, deferred_checks) if isinstance(codec, StructCodec) else codec.pack(value)
     array_type: Any = getattr(sys.modules.get("numpy"), "ndarray", ())  # another thread may still be importing NumPy
     if isinstance(value, array_type):
         if value.dtype.hasobject:
             raise Unsavable(
                 f"an array of {value.dtype} holds references, which cannot be serialized; use another dtype"
             )
-        described = value.dtype.descr if value.dtype.names else value.dtype.str
-        array = _Array(described, value.shape, value.tobytes())
-        payload = encoded(msgspec.msgpack, array, ARRAY)
-        return Memento(kind=Kind.STRUCT, schema=ARRAY, version=1, fingerprint=NO_SCHEMA, payload=payload)
-    return pack_plain(value, VALUE, later=later)
+        dtype_description = value.dtype.descr if value.dtype.names else value.dtype.str
+        array = _Array(dtype_description, value.shape, value.tobytes())
+        payload = encoded(msgspec.msgpack, array, ARRAY_SCHEMA)
+        return Memento(kind=Kind.STRUCT, schema=ARRAY_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=payload)
+    return pack_plain(value, VALUE_SCHEMA, deferred_checks=deferred_checks)
 
 
 def unpack_anything(memento: Memento, kind: Any = None) -> Any:
-    """Decodes a memento as `kind`, a class or a codec; without it as plain data. Raises Incompatible,
-    DamagedMemento."""
+    """Decodes a memento with `kind`, which is a class or a codec, or as plain data. Raises Incompatible or
+    DamagedMemento.
+    """
     if kind is Memento:
         return memento
     if has_fields(type(kind)):
@@ -86,8 +89,8 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             "it"
         )
     try:
-        if memento.schema == ARRAY and memento.kind is Kind.STRUCT:
-            return _array(msgspec.msgpack.decode(memento.payload, type=_Array))
+        if memento.schema == ARRAY_SCHEMA and memento.kind is Kind.STRUCT:
+            return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return READABLE[memento.kind](memento.payload)
         value = READABLE[memento.kind](memento.payload, type=kind)
@@ -105,48 +108,50 @@ def exact_state(memento: Memento) -> Any:
 
 
 def pack_text(json: bytes) -> Memento:
-    """Packs checked JSON as it is."""
-    return Memento(kind=Kind.JSON, schema=VALUE, version=1, fingerprint=NO_SCHEMA, payload=json)
+    """Wraps JSON text, which the caller has validated, in a memento without re-encoding it."""
+    return Memento(kind=Kind.JSON, schema=VALUE_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=json)
 
 
 def is_value(memento: Memento) -> bool:
-    """Tells whether a state has neither a schema nor a host's version."""
-    return memento.schema == VALUE and memento.fingerprint == NO_SCHEMA
+    """Returns whether a state is a plain value that was saved neither with a schema nor by a hot-update host."""
+    return memento.schema == VALUE_SCHEMA and memento.fingerprint == NO_SCHEMA
 
 
 def with_state(memento: Memento, state: Any) -> Memento:
-    """Packs a new state with the old schema and version, so that the program that saved it can still read it. `state`:
-    as `exact_state` gives it. Raises Unsavable."""
+    """Packs a new state with the schema and version of `memento`, so that the program that saved it can still read it.
+
+    `state` has the form that `exact_state` returns. Raises Unsavable.
+    """
     depth, numbers = exact.survey(state)
     if is_value(memento) and depth <= DEPTH_MAX:
-        long = next(filter(exact.is_long, numbers), None)
-        if (memento.kind is Kind.JSON or long is not None) and (text := exact.text_of(state)) is not None:
+        long_number = next(filter(exact.is_long, numbers), None)
+        if (memento.kind is Kind.JSON or long_number is not None) and (text := exact.text_of(state)) is not None:
             return pack_text(text)
-        if memento.kind is Kind.JSON and long is not None:
-            raise Unsavable(f"the state would contain a type that JSON lacks, so {long!r:.80} would be rounded")
-    has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY
-    form = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
+        if memento.kind is Kind.JSON and long_number is not None:
+            raise Unsavable(f"the state would contain a type that JSON lacks, so {long_number!r:.80} would be rounded")
+    has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY_SCHEMA
+    format_module = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
     if numbers:
-        state = exact.with_numbers(state, exact.as_raw if form is msgspec.json else float)
+        state = exact.with_numbers(state, exact.as_raw if format_module is msgspec.json else float)
     if not has_schema:
         return pack_plain(state, memento.schema, exact=True)
-    return msgspec.structs.replace(memento, payload=encoded(form, state, memento.schema))
+    return msgspec.structs.replace(memento, payload=encoded(format_module, state, memento.schema))
 
 
 @lru_cache(maxsize=256)
-def _codec_of(kind: Any) -> Codec[Any]:
-    return ProtobufCodec(kind, version=1) if hasattr(kind, "DESCRIPTOR") else StructCodec(kind, version=1)
+def _codec_of(cls: Any) -> Codec[Any]:
+    return ProtobufCodec(cls, version=1) if hasattr(cls, "DESCRIPTOR") else StructCodec(cls, version=1)
 
 
 @lru_cache(maxsize=256)
-def _defaults_of(kind: Any) -> Defaults:
-    return Defaults(msgspec.inspect.type_info(kind))
+def _defaults_of(declared_type: Any) -> DefaultsFiller:
+    return DefaultsFiller(msgspec.inspect.type_info(declared_type))
 
 
-def _array(found: _Array) -> Any:
+def _to_ndarray(array: _Array) -> Any:
     try:
         import numpy
     except ImportError as error:
         raise Incompatible("the state is a NumPy array: pip install 'lastgood[arena]'") from error
-    described = found.dtype if isinstance(found.dtype, str) else [tuple(field) for field in found.dtype]
-    return numpy.frombuffer(found.data, numpy.dtype(described)).reshape(found.shape).copy()
+    dtype_description = array.dtype if isinstance(array.dtype, str) else [tuple(field) for field in array.dtype]
+    return numpy.frombuffer(array.data, numpy.dtype(dtype_description)).reshape(array.shape).copy()

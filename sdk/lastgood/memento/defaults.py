@@ -1,7 +1,9 @@
-"""Makes dataclasses hold the values of fields that came from their defaults.
+"""Copies default values from dataclasses into their instances, so that they are saved.
 
-msgspec leaves such a field to the attribute of the class when it decodes, and then does not encode it. The saved object
-would follow each later change of the default.
+When msgspec decodes an object that lacks a field, it relies on the class attribute for the default, and later omits
+that field when it encodes the object. The saved object would then silently follow every change of the default.
+
+A `node` is msgspec's description of a type, and a `column` is a list of values that have that declared type.
 """
 
 from __future__ import annotations
@@ -12,62 +14,63 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-ROWS: Final = (list, tuple, set, frozenset)
-OBJECTS: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
+COLLECTION_TYPES: Final = (list, tuple, set, frozenset)
+OBJECT_NODES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
 
 
-def parts(node: inspect.Type) -> list[tuple[str, inspect.Type]]:
-    """Returns the types directly inside a type, with their steps of the path."""
-    if isinstance(node, OBJECTS):
+def child_types(node: inspect.Type) -> list[tuple[str, inspect.Type]]:
+    """Returns the types that a type directly contains, each with its path suffix, such as `.name` or `[]`."""
+    if isinstance(node, OBJECT_NODES):
         return [(f".{field.name}", field.type) for field in node.fields]
     if isinstance(node, inspect.UnionType):
-        return [("", one) for one in node.types]
+        return [("", member) for member in node.types]
     if isinstance(node, inspect.TupleType):
-        return [(f"[{at}]", one) for at, one in enumerate(node.item_types)]
+        return [(f"[{index}]", member) for index, member in enumerate(node.item_types)]
     if isinstance(node, inspect.DictType):
         return [("[key]", node.key_type), ("[]", node.value_type)]
-    item = getattr(node, "item_type", None)
-    return [] if item is None else [("[]", item)]
+    item_type = getattr(node, "item_type", None)
+    return [] if item_type is None else [("[]", item_type)]
 
 
-class Defaults:
+class DefaultsFiller:
     """The places in a type where dataclasses have fields with defaults."""
 
     def __init__(self, root: inspect.Type) -> None:
         self._root = root
-        self._leading: set[int] = set()
+        self._relevant_type_ids: set[int] = set()
         """Types that are or contain such a class."""
         around: dict[int, list[int]] = {id(root): []}
         todo, found = [root], []
         while todo:
             node = todo.pop()
-            found += [id(node)] if _left_to_the_class(node) else []
-            for _, inner in parts(node):
+            found += [id(node)] if _class_level_defaults(node) else []
+            for _, inner in child_types(node):
                 todo += [] if id(inner) in around else [inner]
                 around.setdefault(id(inner), []).append(id(node))
         while found:
-            self._leading.add(one := found.pop())
-            found += set(around[one]) - self._leading
+            self._relevant_type_ids.add(value := found.pop())
+            found += set(around[value]) - self._relevant_type_ids
 
     def fill(self, value: Any) -> bool:
         """Gives each object the defaults that it lacks. Returns whether there were any. The value must not contain
         itself."""
-        filled, todo = False, [(self._root, [value])] if self._leading else []
+        filled, todo = False, [(self._root, [value])] if self._relevant_type_ids else []
         while todo:
             node, column = todo.pop()
             if isinstance(node, inspect.DataclassType | inspect.StructType):
                 kind = getattr(node.cls, "__origin__", node.cls)
-                column = [one for one in column if isinstance(one, kind)]
-            for name in _left_to_the_class(node):
-                for one in [one for one in column if name not in one.__dict__]:
-                    one.__dict__[name], filled = getattr(one, name), True
-            for step, inner in parts(node) if column else ():
-                if id(inner) in self._leading:
-                    todo.append((inner, _inside(node, step, column)))
+                column = [value for value in column if isinstance(value, kind)]
+            for name in _class_level_defaults(node):
+                for value in [value for value in column if name not in value.__dict__]:
+                    value.__dict__[name], filled = getattr(value, name), True
+            for step, inner in child_types(node) if column else ():
+                if id(inner) in self._relevant_type_ids:
+                    todo.append((inner, _child_values(node, step, column)))
         return filled
 
 
-def _left_to_the_class(node: inspect.Type) -> list[str]:
+def _class_level_defaults(node: inspect.Type) -> list[str]:
+    """Returns the names of the fields whose default is a class attribute."""
     if not isinstance(node, inspect.DataclassType):
         return []
     return [
@@ -77,12 +80,13 @@ def _left_to_the_class(node: inspect.Type) -> list[str]:
     ]
 
 
-def _inside(node: inspect.Type, step: str, column: list[Any]) -> list[Any]:
+def _child_values(node: inspect.Type, step: str, column: list[Any]) -> list[Any]:
+    """Returns the values at the path suffix `step` within the values of `column`."""
     if isinstance(node, inspect.UnionType):
         return column
     if isinstance(node, inspect.DataclassType | inspect.StructType):
-        return [getattr(one, step[1:], None) for one in column]
+        return [getattr(value, step[1:], None) for value in column]
     if isinstance(node, inspect.DictType | inspect.TypedDictType):
-        maps = [one for one in column if isinstance(one, dict)]
+        maps = [value for value in column if isinstance(value, dict)]
         return list(chain.from_iterable(maps if step == "[key]" else map(dict.values, maps)))
-    return list(chain.from_iterable(one for one in column if isinstance(one, ROWS)))
+    return list(chain.from_iterable(value for value in column if isinstance(value, COLLECTION_TYPES)))

@@ -1,4 +1,4 @@
-"""Decodes and encodes JSON so that each number keeps its value, also one with more digits than a float has."""
+"""Decodes and encodes JSON so that every number keeps its exact value, even if a float cannot represent it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,10 @@ def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Number, object
 
 
 class Number(float):
-    """A number of JSON that a float would round or spell otherwise, such as `19.90`. It compares by its exact value; a
-    plain float counts as the digits that it prints."""
+    """A JSON number that retains its text, because a float would round it or format it differently, as with `19.90`.
+
+    It compares by its exact value. A plain float is compared as the decimal number that its `repr` shows.
+    """
 
     __slots__ = ("text",)
     text: str
@@ -42,20 +44,20 @@ class Number(float):
 
 
 NUMBERS: Final = (int, float, Number)  # the types of numbers, without `bool`
-_HOLDERS: Final = frozenset({dict, list, tuple, set, frozenset})
+_CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 
 def number_of(text: str) -> float:
     """Parses a number with a fraction or an exponent."""
-    if repr(near := float(text)) == text and "e" not in text:
-        return near
-    number = Number(near)
+    if repr(nearest_float := float(text)) == text and "e" not in text:
+        return nearest_float
+    number = Number(nearest_float)
     number.text = text
     return number
 
 
 def is_long(value: Any) -> bool:
-    """Tells whether a value is a number that a float would round."""
+    """Returns whether a value is a number that a float would round."""
     return type(value) is Number and value != float(value)
 
 
@@ -67,15 +69,15 @@ def decimal_of(number: float) -> Decimal:
 
 
 def as_raw(value: Any) -> msgspec.Raw:
-    """`enc_hook` for JSON. Raises TypeError for all but a Number."""
+    """The `enc_hook` that writes a Number as its original text. Raises TypeError for any other value."""
     if type(value) is not Number:
         raise TypeError(f"JSON cannot represent {type(value).__qualname__}")
     return msgspec.Raw(value.text)
 
 
-def decoder(kind: type[T]) -> Callable[[bytes], T]:
-    """Makes a function that decodes JSON as `kind`. Numbers are exact wherever that has `Any`."""
-    return msgspec.json.Decoder(kind, float_hook=number_of).decode
+def decoder(target_type: type[T]) -> Callable[[bytes], T]:
+    """Returns a function that decodes JSON as `target_type`. Numbers are exact wherever that type declares `Any`."""
+    return msgspec.json.Decoder(target_type, float_hook=number_of).decode
 
 
 decode: Final = msgspec.json.Decoder(float_hook=number_of).decode
@@ -83,7 +85,7 @@ encode: Final = msgspec.json.Encoder(enc_hook=as_raw).encode
 
 
 def text_of(value: Any) -> bytes | None:
-    """Returns the JSON of a value, or None if it would not come back from that."""
+    """Returns the JSON text of a value, or None if decoding that text would give a different value."""
     try:
         text = encode(value)
         return text if decode(text) == value else None
@@ -97,14 +99,14 @@ def survey(state: Any) -> tuple[int, list[Number]]:
     while level:
         if Number in map(type, level):
             numbers += [one for one in level if type(one) is Number]
-        depth, level = depth + 1, get_referents(*[one for one in level if type(one) in _HOLDERS])
+        depth, level = depth + 1, get_referents(*[one for one in level if type(one) in _CONTAINER_TYPES])
     return depth, numbers
 
 
 def with_numbers(value: Any, convert: Callable[[Number], Any]) -> Any:
     """Returns a copy of decoded data, in which each Number is converted."""
-    kind = type(value)
-    if kind not in _HOLDERS:
-        return convert(value) if kind is Number else value
-    inner = map(with_numbers, value.values() if kind is dict else value, repeat(convert))
-    return dict(zip(value, inner, strict=True)) if kind is dict else kind(inner)
+    cls = type(value)
+    if cls not in _CONTAINER_TYPES:
+        return convert(value) if cls is Number else value
+    converted_items = map(with_numbers, value.values() if cls is dict else value, repeat(convert))
+    return dict(zip(value, converted_items, strict=True)) if cls is dict else cls(converted_items)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from lastgood.memento.frame import FINGERPRINT_BYTES, DamagedMemento, Incompatible, Kind, Memento, Unsavable
-from lastgood.memento.structs import Versioned
+from lastgood.memento.structs import VersionedCodec
 
 if TYPE_CHECKING:
     import numpy
@@ -24,13 +24,13 @@ R = TypeVar("R")
 FIELDS_MAX: Final = 256
 TEXT_BYTES_MAX: Final = 4096
 _PREFIX: Final = struct.Struct("<II")  # table_bytes rows
-_CODES: Final = {
+_STRUCT_CODES: Final = {
     "?": "?", "i1": "b", "i2": "h", "i4": "i", "i8": "q",
     "u1": "B", "u2": "H", "u4": "I", "u8": "Q", "f4": "f", "f8": "d",
 }  # fmt: skip
-_BYTES: Final = re.compile(r"S([1-9][0-9]{0,3})")
+_BYTES_TYPE_PATTERN: Final = re.compile(r"S([1-9][0-9]{0,3})")
 # Types that can hold every value of a type exactly, so a field may be changed to them.
-_WIDER: Final = {
+_WIDER_TYPES: Final = {
     "?": "i1 i2 i4 i8 u1 u2 u4 u8 f4 f8", "i1": "i2 i4 i8 f4 f8", "i2": "i4 i8 f4 f8", "i4": "i8 f8",
     "u1": "u2 u4 u8 i2 i4 i8 f4 f8", "u2": "u4 u8 i4 i8 f4 f8", "u4": "u8 i8 f8", "f4": "f8",
 }  # fmt: skip
@@ -44,45 +44,47 @@ class _Layout(NamedTuple):
     row: struct.Struct
 
     @classmethod
-    def of(cls, fields: Iterable[Sequence[str]]) -> _Layout:
+    def from_fields(cls, fields: Iterable[Sequence[str]]) -> _Layout:
         """Raises ValueError for an invalid field."""
-        pairs = [(name, kind) for name, kind in fields]
-        names, types = tuple(name for name, _ in pairs), tuple(kind for _, kind in pairs)
+        pairs = [(name, field_type) for name, field_type in fields]
+        names, types = tuple(name for name, _ in pairs), tuple(field_type for _, field_type in pairs)
         if not 0 < len(names) <= FIELDS_MAX or len(set(names)) < len(names):
             raise ValueError(
                 f"got {len(names)} fields with {len(set(names))} names, expected 1 to {FIELDS_MAX} uniquely named "
                 "fields"
             )
-        return cls(names, types, struct.Struct("<" + "".join(map(_code, types))))
+        return cls(names, types, struct.Struct("<" + "".join(map(_struct_code, types))))
 
 
-def _code(kind: str) -> str:
-    if kind in _CODES:
-        return _CODES[kind]
-    text = _BYTES.fullmatch(str(kind))
-    if text is None or int(text[1]) > TEXT_BYTES_MAX:
-        raise ValueError(f"{kind!r} is not a valid field type; use {', '.join(_CODES)} or S1 to S{TEXT_BYTES_MAX}")
-    return f"{text[1]}s"
+def _struct_code(field_type: str) -> str:
+    if field_type in _STRUCT_CODES:
+        return _STRUCT_CODES[field_type]
+    match = _BYTES_TYPE_PATTERN.fullmatch(str(field_type))
+    if match is None or int(match[1]) > TEXT_BYTES_MAX:
+        raise ValueError(
+            f"{field_type!r} is not a valid field type; use {', '.join(_STRUCT_CODES)} or S1 to S{TEXT_BYTES_MAX}"
+        )
+    return f"{match[1]}s"
 
 
-def _holds(kind: str, value: Any) -> bool:
-    if kind == "?":
+def _can_hold(field_type: str, value: Any) -> bool:
+    if field_type == "?":
         return type(value) is bool  # struct would accept any value as true or false
     try:
-        struct.pack("<" + _code(kind), value)
+        struct.pack("<" + _struct_code(field_type), value)
     except (struct.error, OverflowError, TypeError):
         return False
     return True
 
 
-def _fits(old: str, new: str) -> bool:
-    if old[0] == "S" and new[0] == "S":
-        return int(old[1:]) <= int(new[1:])
-    return old == new or new in _WIDER.get(old, "").split()
+def _can_widen(old_type: str, new_type: str) -> bool:
+    if old_type[0] == "S" and new_type[0] == "S":
+        return int(old_type[1:]) <= int(new_type[1:])
+    return old_type == new_type or new_type in _WIDER_TYPES.get(old_type, "").split()
 
 
-class _RowsCodec(Versioned, Generic[R]):
-    """Base of both codecs: fields, versions, and the frame of the payload."""
+class _RowsCodec(VersionedCodec, Generic[R]):
+    """The base of both codecs, which handles the field table and the differences between versions."""
 
     _kind = Kind.FIXED
 
@@ -97,20 +99,20 @@ class _RowsCodec(Versioned, Generic[R]):
         reads_from: int = 1,
         readable_from: int = 1,
     ) -> None:
-        """`renamed`: {new name: old name}. `defaults`: values for fields that an older memento lacks; without one it is
-        Incompatible.
+        """`renamed` maps new field names to old ones. `defaults` provides the fields that an older memento lacks; a
+        missing field without a default makes that memento Incompatible.
 
-        `reads_from` and `readable_from`: see StructCodec. Raises ValueError.
+        See StructCodec for `reads_from` and `readable_from`. Raises ValueError for invalid arguments.
         """
         super().__init__(name, version, reads_from, readable_from)
         if not isinstance(fields, Mapping):
             raise ValueError(f"fields must map names to types, as in {{'hp': 'u2'}}, got {fields!r:.80}")
-        self._layout = _Layout.of(fields.items())
+        self._layout = _Layout.from_fields(fields.items())
         self._renamed = dict(renamed or {})
         self._defaults = dict(defaults or {})
-        for given in (*self._renamed, *self._defaults):
-            if given not in self._layout.names:
-                raise ValueError(f"there is no field {given}; the fields are {', '.join(self._layout.names)}")
+        for field_name in (*self._renamed, *self._defaults):
+            if field_name not in self._layout.names:
+                raise ValueError(f"there is no field {field_name}; the fields are {', '.join(self._layout.names)}")
         self._table = msgspec.msgpack.encode(list(zip(self._layout.names, self._layout.types, strict=True)))
         self._fingerprint = blake2b(self._table, digest_size=FINGERPRINT_BYTES).digest()
 
@@ -119,31 +121,31 @@ class _RowsCodec(Versioned, Generic[R]):
         """NumPy type of a row, as in `numpy.zeros(1000, codec.dtype)`."""
         return _dtype(self._layout)
 
-    def _packed(self, count: int, content: bytes) -> Memento:
-        return self._memento(b"".join((_PREFIX.pack(len(self._table), count), self._table, content)))
+    def _pack_payload(self, row_count: int, content: bytes) -> Memento:
+        return self._memento(b"".join((_PREFIX.pack(len(self._table), row_count), self._table, content)))
 
-    def _opened(self, memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
+    def _parse_payload(self, memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
         self._check_readable(memento)
-        return _opened(memento)
+        return _parse_payload(memento)
 
-    def _sources(self, layout: _Layout, memento: Memento) -> list[tuple[int | None, Any]]:
-        """Returns for each present field its position in the memento's rows, or the value that it gets."""
+    def _field_sources(self, layout: _Layout, memento: Memento) -> list[tuple[int | None, Any]]:
+        """Returns, for each current field, either (its index in the stored rows, None) or (None, its default)."""
         versions = f"the memento has version {memento.version}, but this code has version {self.version}"
-        found: list[tuple[int | None, Any]] = []
-        for name, kind in zip(self._layout.names, self._layout.types, strict=True):
-            there = name if name in layout.names else self._renamed.get(name, name)
-            if there in layout.names:
-                at = layout.names.index(there)
-                if not _fits(layout.types[at], kind):
+        sources: list[tuple[int | None, Any]] = []
+        for name, field_type in zip(self._layout.names, self._layout.types, strict=True):
+            stored_name = name if name in layout.names else self._renamed.get(name, name)
+            if stored_name in layout.names:
+                index = layout.names.index(stored_name)
+                if not _can_widen(layout.types[index], field_type):
                     raise Incompatible(
-                        f"{self.name}.{name} was {layout.types[at]}, which does not fit {kind}: {versions}"
+                        f"{self.name}.{name} was {layout.types[index]}, which does not fit {field_type}: {versions}"
                     )
-                found.append((at, None))
+                sources.append((index, None))
             elif name in self._defaults:
-                found.append((None, self._defaults[name]))
+                sources.append((None, self._defaults[name]))
             else:
                 raise Incompatible(f"{self.name}.{name} is not in the memento and has no default: {versions}")
-        return found
+        return sources
 
 
 class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
@@ -160,17 +162,19 @@ class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
 
     def pack(self, rows: Sequence[Sequence[Any]]) -> Memento:
         """Packs tuples in the order of the fields. Raises Unsavable with the path of a value that does not fit."""
-        return self._packed(len(rows), b"".join(self._rows_bytes(rows)))
+        return self._pack_payload(len(rows), b"".join(self._encode_rows(rows)))
 
-    def _rows_bytes(self, rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
+    def _encode_rows(self, rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
         layout = self._layout
-        texts = [(at, int(kind[1:])) for at, kind in enumerate(layout.types) if kind[0] == "S"]
-        flags = [at for at, kind in enumerate(layout.types) if kind == "?"]
-        for number, row in enumerate(rows):
-            for at, size in texts:
-                value = row[at] if at < len(row) else b""
+        bytes_fields = [
+            (index, int(field_type[1:])) for index, field_type in enumerate(layout.types) if field_type[0] == "S"
+        ]
+        bool_fields = [index for index, field_type in enumerate(layout.types) if field_type == "?"]
+        for row_number, row in enumerate(rows):
+            for index, size in bytes_fields:
+                value = row[index] if index < len(row) else b""
                 if isinstance(value, bytes) and (len(value) > size or value.endswith(b"\0")):
-                    path = f"{self.name}[{number}].{layout.names[at]}"
+                    path = f"{self.name}[{row_number}].{layout.names[index]}"
                     raise Unsavable(
                         f"{path} has {len(value)} bytes; it must have at most {size} and must not end in a zero byte",
                         path=path,
@@ -178,36 +182,40 @@ class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):
             try:
                 content = layout.row.pack(*row)
             except (struct.error, OverflowError, TypeError) as error:
-                raise self._unsavable(number, row) from error
-            for at in flags:
-                if type(row[at]) is not bool:
-                    raise self._unsavable(number, row)
+                raise self._row_error(row_number, row) from error
+            for index in bool_fields:
+                if type(row[index]) is not bool:
+                    raise self._row_error(row_number, row)
             yield content
 
-    def _unsavable(self, number: int, row: Sequence[Any]) -> Unsavable:
+    def _row_error(self, row_number: int, row: Sequence[Any]) -> Unsavable:
         names, types = self._layout.names, self._layout.types
-        path = f"{self.name}[{number}]"
+        path = f"{self.name}[{row_number}]"
         if len(row) != len(names):
             return Unsavable(f"{path} has {len(row)} values for {len(names)} fields", path=path)
-        for name, kind, value in zip(names, types, row, strict=True):
-            if not _holds(kind, value):
+        for name, field_type, value in zip(names, types, row, strict=True):
+            if not _can_hold(field_type, value):
                 path = f"{path}.{name}"
-                return Unsavable(f"{path} is {value!r:.60}, which does not fit {kind}", path=path)
+                return Unsavable(f"{path} is {value!r:.60}, which does not fit {field_type}", path=path)
         return Unsavable(f"{path} does not fit", path=path)
 
     def unpack(self, memento: Memento) -> list[tuple[Any, ...]]:
         """Returns the rows as tuples in the current field order. Raises Incompatible or DamagedMemento."""
-        layout, _, content = self._opened(memento)
-        texts = [at for at, kind in enumerate(layout.types) if kind[0] == "S"]
+        layout, _, content = self._parse_payload(memento)
+        bytes_fields = [index for index, field_type in enumerate(layout.types) if field_type[0] == "S"]
         rows: list[tuple[Any, ...]] = list(layout.row.iter_unpack(content))
-        if texts:
-            rows = [_stripped(row, texts) for row in rows]
+        if bytes_fields:
+            rows = [_strip_padding(row, bytes_fields) for row in rows]
         if layout.names == self._layout.names and layout.types == self._layout.types:
             return rows
-        numbers: dict[str, Callable[[Any], Any]] = {"f": float, "i": int, "u": int}
-        makers = [numbers.get(kind[0], lambda value: value) for kind in self._layout.types]
-        sources = [(*source, make) for source, make in zip(self._sources(layout, memento), makers, strict=True)]
-        return [tuple(value if at is None else make(row[at]) for at, value, make in sources) for row in rows]
+        converters_by_prefix: dict[str, Callable[[Any], Any]] = {"f": float, "i": int, "u": int}
+        converters = [converters_by_prefix.get(field_type[0], lambda value: value) for field_type in self._layout.types]
+        sources = [
+            (*source, convert) for source, convert in zip(self._field_sources(layout, memento), converters, strict=True)
+        ]
+        return [
+            tuple(value if index is None else convert(row[index]) for index, value, convert in sources) for row in rows
+        ]
 
 
 class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
@@ -229,51 +237,54 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
                 f"{self.name} is an array of {rows.dtype} in {rows.ndim} dimensions, expected a one-dimensional array "
                 f"of {self.dtype}"
             )
-        return self._packed(len(rows), rows.tobytes())
+        return self._pack_payload(len(rows), rows.tobytes())
 
     def unpack(self, memento: Memento) -> numpy.ndarray[Any, Any]:
-        """Returns the rows as a new, writable array of `dtype`. Raises Incompatible, DamagedMemento."""
+        """Returns the rows as a new, writable array of `dtype`. Raises Incompatible or DamagedMemento."""
         import numpy
 
-        layout, count, content = self._opened(memento)
-        found = numpy.frombuffer(content, _dtype(layout), count)
+        layout, row_count, content = self._parse_payload(memento)
+        stored_rows = numpy.frombuffer(content, _dtype(layout), row_count)
         if layout.names == self._layout.names and layout.types == self._layout.types:
-            return found.copy()
-        rows = numpy.zeros(count, self.dtype)
-        for name, (at, value) in zip(self._layout.names, self._sources(layout, memento), strict=True):
-            rows[name] = value if at is None else found[layout.names[at]]
+            return stored_rows.copy()
+        rows = numpy.zeros(row_count, self.dtype)
+        for name, (index, default) in zip(self._layout.names, self._field_sources(layout, memento), strict=True):
+            rows[name] = default if index is None else stored_rows[layout.names[index]]
         return rows
 
 
 def rows_as_saved(memento: Memento, like: object) -> Any:
     """Returns the rows with the fields that they were saved with: as an array if `like` is an ArrayCodec."""
-    layout, kind = _opened(memento)[0], ArrayCodec if isinstance(like, ArrayCodec) else FixedCodec
+    layout, field_type = _parse_payload(memento)[0], ArrayCodec if isinstance(like, ArrayCodec) else FixedCodec
     fields = dict(zip(layout.names, layout.types, strict=True))
-    return kind(fields, name=memento.schema, version=memento.version).unpack(memento)
+    return field_type(fields, name=memento.schema, version=memento.version).unpack(memento)
 
 
-def _opened(memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
+def _parse_payload(memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
     name, payload = memento.schema, memento.payload
     try:
-        table_bytes, count = _PREFIX.unpack_from(payload)
+        table_bytes, row_count = _PREFIX.unpack_from(payload)
         start = _PREFIX.size + table_bytes
-        layout = _Layout.of(msgspec.msgpack.decode(payload[_PREFIX.size : start], type=list[tuple[str, str]]))
+        layout = _Layout.from_fields(msgspec.msgpack.decode(payload[_PREFIX.size : start], type=list[tuple[str, str]]))
     except (struct.error, ValueError, msgspec.MsgspecError) as error:
         raise DamagedMemento(f"{name}: the table of fields can't be read: {error}") from error
-    if len(payload) - start != count * layout.row.size:
-        raise DamagedMemento(f"{name}: {len(payload) - start} bytes for {count} rows of {layout.row.size}")
-    return layout, count, payload[start:]
+    if len(payload) - start != row_count * layout.row.size:
+        raise DamagedMemento(f"{name}: {len(payload) - start} bytes for {row_count} rows of {layout.row.size}")
+    return layout, row_count, payload[start:]
 
 
-def _stripped(row: tuple[Any, ...], texts: list[int]) -> tuple[Any, ...]:
+def _strip_padding(row: tuple[Any, ...], bytes_fields: list[int]) -> tuple[Any, ...]:
     values = list(row)
-    for at in texts:
-        values[at] = values[at].rstrip(b"\0")
+    for index in bytes_fields:
+        values[index] = values[index].rstrip(b"\0")
     return tuple(values)
 
 
 def _dtype(layout: _Layout) -> numpy.dtype[Any]:
     import numpy
 
-    kinds = [kind if kind[0] == "S" else "<" + kind if kind != "?" else kind for kind in layout.types]
+    kinds = [
+        field_type if field_type[0] == "S" else "<" + field_type if field_type != "?" else field_type
+        for field_type in layout.types
+    ]
     return numpy.dtype(list(zip(layout.names, kinds, strict=True)))

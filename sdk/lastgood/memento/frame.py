@@ -1,6 +1,8 @@
-"""Memento: an immutable, opaque saved state. This module owns its bytes: docs/format.md, "Memento".
+"""Defines the memento, an immutable and opaque saved state, and its errors.
 
-Only the codec that made a payload understands it. Golden file: tests/golden/sdk/memento.bin.
+This module owns the format that docs/format.md describes under "Memento". A serialized memento, or *frame*, consists of
+a *head* (the fixed header and the schema name) and a payload, which only its codec understands. The golden file is
+tests/golden/sdk/memento.bin.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ NAME_BYTES_MAX: Final = 128
 VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """Size that fits into one transaction of a space, with a label."""
-_HEAD_CRC_AT: Final = HEAD_BYTES - 4
+_HEAD_CRC_OFFSET: Final = HEAD_BYTES - 4
 
 Crc32: TypeAlias = Callable[..., int]  # like that of zlib
 
@@ -91,16 +93,16 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         size = memento_size(frame)
         whole = memoryview(bytes(frame))[:size]
         start = HEAD_BYTES + HEAD.unpack_from(whole)[3]
-        return cls._checked(bytes(whole[:start]), whole[start:], crc32)
+        return cls._from_parts(bytes(whole[:start]), whole[start:], crc32)
 
     @classmethod
-    def _checked(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
-        """Decodes a memento from the bytes before its payload, and the payload, which is not copied."""
+    def _from_parts(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
+        """Verifies and decodes a memento from its head and its payload, without copying the payload."""
         check_payload(head, payload, crc_of)
-        _, _, code, _, version, reads_from, _, fingerprint, _, _ = HEAD.unpack_from(head)
+        _, _, kind_code, _, version, reads_from, _, fingerprint, _, _ = HEAD.unpack_from(head)
         try:
             return cls(
-                kind=Kind(code),
+                kind=Kind(kind_code),
                 schema=head[HEAD_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
@@ -132,8 +134,8 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
 def head_of(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
     name, payload = memento.schema.encode(), memento.payload
-    numbers = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
-    head: bytes = HEAD.pack(MAGIC, FORMAT, *numbers, crc_of(payload, crc_of(name)), 0)[:_HEAD_CRC_AT]
+    fields = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
+    head: bytes = HEAD.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEAD_CRC_OFFSET]
     return b"".join((head, crc32(head).to_bytes(4, "big"), name))
 
 
@@ -149,13 +151,13 @@ def check_identity(schema: str, version: int, reads_from: int) -> None:
         raise ValueError(f"need 1 <= reads_from <= version <= {VERSION_MAX}: reads_from={reads_from} version={version}")
 
 
-def looks_like_memento(start: bytes) -> bool:
-    """Tells whether a memento begins with these bytes."""
-    return start[:4] == MAGIC
+def looks_like_memento(prefix: bytes) -> bool:
+    """Returns whether `prefix` begins with the magic number of a memento."""
+    return prefix[:4] == MAGIC
 
 
 def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> None:
-    """Raises DamagedMemento unless the payload has the length and checksum that the bytes before it announce."""
+    """Raises DamagedMemento unless the payload has the length and the checksum that `head` declares."""
     size = memento_size(head)
     if len(head) + len(payload) != size:
         raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
@@ -163,17 +165,19 @@ def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> No
         raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")
 
 
-def memento_size(start: bytes | bytearray | memoryview) -> int:
-    """Returns the length of the memento that begins with `start`, at least HEAD_BYTES long. Raises DamagedMemento."""
-    if len(start) < HEAD_BYTES:
-        raise DamagedMemento(f"not a memento: got {len(start)} bytes, but the header alone needs {HEAD_BYTES}")
-    head = bytes(start[:HEAD_BYTES])
-    magic, version, _, name_bytes, _, _, payload_bytes, _, _, head_crc = HEAD.unpack(head)
+def memento_size(prefix: bytes | bytearray | memoryview) -> int:
+    """Returns the total length of a memento, given at least its first HEAD_BYTES. Raises DamagedMemento."""
+    if len(prefix) < HEAD_BYTES:
+        raise DamagedMemento(f"not a memento: got {len(prefix)} bytes, but the header alone needs {HEAD_BYTES}")
+    head = bytes(prefix[:HEAD_BYTES])
+    magic, format_version, _, name_bytes, _, _, payload_bytes, _, _, head_crc = HEAD.unpack(head)
     if magic != MAGIC:
         raise DamagedMemento(f"not a memento: the data begins with {bytes(magic)!r}, expected {MAGIC!r}")
-    if version != FORMAT:
-        raise DamagedMemento(f"the memento has format {version}; this version of the library reads format {FORMAT}")
-    if crc32(head[:_HEAD_CRC_AT]) != head_crc:
+    if format_version != FORMAT:
+        raise DamagedMemento(
+            f"the memento has format {format_version}; this version of the library reads format {FORMAT}"
+        )
+    if crc32(head[:_HEAD_CRC_OFFSET]) != head_crc:
         raise DamagedMemento("checksum mismatch in the memento header")
     size: int = HEAD_BYTES + name_bytes + payload_bytes
     if size > MEMENTO_BYTES_MAX:

@@ -1,6 +1,6 @@
-"""Excluded fields: a class is saved through a mirror class that lacks them.
+"""Implements excluded fields: an object is saved through a generated *mirror* class that lacks them.
 
-A class that has no excluded fields, neither itself nor in the types of its fields, is its own mirror and costs nothing.
+A class without excluded fields, including those of nested types, is its own mirror and needs no conversion.
 """
 
 from __future__ import annotations
@@ -15,96 +15,110 @@ import msgspec
 
 from lastgood.memento.frame import Unsavable
 
-Change = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 SEQUENCES: Final = (list, tuple, set, frozenset)
 
 
 @dataclasses.dataclass(frozen=True)
 class Mirror:
-    """A type as it is saved, with functions to and from it. They are None if the value stays as it is."""
+    """The type that is saved in place of a declared type, with converters. These are None if the types are the same."""
 
-    kind: Any
-    freeze: Change | None = None
-    thaw: Change | None = None
+    saved_type: Any
+    to_mirror: Converter | None = None
+    from_mirror: Converter | None = None
 
 
-class Mirrors:
-    """Makes the mirrors for one codec. `excluded`: names such as `Player.lock`."""
+class MirrorBuilder:
+    """Builds the mirrors for one codec. `excluded` contains field names such as `Player.lock`."""
 
     def __init__(self, excluded: Collection[str]) -> None:
         self._excluded = frozenset(excluded)
-        self._used: set[str] = set()
-        self._made: dict[Any, Mirror] = {}
+        self._matched_exclusions: set[str] = set()
+        self._mirrors_by_class: dict[Any, Mirror] = {}
 
-    def of(self, kind: Any) -> Mirror:
-        """Returns the mirror of a type. Raises ValueError if `excluded` names an unknown field, and Unsavable."""
+    def mirror_of(self, declared_type: Any) -> Mirror:
+        """Returns the mirror of a type. Raises ValueError for an invalid exclusion, and Unsavable for an unsupported
+        one.
+        """
         if not self._excluded:
-            return Mirror(kind)
-        made = self._of(kind)
-        unknown = sorted(self._excluded - self._used)
-        if unknown:
-            there = ", ".join(f"{one.__name__}.{field.name}" for one in self._made for field in fields_of(one))
-            raise ValueError(f"exclude: there is no field {', '.join(unknown)}; the fields are {there or 'none'}")
-        return made
+            return Mirror(declared_type)
+        mirror = self._mirror_type(declared_type)
+        unknown_names = sorted(self._excluded - self._matched_exclusions)
+        if unknown_names:
+            field_names = ", ".join(
+                f"{cls.__name__}.{field.name}" for cls in self._mirrors_by_class for field in fields_of(cls)
+            )
+            raise ValueError(
+                f"exclude: there is no field {', '.join(unknown_names)}; the fields are {field_names or 'none'}"
+            )
+        return mirror
 
     def originals(self) -> dict[type, type]:
-        """Returns the class of each mirror."""
-        return {made.kind: kind for kind, made in self._made.items()}
+        """Maps each mirror class to its original class."""
+        return {mirror.saved_type: cls for cls, mirror in self._mirrors_by_class.items()}
 
-    def _of(self, kind: Any) -> Mirror:
-        if has_fields(kind):
-            return self._of_class(kind)
-        origin, inner = typing.get_origin(kind), typing.get_args(kind)
-        if origin is None or not inner:
-            return Mirror(kind)
+    def _mirror_type(self, declared_type: Any) -> Mirror:
+        if has_fields(declared_type):
+            return self._mirror_class(declared_type)
+        origin, arguments = typing.get_origin(declared_type), typing.get_args(declared_type)
+        if origin is None or not arguments:
+            return Mirror(declared_type)
         if origin is typing.Annotated:
-            made = self._of(inner[0])
-            return Mirror(kind) if made.freeze is None else made
+            mirror = self._mirror_type(arguments[0])
+            return Mirror(declared_type) if mirror.to_mirror is None else mirror
         if origin is typing.Literal:
-            return Mirror(kind)
+            return Mirror(declared_type)
         if origin in (Union, types.UnionType):
-            return self._of_union(kind, inner)
-        mirrors = [one if one is Ellipsis else self._of(one) for one in inner]
-        if all(one is Ellipsis or one.freeze is None for one in mirrors):
-            return Mirror(kind)
-        return _container(kind, origin, mirrors)
+            return self._mirror_union(declared_type, arguments)
+        mirrors = [argument if argument is Ellipsis else self._mirror_type(argument) for argument in arguments]
+        if all(item is Ellipsis or item.to_mirror is None for item in mirrors):
+            return Mirror(declared_type)
+        return _mirror_container(declared_type, origin, mirrors)
 
-    def _of_union(self, kind: Any, inner: tuple[Any, ...]) -> Mirror:
-        mirrors = [self._of(one) for one in inner]
-        changed = [(one, made) for one, made in zip(inner, mirrors, strict=True) if made.freeze is not None]
-        if not changed:
-            return Mirror(kind)
-        for one, _ in changed:
-            if not has_fields(one):
-                raise Unsavable(f"{kind!r}: exclusions inside a union work for its classes, not for {one!r}")
-        there = {one: made.freeze for one, made in changed}
-        back = {made.kind: made.thaw for _, made in changed}
-        return Mirror(Union[tuple(made.kind for made in mirrors)], _by_class(there), _by_class(back))  # noqa: UP007
+    def _mirror_union(self, union: Any, members: tuple[Any, ...]) -> Mirror:
+        mirrors = [self._mirror_type(member) for member in members]
+        mirrored_members = [
+            (member, mirror) for member, mirror in zip(members, mirrors, strict=True) if mirror.to_mirror is not None
+        ]
+        if not mirrored_members:
+            return Mirror(union)
+        for member, _ in mirrored_members:
+            if not has_fields(member):
+                raise Unsavable(f"{union!r}: exclusions inside a union work for its classes, not for {member!r}")
+        to_mirror_by_class = {member: mirror.to_mirror for member, mirror in mirrored_members}
+        from_mirror_by_class = {mirror.saved_type: mirror.from_mirror for _, mirror in mirrored_members}
+        return Mirror(
+            Union[tuple(mirror.saved_type for mirror in mirrors)],
+            _dispatch_by_class(to_mirror_by_class),
+            _dispatch_by_class(from_mirror_by_class),
+        )  # noqa: UP007
 
-    def _of_class(self, kind: Any) -> Mirror:
-        if kind in self._made:
-            return self._made[kind]
-        self._made[kind] = made = Mirror(kind)  # found by a class that contains itself; refused below if it is wrong
-        hints = typing.get_type_hints(kind, include_extras=True)
-        kept, changes, fields = [], {}, fields_of(kind)
+    def _mirror_class(self, cls: Any) -> Mirror:
+        if cls in self._mirrors_by_class:
+            return self._mirrors_by_class[cls]
+        self._mirrors_by_class[cls] = mirror = Mirror(
+            cls
+        )  # found by a class that contains itself; refused below if it is wrong
+        hints = typing.get_type_hints(cls, include_extras=True)
+        saved_fields, field_mirrors, fields = [], {}, fields_of(cls)
         for field in fields:
-            if f"{kind.__name__}.{field.name}" in self._excluded:
-                self._used.add(f"{kind.__name__}.{field.name}")
+            if f"{cls.__name__}.{field.name}" in self._excluded:
+                self._matched_exclusions.add(f"{cls.__name__}.{field.name}")
                 if field.init and not field.has_default:
                     raise ValueError(
-                        f"exclude: {kind.__name__}.{field.name} needs a default, or nothing can be restored"
+                        f"exclude: {cls.__name__}.{field.name} needs a default, or nothing can be restored"
                     )
                 continue
-            inner = self._of(hints[field.name])
-            if inner.freeze is not None:
-                changes[field.name] = inner
-            kept.append((field, inner.kind))
-        if changes or len(kept) < len(fields):
-            if _mentions(hints, kind):
-                raise Unsavable(f"{kind.__name__} contains itself: exclusions in such a class are not supported")
-            made = _mirror_class(kind, kept, changes)
-        self._made[kind] = made
-        return made
+            field_mirror = self._mirror_type(hints[field.name])
+            if field_mirror.to_mirror is not None:
+                field_mirrors[field.name] = field_mirror
+            saved_fields.append((field, field_mirror.saved_type))
+        if field_mirrors or len(saved_fields) < len(fields):
+            if _contains_class(hints, cls):
+                raise Unsavable(f"{cls.__name__} contains itself: exclusions in such a class are not supported")
+            mirror = _define_mirror_class(cls, saved_fields, field_mirrors)
+        self._mirrors_by_class[cls] = mirror
+        return mirror
 
 
 class _Field(typing.NamedTuple):
@@ -116,55 +130,56 @@ class _Field(typing.NamedTuple):
     factory: Any
 
 
-def has_fields(kind: Any) -> bool:
-    """Tells whether objects of this class are saved by their fields."""
-    return isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct))
+def has_fields(cls: Any) -> bool:
+    """Returns whether objects of this class are saved by their fields."""
+    return isinstance(cls, type) and (dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct))
 
 
-def fields_of(kind: Any) -> list[_Field]:
-    nothing: Any = msgspec.NODEFAULT
-    if issubclass(kind, msgspec.Struct):
+def fields_of(cls: Any) -> list[_Field]:
+    """Describes the fields of a dataclass or a Struct in a common form."""
+    no_default: Any = msgspec.NODEFAULT
+    if issubclass(cls, msgspec.Struct):
         return [
-            _Field(one.name, one.encode_name, True, not one.required, one.default, one.default_factory)
-            for one in msgspec.structs.fields(kind)
+            _Field(field.name, field.encode_name, True, not field.required, field.default, field.default_factory)
+            for field in msgspec.structs.fields(cls)
         ]
-    found = []
-    for one in dataclasses.fields(kind):
-        default = nothing if one.default is dataclasses.MISSING else one.default
-        factory = nothing if one.default_factory is dataclasses.MISSING else one.default_factory
-        known = default is not nothing or factory is not nothing
-        found.append(_Field(one.name, one.name, one.init, known, default, factory))
-    return found
+    fields = []
+    for field in dataclasses.fields(cls):
+        default = no_default if field.default is dataclasses.MISSING else field.default
+        factory = no_default if field.default_factory is dataclasses.MISSING else field.default_factory
+        has_default = default is not no_default or factory is not no_default
+        fields.append(_Field(field.name, field.name, field.init, has_default, default, factory))
+    return fields
 
 
-def _mentions(hints: dict[str, Any], kind: Any) -> bool:
-    """Tells whether a class contains itself, by way of its fields' types."""
-    todo, seen = list(hints.values()), set()
-    while todo:
-        one = todo.pop()
-        if one is kind:
+def _contains_class(hints: dict[str, Any], cls: Any) -> bool:
+    """Returns whether a class contains itself, by way of its fields' types."""
+    pending, visited_ids = list(hints.values()), set()
+    while pending:
+        hint = pending.pop()
+        if hint is cls:
             return True
-        if id(one) in seen:
+        if id(hint) in visited_ids:
             continue
-        seen.add(id(one))
-        todo += typing.get_args(one)
-        if has_fields(one):
-            todo += typing.get_type_hints(one, include_extras=True).values()
+        visited_ids.add(id(hint))
+        pending += typing.get_args(hint)
+        if has_fields(hint):
+            pending += typing.get_type_hints(hint, include_extras=True).values()
     return False
 
 
-def _mirror_class(kind: Any, kept: list[tuple[_Field, Any]], changes: dict[str, Mirror]) -> Mirror:
-    config = getattr(kind, "__struct_config__", None)
+def _define_mirror_class(cls: Any, saved_fields: list[tuple[_Field, Any]], field_mirrors: dict[str, Mirror]) -> Mirror:
+    config = getattr(cls, "__struct_config__", None)
     fields = []
-    for field, saved_as in kept:
-        given: dict[str, Any] = {"name": field.saved_name} if field.saved_name != field.name else {}
+    for field, saved_type in saved_fields:
+        options: dict[str, Any] = {"name": field.saved_name} if field.saved_name != field.name else {}
         if field.factory is not msgspec.NODEFAULT:
-            given["default_factory"] = field.factory
+            options["default_factory"] = field.factory
         elif field.has_default:
-            given["default"] = field.default
-        fields.append((field.name, saved_as, msgspec.field(**given)) if given else (field.name, saved_as))
-    mirror: Any = msgspec.defstruct(
-        kind.__name__,
+            options["default"] = field.default
+        fields.append((field.name, saved_type, msgspec.field(**options)) if options else (field.name, saved_type))
+    mirror_class: Any = msgspec.defstruct(
+        cls.__name__,
         fields,
         kw_only=True,
         tag_field=config.tag_field if config else None,
@@ -172,69 +187,71 @@ def _mirror_class(kind: Any, kept: list[tuple[_Field, Any]], changes: dict[str, 
         forbid_unknown_fields=config.forbid_unknown_fields if config else False,
         omit_defaults=config.omit_defaults if config else False,
     )
-    names = [field.name for field, _ in kept]
-    late = [field.name for field, _ in kept if not field.init]
+    names = [field.name for field, _ in saved_fields]
+    non_init_names = [field.name for field, _ in saved_fields if not field.init]
 
-    def freeze(value: Any) -> Any:
-        _must_be(kind, value)
-        found = {name: getattr(value, name) for name in names}
-        for name, change in changes.items():
-            found[name] = change.freeze(found[name])  # type: ignore[misc]
-        return mirror(**found)
+    def to_mirror(value: Any) -> Any:
+        _require_type(cls, value)
+        values = {name: getattr(value, name) for name in names}
+        for name, field_mirror in field_mirrors.items():
+            values[name] = field_mirror.to_mirror(values[name])  # type: ignore[misc]
+        return mirror_class(**values)
 
-    def thaw(value: Any) -> Any:
-        found = {name: getattr(value, name) for name in names}
-        for name, change in changes.items():
-            found[name] = change.thaw(found[name])  # type: ignore[misc]
-        return made_of(kind, found, late)
+    def from_mirror(value: Any) -> Any:
+        values = {name: getattr(value, name) for name in names}
+        for name, field_mirror in field_mirrors.items():
+            values[name] = field_mirror.from_mirror(values[name])  # type: ignore[misc]
+        return instantiate(cls, values, non_init_names)
 
-    return Mirror(mirror, freeze, thaw)
-
-
-def made_of(kind: Any, values: dict[str, Any], late: list[str]) -> Any:
-    """Makes an object from the values of its fields. `late`: those that `__init__` does not take."""
-    set_later = [(name, values.pop(name)) for name in late]
-    made = kind(**values)
-    for name, value in set_later:
-        object.__setattr__(made, name, value)
-    return made
+    return Mirror(mirror_class, to_mirror, from_mirror)
 
 
-def _by_class(changes: dict[Any, Change | None]) -> Change:
-    def change(value: Any) -> Any:
-        one = changes.get(type(value))
-        return value if one is None else one(value)
+def instantiate(cls: Any, values: dict[str, Any], non_init_names: list[str]) -> Any:
+    """Creates an object from its field values. `non_init_names` are the fields that `__init__` does not accept."""
+    non_init_values = [(name, values.pop(name)) for name in non_init_names]
+    instance = cls(**values)
+    for name, value in non_init_values:
+        object.__setattr__(instance, name, value)
+    return instance
 
-    return change
+
+def _dispatch_by_class(converters: dict[Any, Converter | None]) -> Converter:
+    def convert(value: Any) -> Any:
+        converter = converters.get(type(value))
+        return value if converter is None else converter(value)
+
+    return convert
 
 
-def _container(kind: Any, origin: Any, mirrors: list[Any]) -> Mirror:
-    saved = origin[tuple(one if one is Ellipsis else one.kind for one in mirrors)]
-    last = mirrors[-1] if mirrors[-1] is not Ellipsis else mirrors[0]
+def _mirror_container(declared_type: Any, origin: Any, mirrors: list[Any]) -> Mirror:
+    saved_type = origin[tuple(mirror if mirror is Ellipsis else mirror.saved_type for mirror in mirrors)]
+    item_mirror = mirrors[-1] if mirrors[-1] is not Ellipsis else mirrors[0]
     if isinstance(origin, type) and issubclass(origin, dict):
-        return Mirror(saved, _each_value(last.freeze), _each_value(last.thaw))
+        return Mirror(saved_type, _dict_converter(item_mirror.to_mirror), _dict_converter(item_mirror.from_mirror))
     if origin in SEQUENCES and (len(mirrors) == 1 or mirrors[-1] is Ellipsis):
-        return Mirror(saved, _each(origin, last.freeze), _each(origin, last.thaw))
-    raise Unsavable(f"{kind!r}: exclusions are supported inside list, tuple[..., ...], set and dict")
+        return Mirror(
+            saved_type, _item_converter(origin, item_mirror.to_mirror), _item_converter(origin, item_mirror.from_mirror)
+        )
+    raise Unsavable(f"{declared_type!r}: exclusions are supported inside list, tuple[..., ...], set and dict")
 
 
-def _each(origin: Any, change: Change) -> Change:
-    def each(value: Any) -> Any:
-        _must_be(origin, value)
-        return origin([change(one) for one in value])
+def _item_converter(origin: Any, convert: Converter) -> Converter:
+    def convert_items(value: Any) -> Any:
+        _require_type(origin, value)
+        return origin([convert(item) for item in value])
 
-    return each
-
-
-def _each_value(change: Change) -> Change:
-    def each(value: Any) -> Any:
-        _must_be(dict, value)
-        return {key: change(one) for key, one in value.items()}
-
-    return each
+    return convert_items
 
 
-def _must_be(kind: type, value: Any) -> None:
-    """Raises TypeError for another type: the value would come back as `kind`."""
-    if type(value) is not kind:
-        raise TypeError(f"{type(value).__name__} where {kind.__name__} was declared")
+def _dict_converter(convert: Converter) -> Converter:
+    def convert_values(value: Any) -> Any:
+        _require_type(dict, value)
+        return {key: convert(item) for key, item in value.items()}
+
+    return convert_values
+
+
+def _require_type(cls: type, value: Any) -> None:
+    """Raises TypeError unless `value` has exactly the type `cls`, because it would be loaded as that type."""
+    if type(value) is not cls:
+        raise TypeError(f"{type(value).__name__} where {cls.__name__} was declared")

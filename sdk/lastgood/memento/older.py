@@ -1,4 +1,7 @@
-"""Decodes a memento with the fields that it was saved with, when the classes of then are gone: for a migration."""
+"""Decodes a memento with the fields that it was saved with, for a migration that no longer has the original classes.
+
+A `node` is msgspec's description of the type that the current codec declares for a value, or None if it declares none.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from msgspec import inspect
 from lastgood.memento.anything import READABLE, unpack_anything
 from lastgood.memento.fixed import rows_as_saved
 from lastgood.memento.frame import Kind, Memento
-from lastgood.memento.mirrors import fields_of, made_of
+from lastgood.memento.mirrors import fields_of, instantiate
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.memento.structs import Codec, JsonCodec, StructCodec
 
-FROM_TEXT: Final[dict[type, type]] = {
+TEXT_ENCODED_TYPES: Final[dict[type, type]] = {
     inspect.DecimalType: Decimal,
     inspect.UUIDType: UUID,
     inspect.DateType: date,
@@ -27,13 +30,13 @@ FROM_TEXT: Final[dict[type, type]] = {
     inspect.TimeType: time,
     inspect.TimeDeltaType: timedelta,
 }
-ROWS: Final[dict[type, type]] = {
+COLLECTION_TYPES: Final[dict[type, type]] = {
     inspect.ListType: list,
     inspect.VarTupleType: tuple,
     inspect.SetType: set,
     inspect.FrozenSetType: frozenset,
 }
-CLASSES: Final = (inspect.DataclassType, inspect.StructType)
+CLASS_NODES: Final = (inspect.DataclassType, inspect.StructType)
 
 
 class Fields(dict[Any, Any]):
@@ -45,94 +48,106 @@ class Fields(dict[Any, Any]):
 
 
 def as_saved(memento: Memento, codec: Codec[Any]) -> Any:
-    """Decodes a memento. A value gets the type that `codec` declares in its place, if it can have that. Raises
-    Incompatible, DamagedMemento."""
+    """Decodes a memento with its stored fields. Where possible, each value gets the type that `codec` declares for it.
+
+    Raises Incompatible or DamagedMemento.
+    """
     if memento.kind is Kind.FIXED:
         return rows_as_saved(memento, codec)
     if memento.kind not in READABLE:
         return codec.unpack(memento)
-    plain = unpack_anything(memento)
+    plain_data = unpack_anything(memento)
     if memento.fingerprint == NO_SCHEMA:
-        return plain
-    return _Reader(codec).read(plain, getattr(codec, "_root", None))
+        return plain_data
+    return _StoredShapeDecoder(codec).read(plain_data, getattr(codec, "_root", None))
 
 
 def without_fields(value: Any) -> Any:
     """Returns plain data with dicts in place of `Fields`."""
     if isinstance(value, Fields) or type(value) is dict:
-        return {key: without_fields(inner) for key, inner in dict.items(value)}
+        return {key: without_fields(child) for key, child in dict.items(value)}
     return type(value)(map(without_fields, value)) if type(value) in (list, tuple) else value
 
 
-class _Reader:
+class _StoredShapeDecoder:
+    """Converts plain data to the types of a codec, and generates stand-ins for classes whose fields have changed."""
+
     def __init__(self, codec: Codec[Any]) -> None:
         is_typed = isinstance(codec, StructCodec | JsonCodec)
-        typed: Any = codec
-        self._mirrored: dict[type, type] = typed._mirrors.originals() if is_typed else {}
-        self._renamed: dict[str, dict[str, str]] = typed._renames.of if is_typed else {}
-        self._stand_ins: dict[tuple[str, ...], type] = {}
+        typed_codec: Any = codec
+        self._originals_by_mirror: dict[type, type] = typed_codec._mirrors.originals() if is_typed else {}
+        self._renamed: dict[str, dict[str, str]] = typed_codec._renames.new_names_by_class if is_typed else {}
+        self._stand_in_classes: dict[tuple[str, ...], type] = {}
 
     def read(self, value: Any, node: Any) -> Any:
         if isinstance(node, inspect.UnionType):
-            fitting = [option for option in node.types if fits(value, option)]
-            node = fitting[0] if len(fitting) == 1 else None
+            candidates = [option for option in node.types if matches_type(value, option)]
+            node = candidates[0] if len(candidates) == 1 else None
         if isinstance(value, dict):
             if isinstance(node, inspect.DictType):
-                return {self._key(key, node.key_type): self.read(one, node.value_type) for key, one in value.items()}
-            return self._object(value, node)
+                return {
+                    self._read_key(key, node.key_type): self.read(item, node.value_type) for key, item in value.items()
+                }
+            return self._read_object(value, node)
         if isinstance(value, list):
             if isinstance(node, inspect.TupleType) and len(value) == len(node.item_types):
                 return tuple(map(self.read, value, node.item_types))
-            items = [self.read(one, getattr(node, "item_type", None)) for one in value]
+            items = [self.read(item, getattr(node, "item_type", None)) for item in value]
             with suppress(TypeError):
-                if len(row := ROWS.get(type(node), list)(items)) == len(items):
-                    return row
+                if len(collection := COLLECTION_TYPES.get(type(node), list)(items)) == len(items):
+                    return collection
             return items
-        if isinstance(node, inspect.EnumType) or (isinstance(value, str) and type(node) in FROM_TEXT):
+        if isinstance(node, inspect.EnumType) or (isinstance(value, str) and type(node) in TEXT_ENCODED_TYPES):
             with suppress(msgspec.ValidationError):
-                return msgspec.convert(value, FROM_TEXT.get(type(node)) or node.cls)
+                return msgspec.convert(value, TEXT_ENCODED_TYPES.get(type(node)) or node.cls)
         return value
 
-    def _key(self, key: Any, node: Any) -> Any:
+    def _read_key(self, key: Any, node: Any) -> Any:
         if isinstance(key, str) and isinstance(node, inspect.IntType):  # JSON has only texts as keys
             with suppress(ValueError):
                 return int(key)
         return self.read(key, node)
 
-    def _object(self, value: dict[Any, Any], node: Any) -> Any:
+    def _read_object(self, value: dict[Any, Any], node: Any) -> Any:
         """Makes an object of the present class if that has the same fields, else of one with those of then."""
         fields = {field.encode_name: field for field in getattr(node, "fields", ())}
         renamed = self._renamed.get(node.cls.__name__, {}) if fields else {}
         found = {
             fields[key].name if key in fields else key: self.read(
-                inner, getattr(fields.get(renamed.get(key, key)), "type", None)
+                child, getattr(fields.get(renamed.get(key, key)), "type", None)
             )
-            for key, inner in value.items()
+            for key, child in value.items()
             if key is None or key != getattr(node, "tag_field", None)
         }
-        if not isinstance(node, CLASSES):
+        if not isinstance(node, CLASS_NODES):
             return found if fields else Fields(found)
-        kind, saved = self._mirrored.get(node.cls, node.cls), {field.name for field in node.fields}
+        kind, saved = self._originals_by_mirror.get(node.cls, node.cls), {field.name for field in node.fields}
         if found.keys() == saved:
-            return made_of(kind, found, [one.name for one in fields_of(kind) if not one.init and one.name in found])
-        for one in fields_of(kind) if kind is not node.cls else ():
-            if one.name not in saved and one.name not in found:  # excluded, which a migration passes on
-                default = one.default if one.has_default else None
-                found[one.name] = default if one.factory is msgspec.NODEFAULT else one.factory()
+            return instantiate(
+                kind, found, [item.name for item in fields_of(kind) if not item.init and item.name in found]
+            )
+        for item in fields_of(kind) if kind is not node.cls else ():
+            if item.name not in saved and item.name not in found:  # excluded, which a migration passes on
+                default = item.default if item.has_default else None
+                found[item.name] = default if item.factory is msgspec.NODEFAULT else item.factory()
         shape = (node.cls.__name__, *found)
-        if shape not in self._stand_ins:
+        if shape not in self._stand_in_classes:
             make: Any = dataclasses.make_dataclass if dataclasses.is_dataclass(kind) else msgspec.defstruct
             try:
-                self._stand_ins[shape] = make(shape[0], shape[1:])
+                self._stand_in_classes[shape] = make(shape[0], shape[1:])
             except TypeError:  # it was a dict, whose keys are no names
                 return Fields(found)
-        return self._stand_ins[shape](**found)
+        return self._stand_in_classes[shape](**found)
 
 
-def fits(value: Any, node: Any) -> bool:
-    """Tells whether a type of a union may be that of a decoded value."""
-    if isinstance(node, (*CLASSES, inspect.DictType, inspect.TypedDictType)):
-        tag = getattr(node, "tag_field", None)
-        return isinstance(value, dict) and (tag is None or value.get(tag) == getattr(node, "tag", None))
-    is_row = type(node) in ROWS or isinstance(node, inspect.TupleType)
-    return not isinstance(value, dict) and is_row == isinstance(value, list) and not isinstance(node, inspect.NoneType)
+def matches_type(value: Any, node: Any) -> bool:
+    """Returns whether `node`, a member of a union, could describe a decoded value."""
+    if isinstance(node, (*CLASS_NODES, inspect.DictType, inspect.TypedDictType)):
+        tag_field = getattr(node, "tag_field", None)
+        return isinstance(value, dict) and (tag_field is None or value.get(tag_field) == getattr(node, "tag", None))
+    is_collection = type(node) in COLLECTION_TYPES or isinstance(node, inspect.TupleType)
+    return (
+        not isinstance(value, dict)
+        and is_collection == isinstance(value, list)
+        and not isinstance(node, inspect.NoneType)
+    )

@@ -1,7 +1,7 @@
-"""Encodes plain values as msgpack, so that each comes back with its type: docs/format.md, "Plain values".
+"""Encodes plain values as msgpack, so that each is loaded with its original type. See docs/format.md, "Plain values".
 
-Msgpack has no sets, Decimals or integers over 64 bits, and would turn them into something else. They are stored as an
-extension: a name and the parts of the value.
+Msgpack lacks sets, Decimals and integers of more than 64 bits, among others. Such a value is stored as a msgpack
+extension that contains a type name and the parts of the value.
 """
 
 from __future__ import annotations
@@ -21,172 +21,183 @@ import msgspec
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.offenders import DEPTH_MAX, INT_MAX, INT_MIN
-from lastgood.memento.proving import STEP_VALUES, columns
-from lastgood.memento.structs import LARGE_BYTES, Later, named
+from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
+from lastgood.memento.structs import LARGE_BYTES, Later, explain_encoding_errors
 
-EXTENSION: Final = 1
-SAFE: Final = {NoneType, bool, float, str, bytes}
+EXTENSION_CODE: Final = 1
+LOSSLESS_TYPES: Final = {NoneType, bool, float, str, bytes}
 """Types whose values msgpack always returns unchanged. Integers are only safe up to 64 bits."""
 NO_SCHEMA: Final = bytes(FINGERPRINT_BYTES)
-Change = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 
-def pack_plain(value: Any, name: str, *, exact: bool = False, later: Later | None = None) -> Memento:
-    """Packs a plain value. Raises Unsavable with the path of a part that would not come back as it was.
+def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: Later | None = None) -> Memento:
+    """Packs a plain value. Raises Unsavable with the path of a part that would be loaded differently.
 
-    `exact`: tuples come back as tuples, not as lists, and objects, which would come back as dicts, are refused.
-    `later`: for a large value, gets the check that takes long. The memento is only right if that check yields True.
+    With `exact`, tuples are loaded as tuples instead of lists, and objects, which would be loaded as dicts, are
+    rejected. If `deferred_checks` is given, the slow check of a large value is appended to it instead of being run. The
+    memento is then valid only if that check yields True.
     """
-    with named(value, name) as refuse:
+    with explain_encoding_errors(value, name) as reject:
         try:
             kind, payload = Kind.STRUCT, msgspec.msgpack.encode(value)
-            if later is not None and len(payload) >= LARGE_BYTES:
-                later.append(_comes_back(value, exact))
-                alone = True
+            if deferred_checks is not None and len(payload) >= LARGE_BYTES:
+                deferred_checks.append(_check_round_trip(value, exact))
+                is_native_msgpack = True
             else:
-                alone = any(_comes_back(value, exact))
+                is_native_msgpack = any(_check_round_trip(value, exact))
         except (TypeError, OverflowError):
-            alone = False
-        if not alone:
-            extended = _extended(value, refuse, exact)
-            kind, payload = Kind.PLAIN, msgspec.msgpack.encode(extended, enc_hook=refuse)
+            is_native_msgpack = False
+        if not is_native_msgpack:
+            extended_value = _with_extensions(value, reject, exact)
+            kind, payload = Kind.PLAIN, msgspec.msgpack.encode(extended_value, enc_hook=reject)
     return Memento(kind=kind, schema=name, version=1, fingerprint=NO_SCHEMA, payload=payload)
 
 
 def unpack_plain(payload: bytes | memoryview, type: Any = Any) -> Any:
-    """Decodes a value, and converts it to `type`. Raises MsgspecError, ValueError."""
-    found = msgspec.msgpack.decode(payload, ext_hook=_made)
-    return found if type is Any else msgspec.convert(found, type=type)
+    """Decodes a value, and converts it to `type`. Raises MsgspecError or ValueError."""
+    value = msgspec.msgpack.decode(payload, ext_hook=_decode_extension)
+    return value if type is Any else msgspec.convert(value, type=type)
 
 
-def _is_object(kind: type) -> bool:
-    """Tells whether objects of a class are saved by their fields. They come back as dicts unless `load` gets the
-    class."""
-    return has_fields(kind) or hasattr(kind, "__attrs_attrs__")
-
-
-def _comes_back(value: Any, exact: bool) -> Iterator[bool | None]:
-    """Checks whether msgpack alone would return the whole value unchanged: yields True if so, else nothing.
-
-    Looks at many values of one level together, so that nearly all of it runs in C. Yields None now and then, to let the
-    program run.
+def _is_object(cls: type) -> bool:
+    """Returns whether instances are saved by their fields. They are loaded as dicts unless `load` is given
+    the class.
     """
-    todo: list[tuple[int, list[Any]]] = [(1, [value])]
-    containers = {dict, list} if exact else {dict, list, tuple}
-    looked = 0
-    while todo:
-        depth, column = todo.pop()
+    return has_fields(cls) or hasattr(cls, "__attrs_attrs__")
+
+
+def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
+    """Yields True if msgpack preserves the whole value without extensions.
+
+    It processes *columns*, which are lists of values at the same depth, so that nearly all of the work runs in C. It
+    periodically yields None, so that the caller can let other tasks run.
+    """
+    pending: list[tuple[int, list[Any]]] = [(1, [value])]
+    container_types = {dict, list} if exact else {dict, list, tuple}
+    values_since_yield = 0
+    while pending:
+        depth, column = pending.pop()
         if depth > DEPTH_MAX:
             raise RecursionError
-        looked += len(column)
-        if looked > STEP_VALUES:
-            looked = 0
+        values_since_yield += len(column)
+        if values_since_yield > VALUES_PER_STEP:
+            values_since_yield = 0
             yield None
         if _are_numbers(column):
             continue
-        kinds = set(map(type, column)) - {*SAFE, int}
-        if not kinds:
+        non_scalar_types = set(map(type, column)) - {*LOSSLESS_TYPES, int}
+        if not non_scalar_types:
             continue
-        others = kinds - containers
-        if any(kind is not datetime and (exact or not _is_object(kind)) for kind in others):
+        special_types = non_scalar_types - container_types
+        if any(cls is not datetime and (exact or not _is_object(cls)) for cls in special_types):
             return
-        if others:
-            if any(type(each) is datetime and each.tzinfo is not UTC for each in column):
+        if special_types:
+            if any(type(item) is datetime and item.tzinfo is not UTC for item in column):
                 return
-            column = [each for each in column if type(each) in containers]
-        inner = get_referents(*column)  # all that they contain, except keys of dicts with only text keys
-        todo += [(depth + 1, part) for part in columns(inner)]
+            column = [item for item in column if type(item) in container_types]
+        children = get_referents(*column)  # all that they contain, except keys of dicts with only text keys
+        pending += [(depth + 1, part) for part in split_into_columns(children)]
     yield True
 
 
 def _are_numbers(column: list[Any]) -> bool:
-    """Tells whether all are exactly `bool`, `int` or `float`, in half the time that asking for each type takes.
-    Objects of subclasses, such as members of an `IntEnum`, refer to their class."""
+    """Returns whether all values are exactly `bool`, `int` or `float`, twice as fast as checking each type.
+
+    Instances of subclasses, such as `IntEnum`, are detected by their reference to their class.
+    """
     try:
         return type(column[0]) in (int, float) and not get_referents(*column) and type(sum(column)) in (int, float)
     except (TypeError, ArithmeticError):
         return False
 
 
-def _extended(value: Any, refuse: Change, exact: bool) -> Any:
-    """Replaces values that msgpack lacks by extensions. Keys and members of sets are always exact: a list can't be
-    one."""
-    kind = type(value)
-    if (kind is int and INT_MIN <= value <= INT_MAX) or kind in SAFE:
+def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
+    """Replaces the values that msgpack lacks with extensions.
+
+    Dict keys and set members are always encoded exactly, because a tuple that became a list would be unhashable.
+    """
+    cls = type(value)
+    if (cls is int and INT_MIN <= value <= INT_MAX) or cls in LOSSLESS_TYPES:
         return value
-    if kind is list or (kind is tuple and not exact):
-        return [inner if type(inner) in SAFE else _extended(inner, refuse, exact) for inner in value]
-    if kind is dict and (
-        SAFE.issuperset(map(type, value)) or all(_extended(key, refuse, True) is key for key in value)
+    if cls is list or (cls is tuple and not exact):
+        return [child if type(child) in LOSSLESS_TYPES else _with_extensions(child, reject, exact) for child in value]
+    if cls is dict and (
+        LOSSLESS_TYPES.issuperset(map(type, value)) or all(_with_extensions(key, reject, True) is key for key in value)
     ):
-        return {key: inner if type(inner) in SAFE else _extended(inner, refuse, exact) for key, inner in value.items()}
-    if kind not in FORMS or (kind is time and value.tzinfo is not None):
-        return value if _is_object(kind) and not exact else refuse(value)
-    name, taken_apart, _ = FORMS[kind]
-    inside = taken_apart(value)
-    if kind is dict:
-        inside = [_extended(one, refuse, exact or at % 2 == 0) for at, one in enumerate(inside)]
-    elif kind in (tuple, set, frozenset):
-        inside = [_extended(one, refuse, True) for one in inside]
-    return msgspec.msgpack.Ext(EXTENSION, msgspec.msgpack.encode((name, inside), enc_hook=refuse))
+        return {
+            key: child if type(child) in LOSSLESS_TYPES else _with_extensions(child, reject, exact)
+            for key, child in value.items()
+        }
+    if cls not in EXTENSION_TYPES or (cls is time and value.tzinfo is not None):
+        return value if _is_object(cls) and not exact else reject(value)
+    name, split, _ = EXTENSION_TYPES[cls]
+    parts = split(value)
+    if cls is dict:
+        parts = [_with_extensions(part, reject, exact or index % 2 == 0) for index, part in enumerate(parts)]
+    elif cls in (tuple, set, frozenset):
+        parts = [_with_extensions(part, reject, True) for part in parts]
+    return msgspec.msgpack.Ext(EXTENSION_CODE, msgspec.msgpack.encode((name, parts), enc_hook=reject))
 
 
-def _made(code: int, content: memoryview) -> Any:
-    name, inside = unpack_plain(content)
-    if code != EXTENSION or name not in MADE:
+def _decode_extension(code: int, content: memoryview) -> Any:
+    name, parts = unpack_plain(content)
+    if code != EXTENSION_CODE or name not in BUILDERS_BY_NAME:
         raise ValueError(f"extension {code} {name!r:.40} requires a newer version of this library")
-    return MADE[name](inside)
+    return BUILDERS_BY_NAME[name](parts)
 
 
-def _moment(value: datetime) -> tuple[str, int, str | None]:
-    """Takes a datetime apart, with its zone, which decides what a day later is. A zone that another machine could
-    not look up was kept by name."""
+def _split_datetime(value: datetime) -> tuple[str, int, str | None]:
+    """Returns the ISO text, the fold and the zone name of a datetime. Date arithmetic depends on the zone.
+
+    If `_build_datetime` could not look up a zone, its name is preserved as that of a fixed offset.
+    """
     zone = getattr(value.tzinfo, "key", None)
     if zone is None and isinstance(value.tzinfo, timezone) and "/" in value.tzinfo.tzname(None):
         zone = value.tzinfo.tzname(None)
     return value.isoformat(), value.fold, zone
 
 
-def _datetime(inside: tuple[str, int, str | None]) -> datetime:
-    text, fold, key = inside
-    found = datetime.fromisoformat(text).replace(fold=fold)
-    if key is None:
-        return found
-    offset = found.utcoffset()
+def _build_datetime(parts: tuple[str, int, str | None]) -> datetime:
+    text, fold, zone_name = parts
+    fixed_offset_time = datetime.fromisoformat(text).replace(fold=fold)
+    if zone_name is None:
+        return fixed_offset_time
+    offset = fixed_offset_time.utcoffset()
     try:
-        there = found.replace(tzinfo=ZoneInfo(key))
+        zoned_time = fixed_offset_time.replace(tzinfo=ZoneInfo(zone_name))
     except (LookupError, OSError, ValueError):  # unknown here, or this process may open no file
-        return found.replace(tzinfo=timezone(offset or timedelta(), key), fold=0)
+        return fixed_offset_time.replace(tzinfo=timezone(offset or timedelta(), zone_name), fold=0)
     # If the zone's rules have changed since, the moment stays and the local time changes.
-    return there if there.utcoffset() == offset else found.astimezone(there.tzinfo)
+    return zoned_time if zoned_time.utcoffset() == offset else fixed_offset_time.astimezone(zoned_time.tzinfo)
 
 
-def _time(inside: tuple[str, int]) -> time:
-    return time.fromisoformat(inside[0]).replace(fold=inside[1])
+def _build_time(parts: tuple[str, int]) -> time:
+    return time.fromisoformat(parts[0]).replace(fold=parts[1])
 
 
-def _pairs(value: dict[Any, Any]) -> Iterator[Any]:
+def _flatten_items(value: dict[Any, Any]) -> Iterator[Any]:
     return chain.from_iterable(value.items())
 
 
-FORMS: Final[dict[type, tuple[str, Change, Change]]] = {
+EXTENSION_TYPES: Final[dict[type, tuple[str, Converter, Converter]]] = {
     int: ("int", hex, lambda text: int(text, 16)),
     bytearray: ("bytearray", bytes, bytearray),
     tuple: ("tuple", list, tuple),
     set: ("set", list, set),
     frozenset: ("frozenset", list, frozenset),
-    dict: ("dict", _pairs, lambda inside: dict(zip(inside[::2], inside[1::2], strict=True))),
+    dict: ("dict", _flatten_items, lambda parts: dict(zip(parts[::2], parts[1::2], strict=True))),
     Decimal: ("decimal", str, Decimal),
     UUID: ("uuid", str, UUID),
-    complex: ("complex", lambda value: (value.real, value.imag), lambda inside: complex(*inside)),
-    datetime: ("datetime", _moment, _datetime),
+    complex: ("complex", lambda value: (value.real, value.imag), lambda parts: complex(*parts)),
+    datetime: ("datetime", _split_datetime, _build_datetime),
     date: ("date", date.isoformat, date.fromisoformat),
-    time: ("time", lambda value: (value.isoformat(), value.fold), _time),
+    time: ("time", lambda value: (value.isoformat(), value.fold), _build_time),
     timedelta: (
         "timedelta",
         lambda value: (value.days, value.seconds, value.microseconds),
-        lambda inside: timedelta(*inside),
+        lambda parts: timedelta(*parts),
     ),
 }
 """For each type: its name in the extension, a function that takes a value apart, and one that makes it again."""
-MADE: Final = {name: made for name, _, made in FORMS.values()}
+BUILDERS_BY_NAME: Final = {name: build for name, _, build in EXTENSION_TYPES.values()}

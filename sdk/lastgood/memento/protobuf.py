@@ -12,25 +12,25 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from lastgood.memento.frame import FINGERPRINT_BYTES, DamagedMemento, Incompatible, Kind, Memento, Unsavable
-from lastgood.memento.structs import Versioned
+from lastgood.memento.structs import VersionedCodec
 
 M = TypeVar("M")
 # Fields of one message by number: (type, repeated, index of the inner message in the table, or -1).
 Fields = dict[int, tuple[str, bool, int]]
 
 _PREFIX: Final = struct.Struct("<I")  # table_bytes
-_TYPES: Final = (  # as protobuf numbers them, from 1 on
+_TYPE_NAMES: Final = (  # as protobuf numbers them, from 1 on
     "double", "float", "int64", "uint64", "int32", "fixed64", "fixed32", "bool", "string", "group", "message", "bytes",
     "uint32", "enum", "sfixed32", "sfixed64", "sint32", "sint64",
 )  # fmt: skip
 # Types that read the bytes of a type as the same values, so a field may be changed to them.
-_WIDER: Final = {
+_WIDER_TYPES: Final = {
     "bool": "int32 int64 uint32 uint64", "enum": "int32 int64", "int32": "int64", "uint32": "int64 uint64",
     "sint32": "sint64",
 }  # fmt: skip
 
 
-class ProtobufCodec(Versioned, Generic[M]):
+class ProtobufCodec(VersionedCodec, Generic[M]):
     """Codec for protobuf messages, which identifies fields by number. Requires `lastgood[protobuf]`.
 
     Unknown fields of a newer memento are kept and written again. If a field's number now has another type, protobuf
@@ -69,81 +69,82 @@ class ProtobufCodec(Versioned, Generic[M]):
         """Packs a message. Raises Unsavable for another class, or if a required field is not set."""
         if type(state) is not self.message:
             raise Unsavable(f"{self.name} must be a {self.message.__name__}, got {type(state).__qualname__}")
-        given: Any = state
+        message: Any = state
         try:
-            content = given.SerializeToString(deterministic=True)
+            content = message.SerializeToString(deterministic=True)
         except self._errors as error:
             raise Unsavable(f"{self.name}: {error}") from error
         return self._memento(b"".join((_PREFIX.pack(len(self._table)), self._table, content)))
 
     def unpack(self, memento: Memento) -> M:
-        """Returns a new message from a memento. Raises Incompatible, which names field and versions, and
-        DamagedMemento."""
+        """Decodes a new message. Raises DamagedMemento, or Incompatible with the field and the versions."""
         self._check_readable(memento)
         payload = memento.payload
-        made: Any = self.message()
+        message: Any = self.message()
         try:
-            start = _PREFIX.size + _PREFIX.unpack_from(payload)[0]
+            message_offset = _PREFIX.size + _PREFIX.unpack_from(payload)[0]
             if memento.fingerprint != self._fingerprint:
-                self._check_types(msgspec.msgpack.decode(payload[_PREFIX.size : start], type=list[Fields]), memento)
-            made.ParseFromString(bytes(payload[start:]))
+                self._check_types(
+                    msgspec.msgpack.decode(payload[_PREFIX.size : message_offset], type=list[Fields]), memento
+                )
+            message.ParseFromString(bytes(payload[message_offset:]))
         except (struct.error, IndexError, msgspec.MsgspecError, *self._errors) as error:
             raise DamagedMemento(f"{self.name}: the payload can't be read: {error}") from error
-        back: M = made
-        return back
+        state: M = message
+        return state
 
     def _check_types(self, there: list[Fields], memento: Memento) -> None:
         """Raises Incompatible for a field whose old values would be misread."""
-        todo, seen = [(self.name, 0, 0)], set()
-        while todo:
-            path, old, new = todo.pop()
+        pending, seen = [(self.name, 0, 0)], set()
+        while pending:
+            path, old, new = pending.pop()
             if (old, new) in seen:
                 continue
             seen.add((old, new))
             for number in there[old].keys() & self._fields[new].keys():
                 was, now = there[old][number], self._fields[new][number]
                 name = f"{path}.{self._messages[new].fields_by_number[number].name}"
-                if was[1] != now[1] or (was[0] != now[0] and now[0] not in _WIDER.get(was[0], "").split()):
+                if was[1] != now[1] or (was[0] != now[0] and now[0] not in _WIDER_TYPES.get(was[0], "").split()):
                     raise Incompatible(
-                        f"{name} was {_words(was)}, which does not fit {_words(now)}: the memento has version "
+                        f"{name} was {_describe_field(was)}, which does not fit {_describe_field(now)}: the memento has version "
                         f"{memento.version}, but this code has version {self.version}"
                     )
                 if now[2] >= 0:
-                    todo.append((name, was[2], now[2]))
+                    pending.append((name, was[2], now[2]))
 
 
 def _messages(root: Any) -> list[Any]:
     """Returns the descriptors of a message and of all messages inside it, each once."""
-    found = {root.full_name: root}
-    todo = [root]
-    while todo:
-        inner = [field.message_type for field in todo.pop().fields if field.message_type is not None]
-        new = {one.full_name: one for one in inner if one.full_name not in found}
-        found |= new
-        todo += new.values()
-    return list(found.values())
+    descriptors = {root.full_name: root}
+    pending = [root]
+    while pending:
+        children = [field.message_type for field in pending.pop().fields if field.message_type is not None]
+        new_descriptors = {child.full_name: child for child in children if child.full_name not in descriptors}
+        descriptors |= new_descriptors
+        pending += new_descriptors.values()
+    return list(descriptors.values())
 
 
 def _table(messages: list[Any]) -> list[Fields]:
     """Returns the table of fields for the payload. It has no names: they are not in protobuf's bytes either."""
-    places = {message.full_name: at for at, message in enumerate(messages)}
+    indexes_by_name = {message.full_name: index for index, message in enumerate(messages)}
     return [
         {
             field.number: (
-                _TYPES[field.type - 1],
+                _TYPE_NAMES[field.type - 1],
                 _is_repeated(field),
-                -1 if field.message_type is None else places[field.message_type.full_name],
+                -1 if field.message_type is None else indexes_by_name[field.message_type.full_name],
             )
-            for field in sorted(message.fields, key=lambda one: one.number)
+            for field in sorted(message.fields, key=lambda field: field.number)
         }
         for message in messages
     ]
 
 
 def _is_repeated(field: Any) -> bool:
-    """Tells whether a field is repeated. Older releases of protobuf have a label for it, which newer ones drop."""
+    """Older protobuf releases have `label` instead of `is_repeated`."""
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-def _words(field: tuple[str, bool, int]) -> str:
+def _describe_field(field: tuple[str, bool, int]) -> str:
     return f"repeated {field[0]}" if field[1] else field[0]

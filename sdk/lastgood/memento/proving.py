@@ -1,7 +1,7 @@
-"""Proves by its types that an object comes back from msgpack as it is, without decoding it.
+"""Proves from the types of its values that an object survives a msgpack round trip, without decoding it.
 
-That takes a fifth of the time. Most classes have only fields that a proof exists for; the others, and whatever is not
-proved, are decoded and compared (`offenders.same`).
+This is five times as fast as decoding, and works for most classes. Objects for which the proof fails are decoded and
+compared (`comparison.py`). Values are processed in *columns*, which are lists of values with the same declared type.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from msgspec import inspect
 from lastgood.memento.offenders import DEPTH_MAX
 
 COLUMN_MAX: Final = 4_096  # objects that are looked into together
-STEP_VALUES: Final = 16_384  # looked at between two pauses, in less than a millisecond
+VALUES_PER_STEP: Final = 16_384  # looked at between two pauses, in less than a millisecond
 FLOAT_INT_MAX: Final = 2**53  # up to here each integer is a float, too
 Column: TypeAlias = list[Any]
-Take: TypeAlias = Callable[[Column], Column]
+Extractor: TypeAlias = Callable[[Column], Column]
 
 
 class Proof:
-    """Classes that values of one declared type may have, and the same for the values inside them."""
+    """The classes that values of one declared type may have, and how to extract and check their children."""
 
-    def __init__(self, *kinds: type) -> None:
-        self.kinds = set(kinds)
-        self.inside: list[tuple[Take, Proof]] = []
+    def __init__(self, *classes: type) -> None:
+        self.classes = set(classes)
+        self.children: list[tuple[Extractor, Proof]] = []
 
 
-ATOMS: Final[dict[type, type]] = {
+SCALAR_TYPES: Final[dict[type, type]] = {
     inspect.NoneType: NoneType,
     inspect.BoolType: bool,
     inspect.IntType: int,
@@ -49,7 +49,7 @@ ATOMS: Final[dict[type, type]] = {
     inspect.DateType: date,
     inspect.DateTimeType: datetime,
 }
-ROWS: Final[dict[type, type]] = {
+COLLECTION_TYPES: Final[dict[type, type]] = {
     inspect.ListType: list,
     inspect.VarTupleType: tuple,
     inspect.SetType: set,
@@ -57,79 +57,86 @@ ROWS: Final[dict[type, type]] = {
 }
 
 
-def proof_of(node: inspect.Type, known: dict[type, Proof] | None = None) -> Proof | None:
-    """Returns None for a type that only decoding can check. `known`: proofs of the classes around it."""
-    known = {} if known is None else known
+def proof_of(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) -> Proof | None:
+    """Builds the proof for a type, or returns None if only decoding can check it.
+
+    `class_proofs` holds the classes visited so far, which allows recursive types.
+    """
+    class_proofs = {} if class_proofs is None else class_proofs
     if isinstance(node, inspect.UnionType):
-        return _of_union([proof_of(one, known) for one in node.types])
+        return _union_proof([proof_of(member, class_proofs) for member in node.types])
     if isinstance(node, inspect.StructType | inspect.DataclassType):
-        return _of_class(node, known)
+        return _class_proof(node, class_proofs)
     if isinstance(node, inspect.EnumType):
         return None if issubclass(node.cls, Flag) else Proof(node.cls)
-    bounds = [name for name in node.__struct_fields__ if name not in ("item_type", "key_type", "value_type")]
-    if any(getattr(node, name) is not None for name in bounds):
+    constraint_names = [name for name in node.__struct_fields__ if name not in ("item_type", "key_type", "value_type")]
+    if any(getattr(node, name) is not None for name in constraint_names):
         return None
-    if type(node) in ATOMS:
-        return Proof(ATOMS[type(node)])
+    if type(node) in SCALAR_TYPES:
+        return Proof(SCALAR_TYPES[type(node)])
     if isinstance(node, inspect.DictType):
-        keys = proof_of(node.key_type, known)
-        if keys is None or keys.inside:
+        key_proof = proof_of(node.key_type, class_proofs)
+        if key_proof is None or key_proof.children:
             return None
-        if keys.kinds == {str}:
-            return _with(Proof(dict), [(_values_by_text, node.value_type)], known)
-        return _with(Proof(dict), [(_keys, node.key_type), (_values, node.value_type)], known)
-    if type(node) in ROWS:
-        return _with(Proof(ROWS[type(node)]), [(_items, node.item_type)], known)  # type: ignore[attr-defined]
+        if key_proof.classes == {str}:
+            return _add_children(Proof(dict), [(_values_with_string_keys, node.value_type)], class_proofs)
+        return _add_children(Proof(dict), [(_keys, node.key_type), (_values, node.value_type)], class_proofs)
+    if type(node) in COLLECTION_TYPES:
+        return _add_children(Proof(COLLECTION_TYPES[type(node)]), [(_items, node.item_type)], class_proofs)  # type: ignore[attr-defined]
     return None
 
 
-def _of_union(proofs: list[Proof | None]) -> Proof | None:
-    """At most one type of the union may contain other values. Every value but None is then checked as that type."""
+def _union_proof(proofs: list[Proof | None]) -> Proof | None:
+    """Combines the proofs of a union's members. A member that has children may only be combined with None."""
     if None in proofs:
         return None
-    made = Proof(*chain.from_iterable(one.kinds for one in proofs if one is not None))
-    made.inside = [each for one in proofs if one is not None for each in one.inside]
-    return made if len(made.kinds - {NoneType}) == 1 or not made.inside else None
+    union = Proof(*chain.from_iterable(member.classes for member in proofs if member is not None))
+    union.children = [child for member in proofs if member is not None for child in member.children]
+    return union if len(union.classes - {NoneType}) == 1 or not union.children else None
 
 
-def _of_class(node: inspect.StructType | inspect.DataclassType, known: dict[type, Proof]) -> Proof | None:
-    kind = node.cls
-    if kind in known:
-        return known[kind]
-    if hasattr(kind, "__post_init__"):  # which may change what is decoded
+def _class_proof(node: inspect.StructType | inspect.DataclassType, class_proofs: dict[type, Proof]) -> Proof | None:
+    cls = node.cls
+    if cls in class_proofs:
+        return class_proofs[cls]
+    if hasattr(cls, "__post_init__"):  # which may change what is decoded
         return None
-    if dataclasses.is_dataclass(kind) and not all(field.init for field in dataclasses.fields(kind)):
+    if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
         return None
-    known[kind] = made = Proof(kind)
-    return _with(made, [(_field(field.name), field.type) for field in node.fields], known)
+    class_proofs[cls] = proof = Proof(cls)
+    return _add_children(proof, [(_field_extractor(field.name), field.type) for field in node.fields], class_proofs)
 
 
-def _with(made: Proof, inside: list[tuple[Take, inspect.Type]], known: dict[type, Proof]) -> Proof | None:
-    for take, node in inside:
-        proof = proof_of(node, known)
+def _add_children(
+    parent: Proof, children: list[tuple[Extractor, inspect.Type]], class_proofs: dict[type, Proof]
+) -> Proof | None:
+    for extract, node in children:
+        proof = proof_of(node, class_proofs)
         if proof is None:
             return None
-        made.inside.append((take, proof))
-    return made
+        parent.children.append((extract, proof))
+    return parent
 
 
-def _field(name: str) -> Take:
+def _field_extractor(name: str) -> Extractor:
     get = attrgetter(name)
     return lambda column: list(map(get, column))
 
 
 def _items(column: Column) -> Column:
-    """Takes the items of lists, tuples or sets, in a third of the time of a loop."""
+    """Extracts the items of lists, tuples or sets, three times as fast as a loop."""
     return get_referents(*column)
 
 
-def _values_by_text(column: Column) -> Column:
-    """Takes the values of dicts likewise. Raises TypeError for a dict whose keys are not all exactly of type `str`:
-    then the keys come too."""
-    found = get_referents(*column)
-    if len(found) != sum(map(len, column)):
+def _values_with_string_keys(column: Column) -> Column:
+    """Extracts the values of dicts. Raises TypeError unless all keys have exactly the type `str`.
+
+    `get_referents` omits the keys only in that case, so the number of referents reveals any other key.
+    """
+    values = get_referents(*column)
+    if len(values) != sum(map(len, column)):
         raise TypeError("keys that are no text")
-    return found
+    return values
 
 
 def _keys(column: Column) -> Column:
@@ -140,49 +147,53 @@ def _values(column: Column) -> Column:
     return list(chain.from_iterable(map(dict.values, column)))
 
 
-def columns(values: Column) -> list[Column]:
+def split_into_columns(values: Column) -> list[Column]:
     """Cuts values into columns of at most COLUMN_MAX."""
     if 0 < len(values) <= COLUMN_MAX:
         return [values]
-    return [values[at : at + COLUMN_MAX] for at in range(0, len(values), COLUMN_MAX)]
+    return [values[start : start + COLUMN_MAX] for start in range(0, len(values), COLUMN_MAX)]
 
 
 def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
-    """Yields None now and then, and at last whether the value is proved to come back."""
-    todo: list[tuple[int, Take, Column, Proof]] = [(0, list, [value], proof)]
-    looked = 0
-    while todo:
-        depth, take, around, proof = todo.pop()
-        if looked > STEP_VALUES:
-            looked = 0
+    """Periodically yields None so that the caller can pause, and finally yields whether the proof holds for `value`."""
+    pending: list[tuple[int, Extractor, Column, Proof]] = [(0, list, [value], proof)]
+    values_since_yield = 0
+    while pending:
+        depth, extract, parents, proof = pending.pop()
+        if values_since_yield > VALUES_PER_STEP:
+            values_since_yield = 0
             yield None
         try:
-            column = take(around)
+            column = extract(parents)
         except (AttributeError, TypeError):  # a field was deleted, or a dict has other keys
             yield False
             return
-        looked += len(column)
+        values_since_yield += len(column)
         # Where one type is declared, groups find it quicker than a set does.
-        kinds = {kind for kind, _ in groupby(column, type)} if len(proof.kinds) == 1 else set(map(type, column))
-        right = kinds <= proof.kinds or _are_floats(column, kinds, proof)
-        if depth > DEPTH_MAX or not right or (datetime in kinds and not _are_plain(column)):
+        classes = {cls for cls, _ in groupby(column, type)} if len(proof.classes) == 1 else set(map(type, column))
+        has_allowed_types = classes <= proof.classes or _are_exact_floats(column, classes, proof)
+        if depth > DEPTH_MAX or not has_allowed_types or (datetime in classes and not _are_exact_datetimes(column)):
             yield False
             return
-        if proof.inside:
-            if NoneType in kinds:
-                column = [each for each in column if each is not None]
-            todo += [(depth + 1, take, part, inner) for part in columns(column) for take, inner in proof.inside]
+        if proof.children:
+            if NoneType in classes:
+                column = [item for item in column if item is not None]
+            pending += [
+                (depth + 1, extract, part, child_proof)
+                for part in split_into_columns(column)
+                for extract, child_proof in proof.children
+            ]
     yield True
 
 
-def _are_floats(column: Column, kinds: set[type], proof: Proof) -> bool:
+def _are_exact_floats(column: Column, classes: set[type], proof: Proof) -> bool:
     """Whether all values of an undeclared type are integers that a float holds exactly."""
-    if float not in proof.kinds or not kinds <= proof.kinds | {int}:
+    if float not in proof.classes or not classes <= proof.classes | {int}:
         return False
-    return all(-FLOAT_INT_MAX <= each <= FLOAT_INT_MAX for each in column if type(each) is int)
+    return all(-FLOAT_INT_MAX <= item <= FLOAT_INT_MAX for item in column if type(item) is int)
 
 
-def _are_plain(column: Column) -> bool:
+def _are_exact_datetimes(column: Column) -> bool:
     """Whether msgpack can store all these times exactly. It lacks `fold`, and offsets with seconds."""
-    times = [each for each in column if type(each) is datetime]
-    return all(each.tzinfo in (None, UTC) and not each.fold for each in times)
+    times = [item for item in column if type(item) is datetime]
+    return all(item.tzinfo in (None, UTC) and not item.fold for item in times)

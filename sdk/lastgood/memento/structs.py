@@ -14,7 +14,7 @@ import msgspec
 from msgspec import inspect
 
 from lastgood.memento import offenders
-from lastgood.memento.defaults import OBJECTS, Defaults, parts
+from lastgood.memento.defaults import OBJECT_NODES, DefaultsFiller, child_types
 from lastgood.memento.frame import (
     FINGERPRINT_BYTES,
     DamagedMemento,
@@ -24,8 +24,8 @@ from lastgood.memento.frame import (
     Unsavable,
     check_identity,
 )
-from lastgood.memento.mirrors import Mirrors, has_fields
-from lastgood.memento.offenders import same
+from lastgood.memento.mirrors import MirrorBuilder, has_fields
+from lastgood.memento.offenders import are_identical
 from lastgood.memento.proving import Proof, proof_of, prove
 from lastgood.names import several
 
@@ -51,8 +51,10 @@ class Codec(Protocol[S]):
         """Returns a new state from a memento."""
 
 
-class Versioned:
-    """Schema of a codec: its name and versions, and the check of which mementos it may read."""
+class VersionedCodec:
+    """The base of the built-in codecs. It holds the schema's name and versions, and checks which mementos are
+    readable.
+    """
 
     _kind: ClassVar[Kind]
     _fingerprint: bytes
@@ -78,23 +80,23 @@ class Versioned:
 
     def _check_readable(self, memento: Memento) -> None:
         """Raises Incompatible if this schema and version can't read the memento."""
-        name, version, there = self.name, self.version, memento.version
+        name, version, stored_version = self.name, self.version, memento.version
         if memento.schema != name or memento.kind != self._kind:
             raise Incompatible(
                 f"got a memento of {memento.schema!r} ({memento.kind.name.lower()}), but this code reads {name!r} "
                 f"({self._kind.name.lower()})"
             )
-        if there < self.reads_from:
+        if stored_version < self.reads_from:
             raise Incompatible(
-                f"{name}: the memento has version {there}, but version {version} of this code reads only version "
+                f"{name}: the memento has version {stored_version}, but version {version} of this code reads only version "
                 f"{self.reads_from} and later"
             )
         if version < memento.reads_from:
             raise Incompatible(
-                f"{name}: the memento has version {there}, to be read by version {memento.reads_from} or newer; "
+                f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} or newer; "
                 f"this code has version {version}"
             )
-        if there == version and memento.fingerprint != self._fingerprint:
+        if stored_version == version and memento.fingerprint != self._fingerprint:
             raise Incompatible(
                 f"{name}: the memento and this code both have version {version}, but their fields differ "
                 f"({memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}); increase version= whenever the "
@@ -103,36 +105,35 @@ class Versioned:
 
 
 @contextmanager
-def named(value: Any, name: str) -> Iterator[Callable[[Any], Any]]:
-    """Turns errors of encoding within the block into Unsavable with the path of the value. Yields the `enc_hook` to
-    use."""
-    stuck: list[Any] = []
+def explain_encoding_errors(value: Any, name: str) -> Iterator[Callable[[Any], Any]]:
+    """Converts encoding errors in the block to Unsavable, with the path of the cause. Yields the `enc_hook` to use."""
+    rejected_values: list[Any] = []
 
-    def refuse(inner: Any) -> Any:
-        stuck.append(inner)
-        raise TypeError(type(inner).__qualname__)
+    def reject(child: Any) -> Any:
+        rejected_values.append(child)
+        raise TypeError(type(child).__qualname__)
 
     try:
-        yield refuse
+        yield reject
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
-        words, path = offenders.reason(value, name, error, stuck)
-        raise Unsavable(words, path=path) from error
+        message, path = offenders.explain_error(value, name, error, rejected_values)
+        raise Unsavable(message, path=path) from error
 
 
-def encoded(form: Any, value: Any, name: str) -> bytes:
+def encoded(format_module: Any, value: Any, name: str) -> bytes:
     """Encodes a value with `msgspec.msgpack` or `msgspec.json`. Raises Unsavable with the path of a value that can't
     be encoded."""
-    with named(value, name) as refuse:
-        payload: bytes = form.encode(value, enc_hook=refuse)
-    if form is msgspec.json and b"null" in payload:
+    with explain_encoding_errors(value, name) as reject:
+        payload: bytes = format_module.encode(value, enc_hook=reject)
+    if format_module is msgspec.json and b"null" in payload:
         path = offenders.find_not_finite(value, name)
         if path is not None:
             raise Unsavable(f"{path} is not a finite number, so JSON cannot represent it", path=path)
     return payload
 
 
-class _TypedCodec(Versioned, Generic[S]):
-    """Base of both codecs, which differ only in the format."""
+class _TypedCodec(VersionedCodec, Generic[S]):
+    """The base of StructCodec and JsonCodec, which differ only in their format."""
 
     _format: ClassVar[Any]
     """Module of msgspec for the format."""
@@ -149,14 +150,17 @@ class _TypedCodec(Versioned, Generic[S]):
         readable_from: int = 1,
         checked: bool = True,
     ) -> None:
-        """`kind`: a dataclass, a msgspec Struct, or a container type of these.
+        """Creates a codec for `kind`, which is a dataclass, a msgspec Struct, or a container type of these.
 
-        `name`: name of the schema, by default the class's in lower case. `version`: raise it with every change of the
-        fields. `exclude`: fields that are not saved, such as `Player.lock`; they come back with their defaults.
-        `renamed`: `{"Player.hp": "health"}` reads `health` of an older memento as `hp`. `reads_from`: the oldest
-        version that this code understands. `readable_from`: the oldest version of the code that may read what this one
-        writes. `checked`: `pack` decodes its result and compares it, so that it can be restored for sure; False saves
-        that time. Raises Unsavable, which names a field whose type can't be encoded, and ValueError for invalid names.
+        - `name`: the name of the schema, by default the class name in lower case.
+        - `version`: the version of the schema. Increase it whenever the fields change.
+        - `exclude`: fields that are not saved, such as `Player.lock`. They are loaded with their defaults.
+        - `renamed`: `{"Player.hp": "health"}` reads the field `health` of an older memento as `hp`.
+        - `reads_from`: the oldest version that this code can read.
+        - `readable_from`: the oldest version of the code that may read what this version writes.
+        - `checked`: whether `pack` verifies that its result can be restored. Disabling this saves time.
+
+        Raises Unsavable for a field whose type cannot be encoded, and ValueError for an invalid name.
         """
         if has_fields(type(kind)):
             raise ValueError(f"pass the class {type(kind).__name__}, not an instance of it")
@@ -165,112 +169,115 @@ class _TypedCodec(Versioned, Generic[S]):
         self.kind = kind
         self._checked = checked
         self._excluded = frozenset(several(exclude))
-        self._mirrors = Mirrors(self._excluded)
-        self._mirror = self._mirrors.of(kind)
-        self._root = root = type_of(self._mirror.kind, self.name)
+        self._mirrors = MirrorBuilder(self._excluded)
+        self._mirror = self._mirrors.mirror_of(kind)
+        self._root = root = describe_type(self._mirror.saved_type, self.name)
         if self._kind is Kind.JSON:
-            refuse_bytes(root, self.name)
+            reject_bytes_fields(root, self.name)
         self._fingerprint = fingerprint(root)
-        self._renames = Renames(root, renamed or {})
-        self._defaults = Defaults(root)
-        self._exact = isinstance(kind, type)
-        self._decode = self._format.Decoder(self._mirror.kind).decode
+        self._renames = FieldRenamer(root, renamed or {})
+        self._defaults = DefaultsFiller(root)
+        self._requires_exact_class = isinstance(kind, type)
+        self._decode = self._format.Decoder(self._mirror.saved_type).decode
         self._proof: Proof | None = None
-        if self._kind is Kind.STRUCT and self._mirror.freeze is None:  # else the class itself is made again
+        if self._kind is Kind.STRUCT and self._mirror.to_mirror is None:  # else the class itself is made again
             self._proof = proof_of(root)
 
     # ------------------------------------------------------------ saving
 
     def pack(self, state: S) -> Memento:
-        """Packs a state. Raises Unsavable with the path of a value that can't be encoded or would not come back as
-        it was."""
+        """Packs a state. Raises Unsavable with the path of a value that cannot be encoded or would be loaded
+        differently.
+        """
         return self.pack_soon(state, None)
 
     def pack_soon(self, state: S, later: Later | None) -> Memento:
-        """`pack`, but `later` gets the check of a large state, which takes long: the memento is right if it yields
-        True."""
-        if self._exact and type(state) is not self.kind:
+        """Like `pack`, but appends the slow check of a large state to `later` instead of running it.
+
+        The memento is then valid only if that check yields True.
+        """
+        if self._requires_exact_class and type(state) is not self.kind:
             raise Unsavable(f"{self.name} must be a {self.kind.__name__}, got {type(state).__qualname__}")
-        saved = state
-        if self._mirror.freeze is not None:
+        saved_state = state
+        if self._mirror.to_mirror is not None:
             try:
-                saved = self._mirror.freeze(state)
+                saved_state = self._mirror.to_mirror(state)
             except (TypeError, AttributeError) as error:
                 raise Unsavable(f"{self.name} is not of the declared types: {error}") from error
-        payload = encoded(self._format, saved, self.name)
-        if self._defaults.fill(saved):
-            payload = encoded(self._format, saved, self.name)
+        payload = encoded(self._format, saved_state, self.name)
+        if self._defaults.fill(saved_state):
+            payload = encoded(self._format, saved_state, self.name)
         if self._checked and self._proof is not None:
-            proof = prove(saved, self._proof)
+            proof_steps = prove(saved_state, self._proof)
             if later is not None and len(payload) >= LARGE_BYTES:
-                later.append(proof)
-            elif not any(proof):
-                self._check(saved, payload)
+                later.append(proof_steps)
+            elif not any(proof_steps):
+                self._check_round_trip(saved_state, payload)
         elif self._checked:
-            self._check(saved, payload)
+            self._check_round_trip(saved_state, payload)
         return self._memento(payload)
 
-    def _check(self, saved: Any, payload: bytes) -> None:
+    def _check_round_trip(self, saved_state: Any, payload: bytes) -> None:
+        """Decodes `payload`, and raises Unsavable if the result differs from `saved_state`."""
         mirror = self._mirror
         try:
-            back = self._decode(payload)
+            loaded_state = self._decode(payload)
         except msgspec.MsgspecError as error:
-            raise Unsavable(f"{self.name} is not of the declared types: {self._words(error)}") from error
-        if mirror.thaw is not None and mirror.freeze is not None:
+            raise Unsavable(f"{self.name} is not of the declared types: {self._error_text(error)}") from error
+        if mirror.from_mirror is not None and mirror.to_mirror is not None:
             try:
-                back = mirror.freeze(mirror.thaw(back))  # as `__post_init__` changes it
+                loaded_state = mirror.to_mirror(mirror.from_mirror(loaded_state))  # as `__post_init__` changes it
             except Exception as error:
                 raise Unsavable(f"{self.name} cannot be reconstructed: {type(error).__name__}: {error}") from error
-        with named(saved, self.name):
-            if same(saved, back):
+        with explain_encoding_errors(saved_state, self.name):
+            if are_identical(saved_state, loaded_state):
                 return
-        found = offenders.difference(saved, back, self.name)
-        if found is not None:
-            path, words = found
-            raise Unsavable(f"{path}: {words}", path=path)
+        difference = offenders.find_difference(saved_state, loaded_state, self.name)
+        if difference is not None:
+            path, message = difference
+            raise Unsavable(f"{path}: {message}", path=path)
 
     # ------------------------------------------------------------ reading
 
     def unpack(self, memento: Memento) -> S:
-        """Returns a new state from a memento. Raises Incompatible, which names field and versions, and
-        DamagedMemento."""
+        """Decodes a new state. Raises DamagedMemento, or Incompatible with the field and the versions."""
         self._check_readable(memento)
         try:
             if self._renames and self._may_have_old_names(memento):
-                plain = self._renames(self._format.decode(memento.payload))
-                saved = self._decode(self._format.encode(plain))
+                plain_data = self._renames(self._format.decode(memento.payload))
+                saved_state = self._decode(self._format.encode(plain_data))
             else:
-                saved = self._decode(memento.payload)
+                saved_state = self._decode(memento.payload)
         except msgspec.ValidationError as error:
             raise Incompatible(
-                f"{self._words(error)}: the memento has version {memento.version}, but this code has version "
+                f"{self._error_text(error)}: the memento has version {memento.version}, but this code has version "
                 f"{self.version}"
             ) from error
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DamagedMemento(f"{self.name}: the payload can't be read: {error}") from error
-        thaw = self._mirror.thaw
-        back: S = saved if thaw is None else thaw(saved)
-        return back
+        from_mirror = self._mirror.from_mirror
+        state: S = saved_state if from_mirror is None else from_mirror(saved_state)
+        return state
 
     def _may_have_old_names(self, memento: Memento) -> bool:
         if memento.version != self.version:
             return memento.version < self.version
         # A `change` by an older codec keeps the version, but the objects that it adds have the old names.
         payload = bytes(memento.payload)
-        return any(name.encode() in payload for names in self._renames.of.values() for name in names)
+        return any(name.encode() in payload for names in self._renames.new_names_by_class.values() for name in names)
 
-    def _words(self, error: Exception) -> str:
+    def _error_text(self, error: Exception) -> str:
+        """Returns msgspec's message, with the schema name in place of the `$` that denotes the root."""
         return str(error).replace("`$", f"`{self.name}")
 
 
 def unchecked(codec: Codec[S]) -> Codec[S]:
-    """Returns the codec without the check of what it packs, which takes most of the time. Codecs of users stay as
-    they are."""
+    """Returns a copy of a typed codec that skips the slow round-trip check. Other codecs are returned unchanged."""
     if not isinstance(codec, _TypedCodec):
         return codec
-    quick = copy(codec)
-    quick._checked = False
-    return quick
+    unchecked_codec = copy(codec)
+    unchecked_codec._checked = False
+    return unchecked_codec
 
 
 class StructCodec(_TypedCodec[S]):
@@ -309,55 +316,59 @@ class JsonCodec(_TypedCodec[S]):
 #
 # Works on msgspec's description of the types (`msgspec.inspect`), so a class is known by its fields, not by its name.
 
-_BY_POSITION: Final = (
+_POSITIONAL_ERROR: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
 
 
-def type_of(kind: Any, name: str) -> inspect.Type:
+def describe_type(declared_type: Any, name: str) -> inspect.Type:
     """Returns msgspec's description of a type. Raises Unsavable, which names a field whose type can't be encoded."""
     try:
-        root = inspect.type_info(kind)
+        root = inspect.type_info(declared_type)
     except NameError as error:
         raise Unsavable(f"{name}: {error}: the fields' types must be known where the codec is made") from error
     except TypeError as error:
-        path, declared, field = _undescribed(kind, name)
+        path, unsupported_type, field = _find_unsupported_type(declared_type, name)
         # `threading.Lock` was a function named allocate_lock before Python 3.13.
-        called = "Lock" if declared is threading.Lock else getattr(declared, "__qualname__", repr(declared))
-        raise _no_bytes(path, called, field) from error
+        type_name = (
+            "Lock"
+            if unsupported_type is threading.Lock
+            else getattr(unsupported_type, "__qualname__", repr(unsupported_type))
+        )
+        raise _unserializable_error(path, type_name, field) from error
     for path, node, field in _walk(root, name, "", ()):
         _check_savable(path, node, field)
     return root
 
 
-def _undescribed(kind: Any, path: str, field: str = "") -> tuple[str, Any, str]:
+def _find_unsupported_type(declared_type: Any, path: str, field: str = "") -> tuple[str, Any, str]:
     """Returns (path, type, Class.field) of the innermost declared type that msgspec can't describe."""
-    if isinstance(kind, type) and hasattr(kind, "__annotations__"):
-        hints = typing.get_type_hints(kind, include_extras=True)
-        inside = [(f"{path}.{name}", inner, f"{kind.__name__}.{name}") for name, inner in hints.items()]
+    if isinstance(declared_type, type) and hasattr(declared_type, "__annotations__"):
+        hints = typing.get_type_hints(declared_type, include_extras=True)
+        children = [(f"{path}.{name}", child, f"{declared_type.__name__}.{name}") for name, child in hints.items()]
     else:
-        inside = [(f"{path}[]", inner, field) for inner in typing.get_args(kind)]
-    for where, inner, name in inside:
+        children = [(f"{path}[]", child, field) for child in typing.get_args(declared_type)]
+    for child_path, child, name in children:
         try:
-            inspect.type_info(inner)
+            inspect.type_info(child)
         except TypeError:
-            return _undescribed(inner, where, name)
-    return path, kind, field
+            return _find_unsupported_type(child, child_path, name)
+    return path, declared_type, field
 
 
-def _no_bytes(path: str, kind: str, field: str) -> Unsavable:
+def _unserializable_error(path: str, type_name: str, field: str) -> Unsavable:
     advice = f"leave it out with exclude=[{field!r}]" if field else "declare a different type"
-    return Unsavable(f"{path} is of type {kind}, which cannot be serialized: {advice}", path=path)
+    return Unsavable(f"{path} is of type {type_name}, which cannot be serialized: {advice}", path=path)
 
 
 def _check_savable(path: str, node: inspect.Type, field: str) -> None:
     if isinstance(node, inspect.CustomType | inspect.RawType | inspect.ExtType):
-        raise _no_bytes(path, getattr(node, "cls", type(node)).__qualname__, field)
+        raise _unserializable_error(path, getattr(node, "cls", type(node)).__qualname__, field)
     if isinstance(node, inspect.NamedTupleType):
-        raise Unsavable(f"{path}: {node.cls.__name__} {_BY_POSITION}", path=path)
+        raise Unsavable(f"{path}: {node.cls.__name__} {_POSITIONAL_ERROR}", path=path)
     if isinstance(node, inspect.StructType):
         if node.array_like:
-            raise Unsavable(f"{path}: {node.cls.__name__} (array_like) {_BY_POSITION}", path=path)
+            raise Unsavable(f"{path}: {node.cls.__name__} (array_like) {_POSITIONAL_ERROR}", path=path)
         if node.cls.__struct_config__.omit_defaults:
             # A value that equals the default is left out today, and would later be read as a changed default.
             raise Unsavable(
@@ -365,9 +376,11 @@ def _check_savable(path: str, node: inspect.Type, field: str) -> None:
             )
 
 
-def refuse_bytes(root: inspect.Type, name: str) -> None:
-    """Raises Unsavable if a type contains bytes: JSON has only text, so after a change between str and bytes an old
-    value would be misread."""
+def reject_bytes_fields(root: inspect.Type, name: str) -> None:
+    """Raises Unsavable if a type contains bytes.
+
+    JSON stores bytes as text, so old values would be misread after a field changed between str and bytes.
+    """
     for path, node, _ in _walk(root, name, "", ()):
         if isinstance(node, inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType):
             raise Unsavable(
@@ -375,102 +388,121 @@ def refuse_bytes(root: inspect.Type, name: str) -> None:
             )
 
 
-def _walk(node: inspect.Type, path: str, field: str, above: tuple[int, ...]) -> Iterator[tuple[str, inspect.Type, str]]:
-    """Yields each type inside, with its path and the field that it belongs to as `Class.field` ("" for none)."""
-    if id(node) in above:
+def _walk(
+    node: inspect.Type, path: str, field: str, ancestor_ids: tuple[int, ...]
+) -> Iterator[tuple[str, inspect.Type, str]]:
+    """Yields `node` and all types within it, each with its path and its enclosing field (`Class.field`, or "")."""
+    if id(node) in ancestor_ids:
         return
     yield path, node, field
-    for step, inner in parts(node):
-        owner = f"{node.cls.__name__}{step}" if isinstance(node, OBJECTS) else field
-        yield from _walk(inner, path + step, owner, (*above, id(node)))
+    for step, child in child_types(node):
+        owner = f"{node.cls.__name__}{step}" if isinstance(node, OBJECT_NODES) else field
+        yield from _walk(child, path + step, owner, (*ancestor_ids, id(node)))
 
 
 def fingerprint(root: inspect.Type) -> bytes:
-    """Returns a digest of names, types, constraints and which fields are required; not of class names or defaults."""
-    return blake2b(msgspec.json.encode(_described(root, [])), digest_size=FINGERPRINT_BYTES).digest()
+    """Returns a digest of the field names, types, constraints and required flags. It ignores class names and
+    defaults.
+    """
+    return blake2b(msgspec.json.encode(_canonical_form(root, [])), digest_size=FINGERPRINT_BYTES).digest()
 
 
-def _described(node: inspect.Type, above: list[int]) -> Any:
-    if id(node) in above:
-        return f"up {len(above) - above.index(id(node))}"
-    above.append(id(node))
+def _canonical_form(node: inspect.Type, ancestor_ids: list[int]) -> Any:
+    """Describes a type as JSON data. Its digest is stored in mementos, so the result must never change."""
+    if id(node) in ancestor_ids:
+        return f"up {len(ancestor_ids) - ancestor_ids.index(id(node))}"
+    ancestor_ids.append(id(node))
     try:
-        kind = type(node).__name__.removesuffix("Type").lower()
-        if isinstance(node, OBJECTS):
+        type_name = type(node).__name__.removesuffix("Type").lower()
+        if isinstance(node, OBJECT_NODES):
             # A dataclass, a Struct and a TypedDict with the same fields have the same bytes.
-            fields = sorted([field.encode_name, _described(field.type, above), field.required] for field in node.fields)
+            fields = sorted(
+                [field.encode_name, _canonical_form(field.type, ancestor_ids), field.required] for field in node.fields
+            )
             return ["object", fields, repr(getattr(node, "tag", None)), getattr(node, "tag_field", None)]
         if isinstance(node, inspect.UnionType):
-            return ["union", sorted((_described(one, above) for one in node.types), key=msgspec.json.encode)]
+            return [
+                "union",
+                sorted((_canonical_form(member, ancestor_ids) for member in node.types), key=msgspec.json.encode),
+            ]
         if isinstance(node, inspect.EnumType):
-            return ["enum", sorted(repr(one.value) for one in node.cls)]
+            return ["enum", sorted(repr(member.value) for member in node.cls)]
         if isinstance(node, inspect.LiteralType):
             return ["literal", sorted(map(repr, node.values))]
-        inner = [_described(one, above) for _, one in parts(node)]
-        limits = [
+        child_forms = [_canonical_form(member, ancestor_ids) for _, member in child_types(node)]
+        constraints = [
             [name, repr(value)]
             for name in node.__struct_fields__
             if name not in ("item_type", "item_types", "key_type", "value_type")
             and (value := getattr(node, name)) is not None
         ]
-        return [kind, inner, limits]
+        return [type_name, child_forms, constraints]
     finally:
-        above.pop()
+        ancestor_ids.pop()
 
 
-class Renames:
+class FieldRenamer:
     """Renames fields of older mementos: `{"Player.hp": ("health",)}` reads `health` as `hp`."""
 
     def __init__(self, root: inspect.Type, renamed: Mapping[str, str | tuple[str, ...]]) -> None:
         self._root = root
-        self.of: dict[str, dict[str, str]] = {}
-        classes: list[Any] = [node for _, node, _ in _walk(root, "", "", ()) if isinstance(node, OBJECTS)]
-        known = {f"{one.cls.__name__}.{field.name}": field for one in classes for field in one.fields}
-        for name, old in renamed.items():
-            if name not in known:
+        self.new_names_by_class: dict[str, dict[str, str]] = {}
+        classes: list[Any] = [node for _, node, _ in _walk(root, "", "", ()) if isinstance(node, OBJECT_NODES)]
+        fields_by_name = {f"{node.cls.__name__}.{field.name}": field for node in classes for field in node.fields}
+        for name, old_names in renamed.items():
+            if name not in fields_by_name:
                 raise ValueError(
-                    f"renamed: there is no field {name}; the fields are {', '.join(sorted(known)) or 'none'}"
+                    f"renamed: there is no field {name}; the fields are {', '.join(sorted(fields_by_name)) or 'none'}"
                 )
-            owner = name.partition(".")[0]
-            for one in (old,) if isinstance(old, str) else old:
-                if any(one == known[key].encode_name for key in known if key.startswith(f"{owner}.")):
+            class_name = name.partition(".")[0]
+            for old_name in (old_names,) if isinstance(old_names, str) else old_names:
+                if any(
+                    old_name == fields_by_name[key].encode_name
+                    for key in fields_by_name
+                    if key.startswith(f"{class_name}.")
+                ):
                     raise ValueError(
-                        f"renamed: {one!r} is a current field of {owner}, so it can't be an old name of {name}"
+                        f"renamed: {old_name!r} is a current field of {class_name}, so it can't be an old name of {name}"
                     )
-                self.of.setdefault(owner, {})[one] = known[name].encode_name
+                self.new_names_by_class.setdefault(class_name, {})[old_name] = fields_by_name[name].encode_name
 
     def __bool__(self) -> bool:
-        return bool(self.of)
+        return bool(self.new_names_by_class)
 
-    def __call__(self, plain: Any) -> Any:
-        """Takes a decoded value, without types. Returns it with today's field names."""
-        return self._read(self._root, plain)
+    def __call__(self, plain_data: Any) -> Any:
+        """Returns untyped decoded data with the current field names."""
+        return self._rename_within(self._root, plain_data)
 
-    def _read(self, node: Any, value: Any) -> Any:
+    def _rename_within(self, node: Any, value: Any) -> Any:
         if isinstance(node, inspect.UnionType):
-            for one in node.types:
-                tag_field = getattr(one, "tag_field", None)
+            for member in node.types:
+                tag_field = getattr(member, "tag_field", None)
                 # At most one type of the union fits this kind of value. The others leave it as it is.
-                if tag_field is None or (isinstance(value, dict) and value.get(tag_field) == getattr(one, "tag", None)):
-                    value = self._read(one, value)
+                if tag_field is None or (
+                    isinstance(value, dict) and value.get(tag_field) == getattr(member, "tag", None)
+                ):
+                    value = self._rename_within(member, value)
         elif isinstance(value, dict):
-            if isinstance(node, OBJECTS):
-                return self._read_object(node, value)
+            if isinstance(node, OBJECT_NODES):
+                return self._rename_fields(node, value)
             if isinstance(node, inspect.DictType):
-                return {key: self._read(node.value_type, inner) for key, inner in value.items()}
+                return {key: self._rename_within(node.value_type, child) for key, child in value.items()}
         elif isinstance(value, list):
             if isinstance(node, inspect.TupleType):
                 if len(value) == len(node.item_types):
-                    return [self._read(one, inner) for one, inner in zip(node.item_types, value, strict=True)]
+                    return [
+                        self._rename_within(item_type, child)
+                        for item_type, child in zip(node.item_types, value, strict=True)
+                    ]
             elif hasattr(node, "item_type"):
-                return [self._read(node.item_type, one) for one in value]
+                return [self._rename_within(node.item_type, item) for item in value]
         return value
 
-    def _read_object(self, node: Any, value: dict[Any, Any]) -> dict[Any, Any]:
-        names = self.of.get(node.cls.__name__, {})
+    def _rename_fields(self, node: Any, value: dict[Any, Any]) -> dict[Any, Any]:
+        new_names = self.new_names_by_class.get(node.cls.__name__, {})
         types = {field.encode_name: field.type for field in node.fields}
-        found = {key: inner for key, inner in value.items() if key not in names}
-        for old, today in names.items():
-            if old in value:
-                found.setdefault(today, value[old])  # if both names are there, today's wins
-        return {key: self._read(types[key], inner) if key in types else inner for key, inner in found.items()}
+        fields = {key: child for key, child in value.items() if key not in new_names}
+        for old_name, new_name in new_names.items():
+            if old_name in value:
+                fields.setdefault(new_name, value[old_name])  # if both names are there, today's wins
+        return {key: self._rename_within(types[key], child) if key in types else child for key, child in fields.items()}
