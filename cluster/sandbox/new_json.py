@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from lastgood.memento.offenders import DEPTH_MAX
+from lastgood.memento.comparison import DEPTH_MAX
 from lastgood_server.cluster.units import check_names
 
 SHORT_BYTES_MAX: Final = 4096

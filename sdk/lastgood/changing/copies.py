@@ -53,9 +53,10 @@ def _find_copied(
     added_objects = [(path, instance) for path, instance in peers if id(instance) not in origins.objects]
     if not added_objects:
         return None
-    if len(added_objects) == len(peers):
+    if len(added_objects) == len(peers):  # every object of the class was replaced
         return removed_origins[0]
 
+    # A path without its last step is that of the container, and the last step is the key or index within it.
     loaded_paths = {
         path: origins.objects[id(owner)].path for path, owner in saved_objects if id(owner) in origins.objects
     }
@@ -78,6 +79,7 @@ def _find_copied(
         if not is_evicted and (is_equal or path in added_paths or path[-1] in added_keys):
             return origin
         shared_traits = added_traits.intersection(_field_traits(origin.instance, field_names, by_identity=is_evicted))
+        # Traits that surviving objects also have are ignored if a distinctive value would reveal a copy anyway.
         if (is_evicted or path[:-1] in grown_lists) and _has_distinctive_value(origin, survivor_traits):
             shared_traits -= survivor_traits
         if shared_traits:
@@ -138,7 +140,8 @@ def _evicted_paths(
     for origin in origins.objects.values():
         index = origin.path[-1]
         if isinstance(index, int) and (indexes := indexes_by_list.get(origin.path[:-1])):
-            first, last = indexes[0], indexes[-1]
+            first = indexes[0]
+            last = indexes[-1]
             evicted_at_front = last is None and first is not None and index < first
             evicted_at_back = first is None and last is not None and index > last
             if evicted_at_front or evicted_at_back:

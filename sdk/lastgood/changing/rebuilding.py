@@ -68,16 +68,15 @@ class Rebuilder:
 
     def _rebuild_object(self, instance: Any, fields: dict[Any, Any], path: Path) -> dict[Any, Any]:
         self.visited.append((path, instance))
-        rebuilt_fields = {
-            key.value if isinstance(key, Enum) else key: field_value
-            if type(field_value) in SCALAR_TYPES
-            else self.rebuild(field_value, (*path, key))
-            for key, field_value in fields.items()
-        }
+        rebuilt_fields = {}
+        for key, value in fields.items():
+            stored_key = key.value if isinstance(key, Enum) else key
+            rebuilt_fields[stored_key] = value if type(value) in SCALAR_TYPES else self.rebuild(value, (*path, key))
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt_fields
-        for name, default in origin.removed.items() if self.omits_defaults else ():
+        omitted_defaults = origin.removed.items() if self.omits_defaults else ()
+        for name, default in omitted_defaults:
             if fields.get(name, default) == default:
                 rebuilt_fields.pop(name, None)
                 self.differs_from_class = True

@@ -16,10 +16,10 @@ import msgspec
 import msgspec.inspect
 
 from lastgood.memento import exact
+from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields
-from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
 from lastgood.memento.structs import Codec, Later, StructCodec, encoded
@@ -31,7 +31,7 @@ READABLE: Final[dict[Kind, Callable[..., Any]]] = {
     Kind.JSON: msgspec.json.decode,
     Kind.PLAIN: unpack_plain,
 }
-"""Functions that decode a payload without the codec that made it, as plain data or as another `type=`."""
+"""The decoders of the kinds that can be read without their codec. Each returns plain data unless it is given `type=`."""
 
 
 class _Array(msgspec.Struct):
@@ -94,7 +94,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         if kind is None:
             return READABLE[memento.kind](memento.payload)
         value = READABLE[memento.kind](memento.payload, type=kind)
-        _defaults_of(kind).fill(value)  # within a dict or list it is saved again without a codec
+        _defaults_of(kind).fill(value)  # no codec does this when an object in a dict or list is saved again
         return value
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
@@ -125,7 +125,8 @@ def with_state(memento: Memento, state: Any) -> Memento:
     depth, numbers = exact.survey(state)
     if is_value(memento) and depth <= DEPTH_MAX:
         long_number = next(filter(exact.is_long, numbers), None)
-        if (memento.kind is Kind.JSON or long_number is not None) and (text := exact.text_of(state)) is not None:
+        prefers_json = memento.kind is Kind.JSON or long_number is not None
+        if prefers_json and (text := exact.text_of(state)) is not None:
             return pack_text(text)
         if memento.kind is Kind.JSON and long_number is not None:
             raise Unsavable(f"the state would contain a type that JSON lacks, so {long_number!r:.80} would be rounded")

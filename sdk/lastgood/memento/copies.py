@@ -20,7 +20,7 @@ SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
 COLLECTION_TYPES: Final = frozenset({list, tuple, set})
 CONTAINERS: Final = COLLECTION_TYPES | {dict, bytearray}
 SEARCHED_CONTAINERS: Final = (dict, list, tuple, set, deque)
-REFERENCE_DEPTH_MAX: Final = 4  # of an excluded field that refers to saved objects
+REFERENCE_DEPTH_MAX: Final = 4  # how deeply an excluded field is searched for references to saved objects
 
 
 def excluded_by(codec: Codec[Any]) -> Collection[str]:
@@ -28,28 +28,45 @@ def excluded_by(codec: Codec[Any]) -> Collection[str]:
 
 
 def shared_in(state: Any, *, is_simple: bool = False) -> set[int]:
-    """Returns the ids of the objects that are in two places of a state, and can change. `is_simple`: it has only dicts,
-    lists and atoms, so the garbage collector knows which dicts need no look."""
-    return _walk_containers(state, is_simple)[1]
+    """Returns the IDs of the mutable objects that a state refers to more than once.
+
+    `is_simple` promises that the state has only dicts, lists and scalars. A dict that the garbage collector does not
+    track then contains only scalars, and can be skipped.
+    """
+    _, shared_ids = _walk_containers(state, is_simple)
+    return shared_ids
 
 
 def _walk_containers(state: Any, is_simple: bool = False) -> tuple[list[Any], set[int]]:
-    """Returns the containers and objects of a state, and `shared_in`. Looks at a whole level at a time, for speed."""
-    found, ids, shared, layer = [], set[int](), set[int](), [state]
+    """Returns the containers and objects of a state, and the IDs of the shared ones.
+
+    For speed, each iteration processes a whole layer: all values with the same nesting depth.
+    """
+    containers = []
+    visited_ids = set[int]()
+    shared_ids = set[int]()
+    layer = [state]
     while layer:
-        every = set(map(type, layer))
-        if not (kinds := {cls for cls in every if cls in CONTAINERS or has_fields(cls)}):
+        layer_types = set(map(type, layer))
+        container_types = {cls for cls in layer_types if cls in CONTAINERS or has_fields(cls)}
+        if not container_types:
             break
-        layer = layer if kinds == every else list(compress(layer, map(kinds.__contains__, map(type, layer))))
-        tuples = [item for item in layer if type(item) is tuple] if tuple in kinds else []
-        layer = [item for item in layer if type(item) is not tuple] if tuples else layer
-        if not ids.isdisjoint(new := set(map(id, layer))) or len(new) < len(layer):
-            shared |= (ids & new) | {item for item, times in Counter(map(id, layer)).items() if times > 1}
-            layer = list({id(item): item for item in layer if id(item) not in ids}.values())
-        ids |= new
-        found += layer + tuples
-        layer = get_referents(*(filter(is_tracked, layer) if is_simple else layer), *tuples)
-    return found, shared
+        if container_types != layer_types:
+            layer = list(compress(layer, map(container_types.__contains__, map(type, layer))))
+        # Tuples are immutable, so only their items can be shared in a way that matters.
+        tuples = [value for value in layer if type(value) is tuple] if tuple in container_types else []
+        if tuples:
+            layer = [value for value in layer if type(value) is not tuple]
+        layer_ids = set(map(id, layer))
+        if not visited_ids.isdisjoint(layer_ids) or len(layer_ids) < len(layer):
+            duplicate_ids = {value_id for value_id, occurrences in Counter(map(id, layer)).items() if occurrences > 1}
+            shared_ids |= (visited_ids & layer_ids) | duplicate_ids
+            layer = list({id(value): value for value in layer if id(value) not in visited_ids}.values())
+        visited_ids |= layer_ids
+        containers += layer + tuples
+        parents = filter(is_tracked, layer) if is_simple else layer
+        layer = get_referents(*parents, *tuples)
+    return containers, shared_ids
 
 
 class Copier:
@@ -65,7 +82,7 @@ class Copier:
         self._copies_by_id: dict[int, Any] = {}
         self._shared_ids: set[int] | None = None
         self._fields: dict[type, dict[str, Any]] = {}
-        self._excluded_fields: list[tuple[str, Any, Any]] = []
+        self._excluded_fields: list[tuple[str, Any, Any]] = []  # "Class.field", original value, owner in the copy
         self._carried_values: list[tuple[str, Any]] = []
         self.reset: set[str] = set()
         """Excluded fields that are not carried, because their objects belong to the old code and the old state."""
@@ -77,39 +94,51 @@ class Copier:
         return self._fields[cls]
 
     def complete(self, old: Any, new: Any, replaced_module: str | None, *, is_simple: bool = False) -> Any:
-        """Returns the copy `new` of `old`, linked. `replaced`: see `_carry_excluded_fields`; None leaves out the excluded fields."""
-        carries = replaced_module is not None and bool(self._excluded)
-        shared = set() if carries else shared_in(old, is_simple=is_simple)
-        self._shared_ids = shared if is_simple else None
-        new = self.restore_sharing(old, new) if carries or shared else new
+        """Returns `new` with the shared references and excluded fields of `old`.
+
+        `replaced_module` names the module of the old code. If it is None, excluded fields are not carried over.
+        """
+        carries_fields = replaced_module is not None and bool(self._excluded)
+        shared_ids = set() if carries_fields else shared_in(old, is_simple=is_simple)
+        self._shared_ids = shared_ids if is_simple else None
+        if carries_fields or shared_ids:
+            new = self.restore_sharing(old, new)
         if replaced_module is not None:
             self._carry_excluded_fields(replaced_module)
         return new
 
     def restore_sharing(self, old: Any, new: Any) -> Any:
-        """Returns the copy `new` of `old`, in which one object is one object again."""
+        """Returns `new`, changed so that all references to one original object lead to the same copy."""
         if id(old) in self._copies_by_id:
-            return self._copies_by_id[id(old)] if type(self._copies_by_id[id(old)]) is type(new) else new
-        self._copies_by_id[id(old)], cls = new, type(old)
+            first_copy = self._copies_by_id[id(old)]
+            return first_copy if type(first_copy) is type(new) else new
+        self._copies_by_id[id(old)] = new
+        cls = type(old)
         if cls is dict and type(new) is dict:
-            # Keys such as the members of an enum are equal only within one version.
-            keys = list(new if len(old) == len(new) and old.keys() != new.keys() else old)
+            # Keys such as enum members are equal only within one version of the code.
+            matches_by_position = len(old) == len(new) and old.keys() != new.keys()
+            keys = list(new if matches_by_position else old)
             for key, child in compress(zip(keys, old.values(), strict=True), self._may_be_shared(old.values())):
                 if key in new:
                     new[key] = self.restore_sharing(child, new[key])
         elif cls in (list, tuple) and type(new) in (list, tuple) and len(old) == len(new):
-            items = new if type(new) is list else list(new)  # what `__post_init__` has made may refer to the list
+            # A list is updated in place, because objects that `__post_init__` created may refer to it.
+            items = new if type(new) is list else list(new)
             for index in compress(count(), self._may_be_shared(old)):
                 items[index] = self.restore_sharing(old[index], new[index])
-            self._copies_by_id[id(old)] = new = items if items is new else tuple(items)
+            if items is not new:
+                new = tuple(items)
+            self._copies_by_id[id(old)] = new
         elif self._fields_by_name(cls) and self._fields_by_name(type(new)):
             new_names = self._renamed.get(type(new).__name__, {})
             for name in self._fields_by_name(cls):
                 child = getattr(old, name, None)
                 if self._excluded and (qualified_name := f"{cls.__name__}.{name}") in self._excluded:
                     self._excluded_fields.append((qualified_name, child, new))
-                elif type(child) not in SCALAR_TYPES and hasattr(new, name := new_names.get(name, name)):
-                    set_field(new, name, self.restore_sharing(child, getattr(new, name)))
+                elif type(child) not in SCALAR_TYPES:
+                    new_name = new_names.get(name, name)
+                    if hasattr(new, new_name):
+                        set_field(new, new_name, self.restore_sharing(child, getattr(new, new_name)))
         return new
 
     def _may_be_shared(self, values: Collection[Any]) -> list[bool]:
@@ -119,39 +148,44 @@ class Copier:
         return [is_tracked(value) or id(value) in shared_ids for value in values]
 
     def _carry_excluded_fields(self, replaced_module: str) -> None:
-        """Gives the linked copy the very values of the excluded fields. It keeps data that its class has just computed,
-        and its own objects for those of the module `replaced`."""
-        linked = {
-            old: id(new)
-            for old, new in self._copies_by_id.items()
+        """Assigns the original values of the excluded fields to the copy.
+
+        The copy keeps its own value if its class has just computed one, or if the original value was defined by
+        `replaced_module`.
+        """
+        new_ids_by_old = {
+            old_id: id(new)
+            for old_id, new in self._copies_by_id.items()
             if type(new) in (dict, list) or self._fields_by_name(type(new))
         }
-        olds, news = set(linked), set(linked.values())
+        old_ids = set(new_ids_by_old)
+        new_ids = set(new_ids_by_old.values())
         for qualified_name, value, owner in self._excluded_fields:
-            name = qualified_name.partition(".")[2]
-            fresh = getattr(owner, name, None)
-            is_replaced = f"{getattr(value, '__module__', '')}.".startswith(f"{replaced_module}.")
-            if fresh is not None:
-                is_computed = (
-                    fresh if type(fresh) in SCALAR_TYPES else length_hint(fresh) or _refers_to_any(fresh, news)
-                )
-                if is_replaced or (is_computed and fresh is not self._fields_by_name(type(owner))[name].default):
+            _, _, name = qualified_name.partition(".")
+            own_value = getattr(owner, name, None)
+            is_from_old_code = f"{getattr(value, '__module__', '')}.".startswith(f"{replaced_module}.")
+            if own_value is not None:
+                if type(own_value) in SCALAR_TYPES:
+                    has_content = bool(own_value)
+                else:
+                    has_content = length_hint(own_value) > 0 or _refers_to_any(own_value, new_ids)
+                if is_from_old_code:
                     continue
-            if is_replaced and id(value) not in olds and _refers_to_any(value, olds):
+                if has_content and own_value is not self._fields_by_name(type(owner))[name].default:
+                    continue
+            if is_from_old_code and id(value) not in old_ids and _refers_to_any(value, old_ids):
                 self.reset.add(qualified_name)
                 continue
-            set_field(owner, name, value := self._redirect_to_copies(value, REFERENCE_DEPTH_MAX))
+            value = self._redirect_to_copies(value, REFERENCE_DEPTH_MAX)
+            set_field(owner, name, value)
             if type(value) not in SCALAR_TYPES:
                 self._carried_values.append((qualified_name, value))
 
     def _redirect_to_copies(self, value: Any, remaining_depth: int) -> Any:
         """Returns the value itself, or, if it refers to objects of the state, one that refers to their copies."""
         cls = type(value)
-        if (
-            id(value) in self._copies_by_id
-            or not remaining_depth
-            or not (cls in COLLECTION_TYPES or cls is deque or isinstance(value, dict))
-        ):
+        is_container = cls in COLLECTION_TYPES or cls is deque or isinstance(value, dict)
+        if id(value) in self._copies_by_id or not remaining_depth or not is_container:
             return self._copies_by_id.get(id(value), value)
         old_items = list(value.values() if isinstance(value, dict) else value)
         new_items = [self._redirect_to_copies(item, remaining_depth - 1) for item in old_items]
@@ -168,15 +202,19 @@ class Copier:
 
     def missing_in(self, state: Any) -> list[str]:
         """Returns the carried fields whose values a state lacks."""
-        there = set(map(id, get_referents(*_walk_containers(state)[0]))) if self._carried_values else set()
-        return sorted({qualified_name for qualified_name, value in self._carried_values if id(value) not in there})
+        if not self._carried_values:
+            return []
+        containers, _ = _walk_containers(state)
+        reachable_ids = set(map(id, get_referents(*containers)))
+        return sorted({name for name, value in self._carried_values if id(value) not in reachable_ids})
 
 
 def _refers_to_any(value: Any, ids: set[int]) -> bool:
     """Returns whether an object refers to one of `ids`, directly or through containers in its attributes."""
     layer = [value]
     for _ in range(REFERENCE_DEPTH_MAX + 1):
-        if not ids.isdisjoint(map(id, layer := get_referents(*layer))):
+        layer = get_referents(*layer)
+        if not ids.isdisjoint(map(id, layer)):
             return True
         layer = [item for item in layer if isinstance(item, SEARCHED_CONTAINERS)]
     return False
@@ -184,11 +222,16 @@ def _refers_to_any(value: Any, ids: set[int]) -> bool:
 
 def cloned(state: Any, codec: Codec[Any]) -> Any:
     """Copies a state that can't be packed. Excluded fields, and values that can't be copied, are shared."""
-    excluded, memo = excluded_by(codec), dict[int, Any]()
-    for container in _walk_containers(state)[0]:
-        for owner, _, name in (qualified_name.partition(".") for qualified_name in excluded):
-            if owner == type(container).__name__ and not has_fields(type(value := getattr(container, name, None))):
-                memo[id(value)] = value
+    excluded_names = excluded_by(codec)
+    memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
+    containers, _ = _walk_containers(state)
+    for container in containers:
+        for qualified_name in excluded_names:
+            class_name, _, name = qualified_name.partition(".")
+            if class_name == type(container).__name__:
+                value = getattr(container, name, None)
+                if not has_fields(type(value)):
+                    memo[id(value)] = value
         for child in get_referents(container):
             if type(child) not in SCALAR_TYPES and type(child) not in CONTAINERS and not has_fields(type(child)):
                 try:
@@ -199,5 +242,8 @@ def cloned(state: Any, codec: Codec[Any]) -> Any:
 
 
 def set_field(owner: Any, name: str, value: Any) -> None:
-    """Sets a field, also of a frozen class."""
-    (msgspec.structs.force_setattr if isinstance(owner, msgspec.Struct) else object.__setattr__)(owner, name, value)
+    """Sets a field, even if the class is frozen."""
+    if isinstance(owner, msgspec.Struct):
+        msgspec.structs.force_setattr(owner, name, value)
+    else:
+        object.__setattr__(owner, name, value)

@@ -33,40 +33,47 @@ def child_types(node: inspect.Type) -> list[tuple[str, inspect.Type]]:
 
 
 class DefaultsFiller:
-    """The places in a type where dataclasses have fields with defaults."""
+    """Fills in the defaults of all dataclass instances within values of one declared type."""
 
     def __init__(self, root: inspect.Type) -> None:
         self._root = root
         self._relevant_type_ids: set[int] = set()
-        """Types that are or contain such a class."""
-        around: dict[int, list[int]] = {id(root): []}
-        todo, found = [root], []
-        while todo:
-            node = todo.pop()
-            found += [id(node)] if _class_level_defaults(node) else []
-            for _, inner in child_types(node):
-                todo += [] if id(inner) in around else [inner]
-                around.setdefault(id(inner), []).append(id(node))
-        while found:
-            self._relevant_type_ids.add(value := found.pop())
-            found += set(around[value]) - self._relevant_type_ids
+        """The types that are, or contain, a dataclass with defaults."""
+        parent_ids: dict[int, list[int]] = {id(root): []}
+        pending_nodes = [root]
+        ids_to_mark = []
+        while pending_nodes:
+            node = pending_nodes.pop()
+            if _class_level_defaults(node):
+                ids_to_mark.append(id(node))
+            for _, child in child_types(node):
+                if id(child) not in parent_ids:
+                    pending_nodes.append(child)
+                parent_ids.setdefault(id(child), []).append(id(node))
+        while ids_to_mark:
+            type_id = ids_to_mark.pop()
+            self._relevant_type_ids.add(type_id)
+            ids_to_mark += set(parent_ids[type_id]) - self._relevant_type_ids
 
-    def fill(self, value: Any) -> bool:
-        """Gives each object the defaults that it lacks. Returns whether there were any. The value must not contain
-        itself."""
-        filled, todo = False, [(self._root, [value])] if self._relevant_type_ids else []
-        while todo:
-            node, column = todo.pop()
+    def fill(self, state: Any) -> bool:
+        """Gives each object the defaults that it lacks, and returns whether any did. `state` must have no cycles."""
+        has_filled = False
+        pending = [(self._root, [state])] if self._relevant_type_ids else []
+        while pending:
+            node, column = pending.pop()
             if isinstance(node, inspect.DataclassType | inspect.StructType):
-                kind = getattr(node.cls, "__origin__", node.cls)
-                column = [value for value in column if isinstance(value, kind)]
+                cls = getattr(node.cls, "__origin__", node.cls)
+                column = [value for value in column if isinstance(value, cls)]
             for name in _class_level_defaults(node):
-                for value in [value for value in column if name not in value.__dict__]:
-                    value.__dict__[name], filled = getattr(value, name), True
-            for step, inner in child_types(node) if column else ():
-                if id(inner) in self._relevant_type_ids:
-                    todo.append((inner, _child_values(node, step, column)))
-        return filled
+                for instance in [value for value in column if name not in value.__dict__]:
+                    instance.__dict__[name] = getattr(instance, name)
+                    has_filled = True
+            if not column:
+                continue
+            for step, child in child_types(node):
+                if id(child) in self._relevant_type_ids:
+                    pending.append((child, _child_values(node, step, column)))
+        return has_filled
 
 
 def _class_level_defaults(node: inspect.Type) -> list[str]:

@@ -37,9 +37,12 @@ class Number(float):
     def __repr__(self) -> str:
         return self.text
 
-    __eq__, __ne__ = _comparison(operator.eq), _comparison(operator.ne)
-    __lt__, __le__ = _comparison(operator.lt), _comparison(operator.le)
-    __gt__, __ge__ = _comparison(operator.gt), _comparison(operator.ge)
+    __eq__ = _comparison(operator.eq)
+    __ne__ = _comparison(operator.ne)
+    __lt__ = _comparison(operator.lt)
+    __le__ = _comparison(operator.le)
+    __gt__ = _comparison(operator.gt)
+    __ge__ = _comparison(operator.ge)
     __hash__ = float.__hash__
 
 
@@ -49,7 +52,8 @@ _CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 def number_of(text: str) -> float:
     """Parses a number with a fraction or an exponent."""
-    if repr(nearest_float := float(text)) == text and "e" not in text:
+    nearest_float = float(text)
+    if repr(nearest_float) == text and "e" not in text:
         return nearest_float
     number = Number(nearest_float)
     number.text = text
@@ -94,12 +98,15 @@ def text_of(value: Any) -> bytes | None:
 
 
 def survey(state: Any) -> tuple[int, list[Number]]:
-    """Returns the levels of nesting of decoded data, and each Number in it."""
-    depth, level, numbers = 0, [state], list[Number]()
-    while level:
-        if Number in map(type, level):
-            numbers += [one for one in level if type(one) is Number]
-        depth, level = depth + 1, get_referents(*[one for one in level if type(one) in _CONTAINER_TYPES])
+    """Returns the nesting depth of decoded data, and every Number in it."""
+    depth = 0
+    layer = [state]
+    numbers = list[Number]()
+    while layer:
+        if Number in map(type, layer):
+            numbers += [value for value in layer if type(value) is Number]
+        depth += 1
+        layer = get_referents(*[value for value in layer if type(value) in _CONTAINER_TYPES])
     return depth, numbers
 
 

@@ -1,4 +1,4 @@
-"""Codecs for rows of fixed binary fields: FixedCodec takes tuples, ArrayCodec a NumPy array. Both make the same bytes.
+"""Codecs for rows of fixed binary fields. FixedCodec takes tuples and ArrayCodec a NumPy array; their bytes are equal.
 
 The payload has a table of its fields, so that other versions find them by name: docs/format.md, "Fixed rows".
 """
@@ -29,7 +29,7 @@ _STRUCT_CODES: Final = {
     "u1": "B", "u2": "H", "u4": "I", "u8": "Q", "f4": "f", "f8": "d",
 }  # fmt: skip
 _BYTES_TYPE_PATTERN: Final = re.compile(r"S([1-9][0-9]{0,3})")
-# Types that can hold every value of a type exactly, so a field may be changed to them.
+# For each type, the types that hold all its values exactly. A later version may change a field to one of these.
 _WIDER_TYPES: Final = {
     "?": "i1 i2 i4 i8 u1 u2 u4 u8 f4 f8", "i1": "i2 i4 i8 f4 f8", "i2": "i4 i8 f4 f8", "i4": "i8 f8",
     "u1": "u2 u4 u8 i2 i4 i8 f4 f8", "u2": "u4 u8 i4 i8 f4 f8", "u4": "u8 i8 f8", "f4": "f8",
@@ -47,7 +47,8 @@ class _Layout(NamedTuple):
     def from_fields(cls, fields: Iterable[Sequence[str]]) -> _Layout:
         """Raises ValueError for an invalid field."""
         pairs = [(name, field_type) for name, field_type in fields]
-        names, types = tuple(name for name, _ in pairs), tuple(field_type for _, field_type in pairs)
+        names = tuple(name for name, _ in pairs)
+        types = tuple(field_type for _, field_type in pairs)
         if not 0 < len(names) <= FIELDS_MAX or len(set(names)) < len(names):
             raise ValueError(
                 f"got {len(names)} fields with {len(set(names))} names, expected 1 to {FIELDS_MAX} uniquely named "
@@ -253,15 +254,18 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
         return rows
 
 
-def rows_as_saved(memento: Memento, like: object) -> Any:
-    """Returns the rows with the fields that they were saved with: as an array if `like` is an ArrayCodec."""
-    layout, field_type = _parse_payload(memento)[0], ArrayCodec if isinstance(like, ArrayCodec) else FixedCodec
+def rows_as_saved(memento: Memento, codec: object) -> Any:
+    """Returns the rows with their stored fields: as an array if `codec` is an ArrayCodec, otherwise as tuples."""
+    layout, _, _ = _parse_payload(memento)
+    codec_class = ArrayCodec if isinstance(codec, ArrayCodec) else FixedCodec
     fields = dict(zip(layout.names, layout.types, strict=True))
-    return field_type(fields, name=memento.schema, version=memento.version).unpack(memento)
+    return codec_class(fields, name=memento.schema, version=memento.version).unpack(memento)
 
 
 def _parse_payload(memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
-    name, payload = memento.schema, memento.payload
+    """Returns the layout, the number of rows and their bytes. Raises DamagedMemento."""
+    name = memento.schema
+    payload = memento.payload
     try:
         table_bytes, row_count = _PREFIX.unpack_from(payload)
         start = _PREFIX.size + table_bytes
@@ -283,8 +287,6 @@ def _strip_padding(row: tuple[Any, ...], bytes_fields: list[int]) -> tuple[Any, 
 def _dtype(layout: _Layout) -> numpy.dtype[Any]:
     import numpy
 
-    kinds = [
-        field_type if field_type[0] == "S" else "<" + field_type if field_type != "?" else field_type
-        for field_type in layout.types
-    ]
-    return numpy.dtype(list(zip(layout.names, kinds, strict=True)))
+    # Byte strings and Booleans have no byte order.
+    numpy_types = [code if code[0] == "S" or code == "?" else "<" + code for code in layout.types]
+    return numpy.dtype(list(zip(layout.names, numpy_types, strict=True)))

@@ -18,9 +18,8 @@ from msgspec.structs import force_setattr
 
 from lastgood.errors import LastgoodError
 
-HEAD: Final = Struct(
-    ">4sBBHIIQ16sII"
-)  # magic format codec name_bytes version reads_from payload_bytes fingerprint crcs
+# magic format codec name_bytes version reads_from payload_bytes fingerprint payload_crc head_crc
+HEAD: Final = Struct(">4sBBHIIQ16sII")
 MAGIC: Final = b"LGMM"
 FORMAT: Final = 1
 HEAD_BYTES: Final = 48
@@ -28,17 +27,17 @@ FINGERPRINT_BYTES: Final = 16
 NAME_BYTES_MAX: Final = 128
 VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
-"""Size that fits into one transaction of a space, with a label."""
+"""The largest memento that fits into one transaction together with a label."""
 _HEAD_CRC_OFFSET: Final = HEAD_BYTES - 4
 
-Crc32: TypeAlias = Callable[..., int]  # like that of zlib
+Crc32: TypeAlias = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
 if HEAD.size != HEAD_BYTES:
     raise RuntimeError("docs/format.md: a memento's header has 48 bytes")
 
 
 class Kind(IntEnum):
-    """Codec that reads the payload.
+    """Identifies the encoding of a memento's payload. `OWN` is for user-defined codecs.
 
     >>> lastgood.JsonCodec(dict, name="scores", version=1).pack({"ann": 3}).kind.name
     'JSON'
@@ -84,16 +83,17 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"the fingerprint has {len(self.fingerprint)} bytes, expected {FINGERPRINT_BYTES}")
         if len(self) > MEMENTO_BYTES_MAX:
             raise Unsavable(f"the memento of {self.schema!r} has {len(self)} bytes; the limit is {MEMENTO_BYTES_MAX}")
-        if not isinstance(self.payload, memoryview):  # codecs cut pieces from it without copies
+        if not isinstance(self.payload, memoryview):  # a view lets codecs slice it without copying
             force_setattr(self, "payload", memoryview(bytes(self.payload)))
 
     @classmethod
     def from_bytes(cls, frame: bytes | bytearray | memoryview) -> Memento:
         """Decodes a memento. Bytes after its end are ignored. Raises DamagedMemento."""
         size = memento_size(frame)
-        whole = memoryview(bytes(frame))[:size]
-        start = HEAD_BYTES + HEAD.unpack_from(whole)[3]
-        return cls._from_parts(bytes(whole[:start]), whole[start:], crc32)
+        view = memoryview(bytes(frame))[:size]
+        name_bytes = HEAD.unpack_from(view)[3]
+        payload_offset = HEAD_BYTES + name_bytes
+        return cls._from_parts(bytes(view[:payload_offset]), view[payload_offset:], crc32)
 
     @classmethod
     def _from_parts(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
@@ -133,7 +133,8 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
 
 def head_of(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
-    name, payload = memento.schema.encode(), memento.payload
+    name = memento.schema.encode()
+    payload = memento.payload
     fields = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
     head: bytes = HEAD.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEAD_CRC_OFFSET]
     return b"".join((head, crc32(head).to_bytes(4, "big"), name))
@@ -161,7 +162,8 @@ def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> No
     size = memento_size(head)
     if len(head) + len(payload) != size:
         raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
-    if crc_of(payload, crc_of(head[HEAD_BYTES:])) != HEAD.unpack_from(head)[-2]:
+    payload_crc = HEAD.unpack_from(head)[-2]
+    if crc_of(payload, crc_of(head[HEAD_BYTES:])) != payload_crc:
         raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")
 
 
@@ -183,10 +185,6 @@ def memento_size(prefix: bytes | bytearray | memoryview) -> int:
     if size > MEMENTO_BYTES_MAX:
         raise DamagedMemento(f"the memento has {size} bytes; the limit is {MEMENTO_BYTES_MAX}")
     return size
-
-
-# ------------------------------------------------------------------
-# Errors. None of them leaves anything changed.
 
 
 class MementoError(LastgoodError):

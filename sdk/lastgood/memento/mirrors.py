@@ -60,7 +60,8 @@ class MirrorBuilder:
     def _mirror_type(self, declared_type: Any) -> Mirror:
         if has_fields(declared_type):
             return self._mirror_class(declared_type)
-        origin, arguments = typing.get_origin(declared_type), typing.get_args(declared_type)
+        origin = typing.get_origin(declared_type)
+        arguments = typing.get_args(declared_type)
         if origin is None or not arguments:
             return Mirror(declared_type)
         if origin is typing.Annotated:
@@ -87,20 +88,19 @@ class MirrorBuilder:
                 raise Unsavable(f"{union!r}: exclusions inside a union work for its classes, not for {member!r}")
         to_mirror_by_class = {member: mirror.to_mirror for member, mirror in mirrored_members}
         from_mirror_by_class = {mirror.saved_type: mirror.from_mirror for _, mirror in mirrored_members}
-        return Mirror(
-            Union[tuple(mirror.saved_type for mirror in mirrors)],
-            _dispatch_by_class(to_mirror_by_class),
-            _dispatch_by_class(from_mirror_by_class),
-        )  # noqa: UP007
+        saved_type: Any = Union[tuple(mirror.saved_type for mirror in mirrors)]  # noqa: UP007
+        return Mirror(saved_type, _dispatch_by_class(to_mirror_by_class), _dispatch_by_class(from_mirror_by_class))
 
     def _mirror_class(self, cls: Any) -> Mirror:
         if cls in self._mirrors_by_class:
             return self._mirrors_by_class[cls]
-        self._mirrors_by_class[cls] = mirror = Mirror(
-            cls
-        )  # found by a class that contains itself; refused below if it is wrong
+        # This placeholder ends the recursion for a class that contains itself. If it is wrong, the class is rejected.
+        mirror = Mirror(cls)
+        self._mirrors_by_class[cls] = mirror
         hints = typing.get_type_hints(cls, include_extras=True)
-        saved_fields, field_mirrors, fields = [], {}, fields_of(cls)
+        saved_fields = []
+        field_mirrors = {}
+        fields = fields_of(cls)
         for field in fields:
             if f"{cls.__name__}.{field.name}" in self._excluded:
                 self._matched_exclusions.add(f"{cls.__name__}.{field.name}")
@@ -153,8 +153,9 @@ def fields_of(cls: Any) -> list[_Field]:
 
 
 def _contains_class(hints: dict[str, Any], cls: Any) -> bool:
-    """Returns whether a class contains itself, by way of its fields' types."""
-    pending, visited_ids = list(hints.values()), set()
+    """Returns whether `cls` occurs in the type hints, at any depth."""
+    pending = list(hints.values())
+    visited_ids = set()
     while pending:
         hint = pending.pop()
         if hint is cls:

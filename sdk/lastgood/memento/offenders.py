@@ -15,11 +15,12 @@ import socket
 import threading
 import types
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime, time, timedelta
-from itertools import chain, repeat
+from datetime import datetime, time
 from typing import Any, Final
 
 import msgspec
+
+from lastgood.memento.comparison import DEPTH_MAX, instant_key
 
 UNSAVABLE_TYPES: Final[tuple[tuple[str, tuple[type, ...]], ...]] = (
     ("a lock", (_thread.LockType, type(threading.RLock()), asyncio.Lock, threading.Condition, threading.Semaphore)),
@@ -35,7 +36,9 @@ UNSAVABLE_TYPES: Final[tuple[tuple[str, tuple[type, ...]], ...]] = (
     ("a function", (types.FunctionType, types.BuiltinFunctionType, types.MethodType)),
     ("a module", (types.ModuleType,)),
 )
-INT_MIN, INT_MAX = -(2**63), 2**64 - 1
+# The range of msgpack's integers.
+INT_MIN: Final = -(2**63)
+INT_MAX: Final = 2**64 - 1
 
 
 def describe_unsavable(value: object) -> str:
@@ -93,29 +96,38 @@ def find_cycle(root: Any, name: str) -> tuple[str, str] | None:
     return None
 
 
-def explain_error(root: Any, name: str, error: BaseException, stuck: list[Any]) -> tuple[str, str | None]:
-    """Says in words why encoding failed with `error`, and where. `stuck`: the value that the encoder could not
-    encode."""
-    if stuck:
-        found = find(root, name, lambda value: value is stuck[0])
-        return f"{found[0] if found else name}{_explain_rejection(stuck[0])}", found and found[0]
+def explain_error(root: Any, name: str, error: BaseException, rejected_values: list[Any]) -> tuple[str, str | None]:
+    """Returns a message that explains why encoding failed with `error`, and the path of the cause if it is known.
+
+    `rejected_values` are those that the encoder passed to its hook because it does not support their type.
+    """
+    if rejected_values:
+        path = _find_path(root, name, lambda value: value is rejected_values[0])
+        return f"{path or name}{_explain_rejection(rejected_values[0])}", path
     if isinstance(error, RecursionError):
-        loop = find_cycle(root, name)
-        if loop is not None:
-            return f"{loop[0]} refers back to {loop[1]}: a state that contains itself cannot be serialized", loop[0]
-        deepest = _deepest_path(root, name)
-        return f"{deepest} is nested too deeply; the limit is {DEPTH_MAX} levels", deepest
+        cycle = find_cycle(root, name)
+        if cycle is not None:
+            path, ancestor_path = cycle
+            return f"{path} refers back to {ancestor_path}: a state that contains itself cannot be serialized", path
+        path = _deepest_path(root, name)
+        return f"{path} is nested too deeply; the limit is {DEPTH_MAX} levels", path
     if isinstance(error, OverflowError):
-        found = find(root, name, lambda value: isinstance(value, int) and not INT_MIN <= value <= INT_MAX)
-        if found is not None:
-            return f"{found[0]} is {shown(found[1])}, an integer outside {INT_MIN} … {INT_MAX}", found[0]
+        match = find(root, name, lambda value: isinstance(value, int) and not INT_MIN <= value <= INT_MAX)
+        if match is not None:
+            path, number = match
+            return f"{path} is {shown(number)}, an integer outside {INT_MIN} … {INT_MAX}", path
     if isinstance(error, UnicodeEncodeError):
-        found = find(root, name, lambda value: isinstance(value, str) and not _is_encodable(value))
-        return (
-            f"{found[0] if found else name} is a string with lone surrogates, which UTF-8 cannot encode",
-            found and found[0],
-        )
+        path = _find_path(root, name, lambda value: isinstance(value, str) and not _is_encodable(value))
+        return f"{path or name} is a string with lone surrogates, which UTF-8 cannot encode", path
     return f"{name}: {error}", None
+
+
+def _find_path(root: Any, name: str, predicate: Callable[[Any], bool]) -> str | None:
+    match = find(root, name, predicate)
+    if match is None:
+        return None
+    path, _ = match
+    return path
 
 
 def shown(number: int) -> str:
@@ -137,18 +149,18 @@ def _explain_rejection(value: Any) -> str:
 
 
 def _deepest_path(root: Any, name: str) -> str:
-    """Returns the beginning of the deepest path."""
-    path, column = name, [(name, root)]
-    while column:
-        path = column[0][0]
-        column = [(f"{at}{step}"[:80], child) for at, value in column for step, child in children(value)]
+    """Returns the first 80 characters of the path of the most deeply nested value."""
+    path = name
+    layer = [(name, root)]
+    while layer:
+        path, _ = layer[0]
+        layer = [(f"{parent}{step}"[:80], child) for parent, value in layer for step, child in children(value)]
     return path
 
 
 def find_not_finite(root: Any, name: str) -> str | None:
-    """Returns the path of a float that JSON can't express, None if there is none."""
-    found = find(root, name, lambda value: isinstance(value, float) and not math.isfinite(value))
-    return None if found is None else found[0]
+    """Returns the path of a float that JSON cannot represent, or None if there is none."""
+    return _find_path(root, name, lambda value: isinstance(value, float) and not math.isfinite(value))
 
 
 def _is_encodable(text: str) -> bool:
@@ -192,118 +204,12 @@ def _describe_difference(saved: Any, loaded: Any) -> str | None:
         return None if len(saved) == len(loaded) else f"{len(saved)} items come back as {len(loaded)}"
     if isinstance(saved, msgspec.Struct) or dataclasses.is_dataclass(saved):
         return None
-    if isinstance(saved, datetime | time):
-        one_is, other_is = instant_key(saved), instant_key(loaded)
-    else:
-        one_is, other_is = saved, loaded
-    is_equal = one_is == other_is or (saved != saved and loaded != loaded)
+    is_time = isinstance(saved, datetime | time)
+    saved_key = instant_key(saved) if is_time else saved
+    loaded_key = instant_key(loaded) if is_time else loaded
+    is_equal = saved_key == loaded_key or (saved != saved and loaded != loaded)
     return None if is_equal else f"{saved!r:.60} comes back as {loaded!r:.60}"
 
 
 def _type_phrase(value: object) -> str:
     return "None" if value is None else f"a {type(value).__qualname__}"
-
-
-# ------------------------------------------------------------------
-# Quick comparison of a saved value with what came back, types included. Works in columns, so that nearly all of it runs
-# in C.
-
-ColumnPair = tuple[list[Any], list[Any]]
-CONTAINERS: Final = (list, tuple, dict, set, frozenset)
-DEPTH_MAX: Final = 500
-"""Allowed levels of nesting. A deeper state can be written, but then not be read by code that is itself called from
-deep down."""
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-
-
-def are_identical(saved: Any, loaded: Any) -> bool:
-    """Returns True if both values and their types are equal. False is inconclusive: NaN causes it, for example.
-
-    `==` is insufficient, because it equates an IntEnum with its number and a Counter with a dict, and ignores fields
-    with `compare=False`.
-    """
-    pending: list[tuple[int, ColumnPair]] = [(0, ([saved], [loaded]))]
-    while pending:
-        depth, columns = pending.pop()
-        if depth > DEPTH_MAX:
-            raise RecursionError
-        groups = _group_by_type(*columns)
-        if groups is None:
-            return False
-        for cls, saved_values, loaded_values in groups:
-            if cls in CONTAINERS and list(map(len, saved_values)) != list(map(len, loaded_values)):
-                return False
-            child_pairs = list(_child_columns(cls, saved_values, loaded_values))
-            if not child_pairs and saved_values != loaded_values:
-                return False
-            pending += [(depth + 1, pair) for pair in child_pairs]
-    return True
-
-
-def _group_by_type(saved_values: list[Any], loaded_values: list[Any]) -> list[tuple[type, list[Any], list[Any]]] | None:
-    """Groups pairs of values by type. Returns None if the two values of a pair have different types."""
-    distinct_types = set(map(type, saved_values))
-    if len(distinct_types) == 1 and distinct_types == set(map(type, loaded_values)):
-        return [(distinct_types.pop(), saved_values, loaded_values)]
-    saved_types, loaded_types = list(map(type, saved_values)), list(map(type, loaded_values))
-    if saved_types != loaded_types:
-        saved_types = _int_as_float(saved_types)
-        if saved_types != _int_as_float(loaded_types):
-            return None
-    return [
-        (cls, _select_type(cls, saved_types, saved_values), _select_type(cls, saved_types, loaded_values))
-        for cls in set(saved_types)
-    ]
-
-
-def _select_type(cls: type, value_types: list[type], values: list[Any]) -> list[Any]:
-    return [value for value, value_type in zip(values, value_types, strict=True) if value_type is cls]
-
-
-def _int_as_float(value_types: list[type]) -> list[type]:
-    """Replaces int by float, because an int in a float field is loaded as a float of the same value."""
-    return [float if cls is int else cls for cls in value_types]
-
-
-def _child_columns(cls: type, saved_values: list[Any], loaded_values: list[Any]) -> Iterator[ColumnPair]:
-    """Yields the columns of the children of values of one type, or nothing if that type is compared as a whole."""
-    if cls in (list, tuple, dict):
-        yield list(chain.from_iterable(saved_values)), list(chain.from_iterable(loaded_values))
-    if cls is dict:
-        yield (
-            list(chain.from_iterable(map(dict.values, saved_values))),
-            list(chain.from_iterable(map(dict.values, loaded_values))),
-        )
-    elif cls in (set, frozenset):
-        # Equal sets may have different orders.
-        lookups = [{value: value for value in values} for values in loaded_values]
-        loaded_members = [
-            lookup.get(value) for lookup, values in zip(lookups, saved_values, strict=True) for value in values
-        ]
-        yield list(chain.from_iterable(saved_values)), loaded_members
-    elif cls in (datetime, time):
-        yield list(map(instant_key, saved_values)), list(map(instant_key, loaded_values))
-    elif issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):
-        names = cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else _field_names(cls)
-        for name in names:
-            yield _field_column(saved_values, name), _field_column(loaded_values, name)
-
-
-def instant_key(value: datetime | time) -> timedelta | str:
-    """Returns a key that is equal only for the same instant.
-
-    `==` is unreliable in the hour that repeats when daylight saving time ends. Within a zone it equates both
-    occurrences, and across zones it equates neither with anything.
-    """
-    if isinstance(value, datetime) and value.utcoffset() is not None:
-        return value - EPOCH
-    return f"{value.isoformat()} {value.fold} {value.tzinfo is None}"
-
-
-def _field_names(cls: Any) -> tuple[str, ...]:
-    return tuple(field.name for field in dataclasses.fields(cls))
-
-
-def _field_column(values: list[Any], name: str) -> list[Any]:
-    """Returns a field of each value, None where it was never set."""
-    return list(map(getattr, values, repeat(name), repeat(None)))

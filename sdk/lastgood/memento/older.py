@@ -94,7 +94,8 @@ class _StoredShapeDecoder:
                 return tuple(map(self.read, value, node.item_types))
             items = [self.read(item, getattr(node, "item_type", None)) for item in value]
             with suppress(TypeError):
-                if len(collection := COLLECTION_TYPES.get(type(node), list)(items)) == len(items):
+                collection = COLLECTION_TYPES.get(type(node), list)(items)
+                if len(collection) == len(items):  # a set would drop duplicates
                     return collection
             return items
         if isinstance(node, inspect.EnumType) or (isinstance(value, str) and type(node) in TEXT_ENCODED_TYPES):
@@ -103,41 +104,47 @@ class _StoredShapeDecoder:
         return value
 
     def _read_key(self, key: Any, node: Any) -> Any:
-        if isinstance(key, str) and isinstance(node, inspect.IntType):  # JSON has only texts as keys
+        if isinstance(key, str) and isinstance(node, inspect.IntType):  # JSON keys are always strings
             with suppress(ValueError):
                 return int(key)
         return self.read(key, node)
 
     def _read_object(self, value: dict[Any, Any], node: Any) -> Any:
-        """Makes an object of the present class if that has the same fields, else of one with those of then."""
+        """Returns an instance of the current class if that has the stored fields, and otherwise of a stand-in."""
         fields = {field.encode_name: field for field in getattr(node, "fields", ())}
-        renamed = self._renamed.get(node.cls.__name__, {}) if fields else {}
-        found = {
-            fields[key].name if key in fields else key: self.read(
-                child, getattr(fields.get(renamed.get(key, key)), "type", None)
-            )
-            for key, child in value.items()
-            if key is None or key != getattr(node, "tag_field", None)
-        }
+        new_names = self._renamed.get(node.cls.__name__, {}) if fields else {}
+        values = {}
+        for key, child in value.items():
+            if key is None or key != getattr(node, "tag_field", None):
+                name = fields[key].name if key in fields else key
+                current_field = fields.get(new_names.get(key, key))
+                values[name] = self.read(child, getattr(current_field, "type", None))
         if not isinstance(node, CLASS_NODES):
-            return found if fields else Fields(found)
-        kind, saved = self._originals_by_mirror.get(node.cls, node.cls), {field.name for field in node.fields}
-        if found.keys() == saved:
-            return instantiate(
-                kind, found, [item.name for item in fields_of(kind) if not item.init and item.name in found]
-            )
-        for item in fields_of(kind) if kind is not node.cls else ():
-            if item.name not in saved and item.name not in found:  # excluded, which a migration passes on
-                default = item.default if item.has_default else None
-                found[item.name] = default if item.factory is msgspec.NODEFAULT else item.factory()
-        shape = (node.cls.__name__, *found)
+            return values if fields else Fields(values)
+
+        cls = self._originals_by_mirror.get(node.cls, node.cls)
+        declared_names = {field.name for field in node.fields}
+        if values.keys() == declared_names:
+            non_init_names = [field.name for field in fields_of(cls) if not field.init and field.name in values]
+            return instantiate(cls, values, non_init_names)
+        if cls is not node.cls:
+            # Add the excluded fields, because a migration may pass them on to the new class.
+            for field in fields_of(cls):
+                if field.name not in declared_names and field.name not in values:
+                    default = field.default if field.has_default else None
+                    values[field.name] = default if field.factory is msgspec.NODEFAULT else field.factory()
+        return self._create_stand_in(node.cls.__name__, cls, values)
+
+    def _create_stand_in(self, class_name: str, cls: Any, values: dict[Any, Any]) -> Any:
+        """Returns an object that has exactly the fields in `values`. Like `cls`, it is a dataclass or a Struct."""
+        shape = (class_name, *values)
         if shape not in self._stand_in_classes:
-            make: Any = dataclasses.make_dataclass if dataclasses.is_dataclass(kind) else msgspec.defstruct
+            define_class: Any = dataclasses.make_dataclass if dataclasses.is_dataclass(cls) else msgspec.defstruct
             try:
-                self._stand_in_classes[shape] = make(shape[0], shape[1:])
-            except TypeError:  # it was a dict, whose keys are no names
-                return Fields(found)
-        return self._stand_in_classes[shape](**found)
+                self._stand_in_classes[shape] = define_class(class_name, tuple(values))
+            except TypeError:  # the stored value was a dict whose keys are not identifiers
+                return Fields(values)
+        return self._stand_in_classes[shape](**values)
 
 
 def matches_type(value: Any, node: Any) -> bool:

@@ -18,9 +18,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields
-from lastgood.memento.offenders import DEPTH_MAX, INT_MAX, INT_MIN
+from lastgood.memento.offenders import INT_MAX, INT_MIN
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
 from lastgood.memento.structs import LARGE_BYTES, Later, explain_encoding_errors
 
@@ -40,7 +41,8 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: L
     """
     with explain_encoding_errors(value, name) as reject:
         try:
-            kind, payload = Kind.STRUCT, msgspec.msgpack.encode(value)
+            kind = Kind.STRUCT
+            payload = msgspec.msgpack.encode(value)
             if deferred_checks is not None and len(payload) >= LARGE_BYTES:
                 deferred_checks.append(_check_round_trip(value, exact))
                 is_native_msgpack = True
@@ -50,7 +52,8 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: L
             is_native_msgpack = False
         if not is_native_msgpack:
             extended_value = _with_extensions(value, reject, exact)
-            kind, payload = Kind.PLAIN, msgspec.msgpack.encode(extended_value, enc_hook=reject)
+            kind = Kind.PLAIN
+            payload = msgspec.msgpack.encode(extended_value, enc_hook=reject)
     return Memento(kind=kind, schema=name, version=1, fingerprint=NO_SCHEMA, payload=payload)
 
 
@@ -96,7 +99,7 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
             if any(type(item) is datetime and item.tzinfo is not UTC for item in column):
                 return
             column = [item for item in column if type(item) in container_types]
-        children = get_referents(*column)  # all that they contain, except keys of dicts with only text keys
+        children = get_referents(*column)  # omits the keys of a dict if they are all strings
         pending += [(depth + 1, part) for part in split_into_columns(children)]
     yield True
 
@@ -134,6 +137,7 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     name, split, _ = EXTENSION_TYPES[cls]
     parts = split(value)
     if cls is dict:
+        # Keys and values alternate.
         parts = [_with_extensions(part, reject, exact or index % 2 == 0) for index, part in enumerate(parts)]
     elif cls in (tuple, set, frozenset):
         parts = [_with_extensions(part, reject, True) for part in parts]
@@ -166,14 +170,15 @@ def _build_datetime(parts: tuple[str, int, str | None]) -> datetime:
     offset = fixed_offset_time.utcoffset()
     try:
         zoned_time = fixed_offset_time.replace(tzinfo=ZoneInfo(zone_name))
-    except (LookupError, OSError, ValueError):  # unknown here, or this process may open no file
+    except (LookupError, OSError, ValueError):  # the zone is unknown, or this process may not open files
         return fixed_offset_time.replace(tzinfo=timezone(offset or timedelta(), zone_name), fold=0)
-    # If the zone's rules have changed since, the moment stays and the local time changes.
+    # If the zone's rules have changed since the save, the instant is preserved and the local time changes.
     return zoned_time if zoned_time.utcoffset() == offset else fixed_offset_time.astimezone(zoned_time.tzinfo)
 
 
 def _build_time(parts: tuple[str, int]) -> time:
-    return time.fromisoformat(parts[0]).replace(fold=parts[1])
+    text, fold = parts
+    return time.fromisoformat(text).replace(fold=fold)
 
 
 def _flatten_items(value: dict[Any, Any]) -> Iterator[Any]:
@@ -199,5 +204,5 @@ EXTENSION_TYPES: Final[dict[type, tuple[str, Converter, Converter]]] = {
         lambda parts: timedelta(*parts),
     ),
 }
-"""For each type: its name in the extension, a function that takes a value apart, and one that makes it again."""
+"""For each type: its stored name, a function that splits a value into parts, and one that rebuilds the value."""
 BUILDERS_BY_NAME: Final = {name: build for name, _, build in EXTENSION_TYPES.values()}

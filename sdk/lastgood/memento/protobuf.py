@@ -19,11 +19,11 @@ M = TypeVar("M")
 Fields = dict[int, tuple[str, bool, int]]
 
 _PREFIX: Final = struct.Struct("<I")  # table_bytes
-_TYPE_NAMES: Final = (  # as protobuf numbers them, from 1 on
+_TYPE_NAMES: Final = (  # in the order of protobuf's type numbers, which start at 1
     "double", "float", "int64", "uint64", "int32", "fixed64", "fixed32", "bool", "string", "group", "message", "bytes",
     "uint32", "enum", "sfixed32", "sfixed64", "sint32", "sint64",
 )  # fmt: skip
-# Types that read the bytes of a type as the same values, so a field may be changed to them.
+# For each type, the types that decode its bytes to the same values. A later version may change a field to one of these.
 _WIDER_TYPES: Final = {
     "bool": "int32 int64 uint32 uint64", "enum": "int32 int64", "int32": "int64", "uint32": "int64 uint64",
     "sint32": "sint64",
@@ -60,8 +60,8 @@ class ProtobufCodec(VersionedCodec, Generic[M]):
         super().__init__(name if name is not None else descriptor.name.lower(), version, reads_from, readable_from)
         self.message = message
         self._errors = (library.DecodeError, library.EncodeError)
-        self._messages = _messages(descriptor)
-        self._fields = _table(self._messages)
+        self._messages = _collect_descriptors(descriptor)
+        self._fields = _build_field_table(self._messages)
         self._table = msgspec.msgpack.encode(self._fields)
         self._fingerprint = blake2b(self._table, digest_size=FINGERPRINT_BYTES).digest()
 
@@ -82,7 +82,8 @@ class ProtobufCodec(VersionedCodec, Generic[M]):
         payload = memento.payload
         message: Any = self.message()
         try:
-            message_offset = _PREFIX.size + _PREFIX.unpack_from(payload)[0]
+            (table_bytes,) = _PREFIX.unpack_from(payload)
+            message_offset = _PREFIX.size + table_bytes
             if memento.fingerprint != self._fingerprint:
                 self._check_types(
                     msgspec.msgpack.decode(payload[_PREFIX.size : message_offset], type=list[Fields]), memento
@@ -93,27 +94,31 @@ class ProtobufCodec(VersionedCodec, Generic[M]):
         state: M = message
         return state
 
-    def _check_types(self, there: list[Fields], memento: Memento) -> None:
-        """Raises Incompatible for a field whose old values would be misread."""
-        pending, seen = [(self.name, 0, 0)], set()
+    def _check_types(self, stored_fields: list[Fields], memento: Memento) -> None:
+        """Raises Incompatible for a field whose stored values would be misread."""
+        pending = [(self.name, 0, 0)]  # the path of a message, and its indexes in the stored and the current table
+        visited_pairs = set()
         while pending:
-            path, old, new = pending.pop()
-            if (old, new) in seen:
+            path, old_index, new_index = pending.pop()
+            if (old_index, new_index) in visited_pairs:
                 continue
-            seen.add((old, new))
-            for number in there[old].keys() & self._fields[new].keys():
-                was, now = there[old][number], self._fields[new][number]
-                name = f"{path}.{self._messages[new].fields_by_number[number].name}"
-                if was[1] != now[1] or (was[0] != now[0] and now[0] not in _WIDER_TYPES.get(was[0], "").split()):
+            visited_pairs.add((old_index, new_index))
+            for number in stored_fields[old_index].keys() & self._fields[new_index].keys():
+                old_type, was_repeated, old_child_index = stored_fields[old_index][number]
+                new_type, is_repeated, new_child_index = self._fields[new_index][number]
+                name = f"{path}.{self._messages[new_index].fields_by_number[number].name}"
+                is_type_compatible = old_type == new_type or new_type in _WIDER_TYPES.get(old_type, "").split()
+                if was_repeated != is_repeated or not is_type_compatible:
                     raise Incompatible(
-                        f"{name} was {_describe_field(was)}, which does not fit {_describe_field(now)}: the memento has version "
+                        f"{name} was {_describe_field(old_type, was_repeated)}, which does not fit "
+                        f"{_describe_field(new_type, is_repeated)}: the memento has version "
                         f"{memento.version}, but this code has version {self.version}"
                     )
-                if now[2] >= 0:
-                    pending.append((name, was[2], now[2]))
+                if new_child_index >= 0:
+                    pending.append((name, old_child_index, new_child_index))
 
 
-def _messages(root: Any) -> list[Any]:
+def _collect_descriptors(root: Any) -> list[Any]:
     """Returns the descriptors of a message and of all messages inside it, each once."""
     descriptors = {root.full_name: root}
     pending = [root]
@@ -125,8 +130,8 @@ def _messages(root: Any) -> list[Any]:
     return list(descriptors.values())
 
 
-def _table(messages: list[Any]) -> list[Fields]:
-    """Returns the table of fields for the payload. It has no names: they are not in protobuf's bytes either."""
+def _build_field_table(messages: list[Any]) -> list[Fields]:
+    """Returns the field table that is stored in the payload. Like protobuf's own encoding, it has no field names."""
     indexes_by_name = {message.full_name: index for index, message in enumerate(messages)}
     return [
         {
@@ -146,5 +151,5 @@ def _is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-def _describe_field(field: tuple[str, bool, int]) -> str:
-    return f"repeated {field[0]}" if field[1] else field[0]
+def _describe_field(type_name: str, is_repeated: bool) -> str:
+    return f"repeated {type_name}" if is_repeated else type_name

@@ -20,11 +20,11 @@ from uuid import UUID
 
 from msgspec import inspect
 
-from lastgood.memento.offenders import DEPTH_MAX
+from lastgood.memento.comparison import DEPTH_MAX
 
-COLUMN_MAX: Final = 4_096  # objects that are looked into together
-VALUES_PER_STEP: Final = 16_384  # looked at between two pauses, in less than a millisecond
-FLOAT_INT_MAX: Final = 2**53  # up to here each integer is a float, too
+COLUMN_MAX: Final = 4_096  # the number of objects whose children are extracted together
+VALUES_PER_STEP: Final = 16_384  # checking this many between two yields takes less than a millisecond
+FLOAT_INT_MAX: Final = 2**53  # a float represents every integer up to this one exactly
 Column: TypeAlias = list[Any]
 Extractor: TypeAlias = Callable[[Column], Column]
 
@@ -99,7 +99,7 @@ def _class_proof(node: inspect.StructType | inspect.DataclassType, class_proofs:
     cls = node.cls
     if cls in class_proofs:
         return class_proofs[cls]
-    if hasattr(cls, "__post_init__"):  # which may change what is decoded
+    if hasattr(cls, "__post_init__"):  # it may modify the decoded values
         return None
     if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
         return None
@@ -165,11 +165,11 @@ def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
             yield None
         try:
             column = extract(parents)
-        except (AttributeError, TypeError):  # a field was deleted, or a dict has other keys
+        except (AttributeError, TypeError):  # a field was deleted, or a dict has a key that is not a string
             yield False
             return
         values_since_yield += len(column)
-        # Where one type is declared, groups find it quicker than a set does.
+        # If only one class is expected, grouping is faster than adding the type of every value to a set.
         classes = {cls for cls, _ in groupby(column, type)} if len(proof.classes) == 1 else set(map(type, column))
         has_allowed_types = classes <= proof.classes or _are_exact_floats(column, classes, proof)
         if depth > DEPTH_MAX or not has_allowed_types or (datetime in classes and not _are_exact_datetimes(column)):
