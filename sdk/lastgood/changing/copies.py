@@ -34,9 +34,9 @@ def check_no_copies(origins: Origins, saved_objects: list[tuple[Path, Any]]) -> 
         if (original := _find_copied(removed_origins, origins, saved_objects)) is not None:
             location = path_text(original.path)
             raise Unsavable(
-                f"{location} has the undeclared field {next(iter(original.undeclared))!r}, and was replaced by an object "
-                "that may be a copy; nothing was saved. Modify the object in place, declare the field, or use an "
-                "untyped change",
+                f"{location} has the undeclared field {next(iter(original.undeclared))!r}, and was replaced by "
+                "an object that may be a copy; nothing was saved. Modify the object in place, declare the field, "
+                "or use an untyped change",
                 path=location,
             )
 

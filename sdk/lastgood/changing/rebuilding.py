@@ -88,8 +88,8 @@ class Rebuilder:
             elif self.is_versioned and origin.undeclared:
                 location = path_text((*path, name))
                 raise Unsavable(
-                    f"cannot change {location}: the state's schema lacks this field, and may store it under another name, "
-                    f"such as {next(iter(origin.undeclared))!r}; pass the current codec to change()",
+                    f"cannot change {location}: the state's schema lacks this field, and may store it under "
+                    f"another name, such as {next(iter(origin.undeclared))!r}; pass the current codec to change()",
                     path=location,
                 )
         if origin.undeclared:

@@ -31,7 +31,7 @@ READABLE: Final[dict[Kind, Callable[..., Any]]] = {
     Kind.JSON: msgspec.json.decode,
     Kind.PLAIN: unpack_plain,
 }
-"""The decoders of the kinds that can be read without their codec. Each returns plain data unless it is given `type=`."""
+"""The decoders of the kinds that can be read without their codec. Without `type=`, each returns plain data."""
 
 
 class _Array(msgspec.Struct):

@@ -78,7 +78,9 @@ class Copier:
 
     def __init__(self, source_codec: Codec[Any], codec: Codec[Any]) -> None:
         self._excluded = set(excluded_by(source_codec)).intersection(excluded_by(codec))
-        self._renamed: dict[str, dict[str, str]] = getattr(getattr(codec, "_renames", None), "new_names_by_class", {})
+        self._new_names_by_class: dict[str, dict[str, str]] = getattr(
+            getattr(codec, "_renames", None), "new_names_by_class", {}
+        )
         self._copies_by_id: dict[int, Any] = {}
         self._shared_ids: set[int] | None = None
         self._fields: dict[type, dict[str, Any]] = {}
@@ -130,7 +132,7 @@ class Copier:
                 new = tuple(items)
             self._copies_by_id[id(old)] = new
         elif self._fields_by_name(cls) and self._fields_by_name(type(new)):
-            new_names = self._renamed.get(type(new).__name__, {})
+            new_names = self._new_names_by_class.get(type(new).__name__, {})
             for name in self._fields_by_name(cls):
                 child = getattr(old, name, None)
                 if self._excluded and (qualified_name := f"{cls.__name__}.{name}") in self._excluded:

@@ -76,7 +76,9 @@ class _StoredShapeDecoder:
         is_typed = isinstance(codec, StructCodec | JsonCodec)
         typed_codec: Any = codec
         self._originals_by_mirror: dict[type, type] = typed_codec._mirrors.originals() if is_typed else {}
-        self._renamed: dict[str, dict[str, str]] = typed_codec._renames.new_names_by_class if is_typed else {}
+        self._new_names_by_class: dict[str, dict[str, str]] = (
+            typed_codec._renames.new_names_by_class if is_typed else {}
+        )
         self._stand_in_classes: dict[tuple[str, ...], type] = {}
 
     def read(self, value: Any, node: Any) -> Any:
@@ -112,7 +114,7 @@ class _StoredShapeDecoder:
     def _read_object(self, value: dict[Any, Any], node: Any) -> Any:
         """Returns an instance of the current class if that has the stored fields, and otherwise of a stand-in."""
         fields = {field.encode_name: field for field in getattr(node, "fields", ())}
-        new_names = self._renamed.get(node.cls.__name__, {}) if fields else {}
+        new_names = self._new_names_by_class.get(node.cls.__name__, {}) if fields else {}
         values = {}
         for key, child in value.items():
             if key is None or key != getattr(node, "tag_field", None):

@@ -177,7 +177,8 @@ def _build_datetime(parts: tuple[str, int, str | None]) -> datetime:
 
 
 def _build_time(parts: tuple[str, int]) -> time:
-    text, fold = parts
+    text = parts[0]
+    fold = parts[1]
     return time.fromisoformat(text).replace(fold=fold)
 
 

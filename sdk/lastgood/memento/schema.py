@@ -1,6 +1,6 @@
 """Analyses the declared type of a codec: checks that it can be saved, computes its fingerprint, and renames fields.
 
-A `node` is msgspec's description of a type (`msgspec.inspect`). A schema identifies a class by its fields, not its name.
+A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
 from __future__ import annotations
@@ -167,7 +167,8 @@ class FieldRenamer:
                     if key.startswith(f"{class_name}.")
                 ):
                     raise ValueError(
-                        f"renamed: {old_name!r} is a current field of {class_name}, so it can't be an old name of {name}"
+                        f"renamed: {old_name!r} is a current field of {class_name}, "
+                        f"so it can't be an old name of {name}"
                     )
                 self.new_names_by_class.setdefault(class_name, {})[old_name] = fields_by_name[name].encode_name
 

@@ -87,13 +87,13 @@ class VersionedCodec:
             )
         if stored_version < self.reads_from:
             raise Incompatible(
-                f"{name}: the memento has version {stored_version}, but version {version} of this code reads only version "
-                f"{self.reads_from} and later"
+                f"{name}: the memento has version {stored_version}, but version {version} of this code reads "
+                f"only version {self.reads_from} and later"
             )
         if version < memento.reads_from:
             raise Incompatible(
-                f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} or newer; "
-                f"this code has version {version}"
+                f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} "
+                f"or newer; this code has version {version}"
             )
         if stored_version == version and memento.fingerprint != self._fingerprint:
             raise Incompatible(

@@ -13,7 +13,7 @@ import pytest
 import lastgood
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
-from tests.unit.sdk.memento.doubtful import Doubtful
+from tests.unit.sdk.memento.unreliable_space import Doubtful
 
 
 @dataclasses.dataclass

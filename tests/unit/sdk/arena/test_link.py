@@ -1,4 +1,4 @@
-"""Commits and loads against the fake cluster, whose answers can be lost at will. Real nodes: tests/cluster."""
+"""Commits and loads against a fake cluster that can lose requests and responses."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def room(store: lastgood.Store, cluster: FakeCluster) -> Room:
 
 
 @pytest.mark.parametrize("fate", ["request", "answer"])
-async def test_a_lost_answer_is_found_out(room: Room, fate: str) -> None:
+async def test_next_commit_resolves_unknown_outcome(room: Room, fate: str) -> None:
     space = await room.open()
     arena = made(space)
     arena.memory[0] = 1
@@ -78,7 +78,7 @@ async def test_a_lost_answer_is_found_out(room: Room, fate: str) -> None:
     assert room.content == bytes(arena.memory)
 
 
-async def test_a_cancelled_commit_is_found_out(room: Room) -> None:
+async def test_applied_but_cancelled_commit_is_not_resent(room: Room) -> None:
     space = await room.open()
     arena = made(space)
     arena.memory[0] = 1
@@ -100,7 +100,7 @@ async def test_a_cancelled_commit_is_found_out(room: Room) -> None:
     assert (await arena.commit()).pages == 0
 
 
-async def test_a_transaction_that_arrives_late_is_no_conflict(room: Room) -> None:
+async def test_delayed_own_transaction_causes_no_conflict(room: Room) -> None:
     """Given up while on its way, it arrives after the next commit asked where the space is."""
     space = await room.open()
     arena = made(space)
@@ -128,7 +128,7 @@ async def test_a_transaction_that_arrives_late_is_no_conflict(room: Room) -> Non
     assert room.content[0] == 3 and room.sent == 3
 
 
-async def test_conflicts_without_end_are_told(room: Room) -> None:
+async def test_persistent_conflict_is_raised_after_five_attempts(room: Room) -> None:
     space = await room.open()
     arena = made(space)
     tries = []
@@ -144,7 +144,7 @@ async def test_conflicts_without_end_are_told(room: Room) -> None:
     assert len(tries) == 5
 
 
-async def test_a_killed_process_finds_its_own_writes(room: Room, tmp_path: Path) -> None:
+async def test_reopened_arena_recognizes_its_unacknowledged_write(room: Room, tmp_path: Path) -> None:
     """The answer was lost and the process with it: its successor knows the transaction by its identity."""
     space = await room.open()
     arena = made(space, tmp_path)
@@ -162,7 +162,7 @@ async def test_a_killed_process_finds_its_own_writes(room: Room, tmp_path: Path)
 
 
 @pytest.mark.parametrize("snapshots", [0, 20])
-async def test_files_of_an_earlier_time(room: Room, tmp_path: Path, snapshots: int) -> None:
+async def test_outdated_files_require_a_load_before_commit(room: Room, tmp_path: Path, snapshots: int) -> None:
     """A folder from a backup: its own later transactions hold what it never saw, however far it counts by itself."""
     with made(await room.open(), tmp_path) as arena:
         arena.memory[0] = 1
@@ -186,7 +186,7 @@ async def test_files_of_an_earlier_time(room: Room, tmp_path: Path, snapshots: i
         assert room.content == bytes(arena.memory)
 
 
-async def test_what_fails_behind_is_told_once(room: Room, tmp_path: Path) -> None:
+async def test_background_error_is_raised_once(room: Room, tmp_path: Path) -> None:
     space = await room.open()
     arena = made(space)
     arena.memory[0] = 1
@@ -214,7 +214,7 @@ def gate_of(space: Any) -> asyncio.Event:
     return gate
 
 
-async def test_at_most_one_transaction_ahead(room: Room) -> None:
+async def test_queued_commits_are_coalesced(room: Room) -> None:
     """While one is on its way, any number of commits become one."""
     space = await room.open()
     arena = made(space)
@@ -229,7 +229,7 @@ async def test_at_most_one_transaction_ahead(room: Room) -> None:
     assert room.content == bytes(arena.memory)
 
 
-async def test_what_is_sent_is_of_one_moment(room: Room) -> None:
+async def test_commit_in_flight_is_unaffected_by_local_changes(room: Room) -> None:
     """Writes, snapshots and rollbacks while a commit waits change nothing of what it sends."""
     space = await room.open()
     arena = made(space, ring=2, ring_bytes_max=PAGES * PAGE)
@@ -260,7 +260,7 @@ async def test_what_is_sent_is_of_one_moment(room: Room) -> None:
 
 
 @pytest.mark.parametrize("wait", [True, False])
-async def test_a_commit_is_of_the_moment_of_its_call(room: Room, wait: bool) -> None:
+async def test_commit_sends_content_as_of_the_call(room: Room, wait: bool) -> None:
     """The program goes on, into the middle of its next tick, before anything is asked of the cluster."""
     space = await room.open()
     arena = made(space)
@@ -279,7 +279,7 @@ async def test_a_commit_is_of_the_moment_of_its_call(room: Room, wait: bool) -> 
     assert (await arena.commit()).pages == 1 and room.content[0] == 2
 
 
-async def test_what_waits_is_sent_by_whoever_comes_next(room: Room) -> None:
+async def test_next_caller_sends_pending_snapshot_after_failure(room: Room) -> None:
     """Two calls wait while a third sends: the newest moment goes, once, also when the sender fails."""
     space = await room.open()
     arena = made(space)
@@ -296,7 +296,7 @@ async def test_what_waits_is_sent_by_whoever_comes_next(room: Room) -> None:
     assert room.content[0] == 3 and room.sent == 1 and len(arena._pins) == 0
 
 
-async def test_a_load_is_not_undone_by_what_waited(room: Room) -> None:
+async def test_queued_commit_does_not_undo_a_load(room: Room) -> None:
     await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
     arena = made(await room.open())
     arena.memory[0] = 1
@@ -308,7 +308,7 @@ async def test_a_load_is_not_undone_by_what_waited(room: Room) -> None:
     assert room.content[:5] == bytes(arena.memory[:5]) == b"there"
 
 
-async def test_a_load_raises_what_a_read_raised(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_load_propagates_read_errors(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
     arena = made(await room.open())
 
@@ -320,7 +320,7 @@ async def test_a_load_raises_what_a_read_raised(room: Room, monkeypatch: pytest.
         await arena.load()
 
 
-async def test_a_load_waits_for_writers_to_pause(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_load_fails_while_writers_keep_dirtying_pages(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
     space = await room.open()
     arena = made(space)
@@ -341,7 +341,7 @@ async def test_a_load_waits_for_writers_to_pause(room: Room, monkeypatch: pytest
     assert bytes(arena.memory) == b"there" + bytes(PAGES * PAGE - 5)
 
 
-async def test_what_can_not_be_one_is_refused(room: Room, store: lastgood.Store) -> None:
+async def test_missing_or_mismatched_space_is_rejected(room: Room, store: lastgood.Store) -> None:
     with pytest.raises(ValueError, match="8192"):
         made(await store.space("wide", create=True, page_size=8192))
     with pytest.raises(ArenaError, match="not linked to a space"):
@@ -353,7 +353,7 @@ async def test_what_can_not_be_one_is_refused(room: Room, store: lastgood.Store)
 
 
 @pytest.mark.parametrize("kind", [Arena, SyncArena])
-def test_a_refused_space_leaves_the_folder_free(url: str, tmp_path: Path, kind: Any) -> None:
+def test_rejected_space_releases_the_directory_lock(url: str, tmp_path: Path, kind: Any) -> None:
     with lastgood.sync.connect(url) as store, pytest.raises(ValueError, match="8192"):
         space = store.space("wide", create=True, page_size=8192)
         kind(space if kind is SyncArena else space._twin, PAGE, path=str(tmp_path / "arena"), tracking="compare")
@@ -379,7 +379,7 @@ def test_every_page_is_sent_once_and_within_bounds(starts: set[int], length: int
 
 
 @pytest.mark.parametrize("apart", [1, 2, 21, 1000])
-def test_64_mib_are_one_transaction_wherever_they_lie(apart: int) -> None:
+def test_64_mib_fit_one_transaction_however_scattered(apart: int) -> None:
     pages = np.arange(16385) * apart
     (whole,) = group_into_transactions(pages[:-1], PAGE)
     assert len(whole) <= TX_RANGES_MAX and sum(count for _, count in whole) == 16384
@@ -389,7 +389,7 @@ def test_64_mib_are_one_transaction_wherever_they_lie(apart: int) -> None:
 @pytest.mark.parametrize("tracking", BOTH)
 @pytest.mark.parametrize("left", [b"\0", b"?"])
 @pytest.mark.parametrize("commits_first", [False, True])
-async def test_the_first_load_trusts_no_file(
+async def test_first_load_replaces_unverified_pages(
     room: Room, tmp_path: Path, tracking: str, left: bytes, commits_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a power failure the index may be whole, and the frames not. Files of 0.5.0 have no checksums."""
@@ -410,7 +410,7 @@ async def test_the_first_load_trusts_no_file(
 
 @pytest.mark.parametrize("left", ["zeros", "noise", "nothing", "earlier pages", "all but the last snapshot"])
 @pytest.mark.parametrize("reopened", [False, True])
-async def test_spoilt_files_never_reach_the_space(
+async def test_corrupt_files_are_never_committed(
     room: Room, tmp_path: Path, caplog: pytest.LogCaptureFixture, left: str, reopened: bool
 ) -> None:
     """A power failure has left the index whole, and the program does not load."""
@@ -443,14 +443,14 @@ async def test_spoilt_files_never_reach_the_space(
 
 
 @pytest.mark.parametrize(("apart", "lengths"), [(2, [1024]), (40, [1024, 1024, 952])])
-def test_with_few_ranges_small_gaps_are_sent_too(apart: int, lengths: list[int]) -> None:
+def test_low_range_limit_includes_small_gaps(apart: int, lengths: list[int]) -> None:
     pages = np.arange(3000) * apart
     parts = group_into_transactions(pages, PAGE, 1024)
     assert [len(part) for part in parts] == lengths
     assert {first + at for part in parts for first, count in part for at in range(count)} >= set(pages.tolist())
 
 
-async def test_a_process_that_ended_before_its_load_leaves_nothing_to_recover(room: Room, tmp_path: Path) -> None:
+async def test_arena_closed_before_first_load_recovers_nothing(room: Room, tmp_path: Path) -> None:
     await (await room.open()).write(0, b"there")
     made(await room.open(), tmp_path).close()
     with made(await room.open(), tmp_path) as arena:
@@ -461,7 +461,7 @@ async def test_a_process_that_ended_before_its_load_leaves_nothing_to_recover(ro
 
 
 @pytest.mark.parametrize("page", [0, 9])
-async def test_a_write_beside_a_load_is_committed(room: Room, monkeypatch: pytest.MonkeyPatch, page: int) -> None:
+async def test_write_during_load_is_committed(room: Room, monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     await (await room.open()).write(0, b"there")
     arena = made(await room.open())
     take = arena._take_snapshot
@@ -478,7 +478,7 @@ async def test_a_write_beside_a_load_is_committed(room: Room, monkeypatch: pytes
 
 @pytest.mark.parametrize("tracking", BOTH)
 @pytest.mark.parametrize("seed", slow_after(1, range(4)))
-async def test_beside_a_thread_that_writes_all_the_time(room: Room, tracking: str, seed: int) -> None:
+async def test_concurrent_writer_never_corrupts_pages(room: Room, tracking: str, seed: int) -> None:
     """Random snapshots, rollbacks, commits and loads, with more runs of pages than the kernel collects at a time."""
     chance, count = random.Random(seed), 1400
     players = np.arange(0, count, 2)
@@ -523,7 +523,7 @@ async def test_beside_a_thread_that_writes_all_the_time(room: Room, tracking: st
 
 
 @pytest.mark.parametrize("seed", slow_after(5, range(20)))
-async def test_against_plain_bytes(room: Room, seed: int, tmp_path: Path) -> None:
+async def test_random_operations_keep_arena_and_space_consistent(room: Room, seed: int, tmp_path: Path) -> None:
     """Random writes, commits with lost answers, rollbacks here and there, restarts: no mixture ever."""
     chance = random.Random(seed)
     space = await room.open()

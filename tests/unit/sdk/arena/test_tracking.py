@@ -1,4 +1,4 @@
-"""What was written is reported, by the kernel and by comparing, whoever writes it and however."""
+"""Both trackers report every written page, regardless of which thread or system call wrote it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_each_write_is_reported_once(kind: str, page_size: int) -> None:
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_random_writes(kind: str) -> None:
+def test_random_writes_are_reported(kind: str) -> None:
     chance = np.random.default_rng(7)
     memory = Memory(257)
     tracker = memory.tracker(kind)
@@ -49,7 +49,7 @@ def test_random_writes(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_writes_by_the_operating_system_count(kind: str) -> None:
+def test_writes_by_system_calls_are_reported(kind: str) -> None:
     memory = Memory(16)
     tracker = memory.tracker(kind)
     view = memoryview(memory.bytes)
@@ -66,7 +66,7 @@ def test_writes_by_the_operating_system_count(kind: str) -> None:
     tracker.close()
 
 
-def test_an_answer_in_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_resumes_when_run_buffer_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """More runs than the vector takes: the scan goes on where it stopped."""
     if WHY_NOT:
         pytest.skip(WHY_NOT)
@@ -84,7 +84,7 @@ def test_an_answer_in_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "-")
 @pytest.mark.parametrize("runs_max", [600, 65_536])
-def test_a_page_that_is_written_during_a_long_scan_comes_once(monkeypatch: pytest.MonkeyPatch, runs_max: int) -> None:
+def test_page_written_during_long_scan_is_reported_once(monkeypatch: pytest.MonkeyPatch, runs_max: int) -> None:
     """Above 512 runs the kernel may name an end that is too early."""
     monkeypatch.setattr(kernel, "_RUNS_MAX", runs_max)
     memory, pages = Memory(2000), list(range(0, 2000, 2))
@@ -102,7 +102,7 @@ def test_a_page_that_is_written_during_a_long_scan_comes_once(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_no_write_falls_between_two_looks(kind: str) -> None:
+def test_concurrent_writes_are_never_missed(kind: str) -> None:
     """Threads write while the pages are looked at: what was seen last is, in the end, what is there."""
     memory = Memory(64)
     tracker = memory.tracker(kind)
@@ -128,7 +128,7 @@ def test_no_write_falls_between_two_looks(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", BOTH)
-def test_few_writes_by_whomever(kind: str) -> None:
+def test_sparse_writes_from_any_thread_are_reported(kind: str) -> None:
     """So few that the kernel's reports of faults are asked first, which know only those of one thread."""
     chance = random.Random(3)
     memory = Memory(64)
@@ -152,7 +152,7 @@ def test_few_writes_by_whomever(kind: str) -> None:
     tracker.close()
 
 
-def test_faults_of_this_thread_are_known_by_address() -> None:
+def test_sampler_reports_fault_addresses_of_its_thread() -> None:
     """Not a matter of right or wrong but of speed: without them each look is at all pages."""
     memory = Memory(64)
     try:
@@ -177,7 +177,7 @@ def _refused() -> KernelTracker:
     raise TrackingUnavailable("this kernel is too old for the test")
 
 
-def test_the_other_way_is_taken_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_fallback_to_comparing_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     memory = Memory(2)
     tracking._logged_reasons.discard("this kernel is too old for the test")
     with caplog.at_level(logging.WARNING, logger="lastgood.arena"):
@@ -192,7 +192,7 @@ def test_the_other_way_is_taken_and_said_once(caplog: pytest.LogCaptureFixture) 
         choose_tracker("guess", _refused, lambda: memory.tracker("compare"))  # type: ignore
 
 
-def test_what_the_kernel_refuses_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_tracking_reports_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = Memory(2)
     monkeypatch.setattr(kernel.platform, "machine", lambda: "vax")
     with pytest.raises(TrackingUnavailable, match="vax"):

@@ -1,4 +1,4 @@
-"""The ways to track written pages that this kernel offers."""
+"""Helpers for testing the dirty-page trackers that this kernel supports."""
 
 from __future__ import annotations
 

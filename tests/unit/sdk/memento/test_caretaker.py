@@ -1,4 +1,4 @@
-"""A caretaker's mementos in a space: kept whole or not at all, also where an outcome is not known or others write."""
+"""A caretaker stores each memento atomically, even with unknown outcomes and concurrent writers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 import lastgood
 from tests.unit.sdk.fake_cluster import FakeCluster
-from tests.unit.sdk.memento.doubtful import Doubtful
+from tests.unit.sdk.memento.unreliable_space import Doubtful
 
 
 class Scores:
@@ -26,7 +26,7 @@ class Scores:
         self.by_name = self.codec.unpack(memento)
 
 
-async def test_keep_and_restore(room: lastgood.Space, cluster: FakeCluster) -> None:
+async def test_kept_mementos_are_listed_and_restored(room: lastgood.Space, cluster: FakeCluster) -> None:
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
     first = await caretaker.keep("one")
@@ -42,7 +42,7 @@ async def test_keep_and_restore(room: lastgood.Space, cluster: FakeCluster) -> N
         await caretaker.restore("three")
 
 
-async def test_after_a_rollback_it_gives_what_the_space_holds(room: lastgood.Space) -> None:
+async def test_restore_after_rollback_uses_current_content(room: lastgood.Space) -> None:
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
     good = await caretaker.keep("good")
@@ -57,7 +57,7 @@ async def test_after_a_rollback_it_gives_what_the_space_holds(room: lastgood.Spa
     assert (await caretaker.restore()).label == "six"
 
 
-async def test_the_newest_of_a_label_counts(room: lastgood.Space) -> None:
+async def test_reused_label_selects_newest_memento(room: lastgood.Space) -> None:
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
     await caretaker.keep("same")
@@ -69,7 +69,7 @@ async def test_the_newest_of_a_label_counts(room: lastgood.Space) -> None:
     assert scores.by_name == {"ann": 2, "bob": 5}
 
 
-async def test_another_process_finds_them(room: lastgood.Space, store: lastgood.Store) -> None:
+async def test_another_caretaker_restores_kept_memento(room: lastgood.Space, store: lastgood.Store) -> None:
     await lastgood.Caretaker(room, Scores(ann=1)).keep("one")
     other = Scores()
     taker = lastgood.Caretaker(await store.space("room"), other)
@@ -78,7 +78,7 @@ async def test_another_process_finds_them(room: lastgood.Space, store: lastgood.
     await taker.keep("two")
 
 
-async def test_snapshots_of_a_state_that_was_saved_without_it_are_passed_over(room: lastgood.Space) -> None:
+async def test_snapshots_of_ordinary_saves_are_skipped(room: lastgood.Space) -> None:
     await room.save({"ann": 1, "chat": "x" * 100})
     await room.snapshot("old")
     caretaker = lastgood.Caretaker(room, Scores(ann=2))
@@ -88,7 +88,7 @@ async def test_snapshots_of_a_state_that_was_saved_without_it_are_passed_over(ro
         await caretaker.restore("old")
 
 
-async def test_nothing_is_kept_yet(room: lastgood.Space) -> None:
+async def test_restore_from_empty_space_raises_not_found(room: lastgood.Space) -> None:
     caretaker = lastgood.Caretaker(room, Scores())
     with pytest.raises(lastgood.NotFound, match="nothing is kept in space room"):
         await caretaker.restore()
@@ -100,14 +100,14 @@ async def test_nothing_is_kept_yet(room: lastgood.Space) -> None:
     assert [kept async for kept in caretaker.kept()] == []
 
 
-async def test_somebody_elses_space_is_left_alone(room: lastgood.Space, cluster: FakeCluster) -> None:
+async def test_space_with_other_content_is_not_overwritten(room: lastgood.Space, cluster: FakeCluster) -> None:
     await room.write(0, b"the bytes of an arena")
     with pytest.raises(lastgood.Conflict, match="holds other bytes: a caretaker needs a space of its own"):
         await lastgood.Caretaker(room, Scores()).keep("one")
     assert cluster.spaces["room"].content == b"the bytes of an arena"
 
 
-async def test_damage_is_found_and_nothing_restored(room: lastgood.Space, cluster: FakeCluster) -> None:
+async def test_corrupt_memento_is_not_restored(room: lastgood.Space, cluster: FakeCluster) -> None:
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
     kept = await caretaker.keep("one")
@@ -121,7 +121,9 @@ async def test_damage_is_found_and_nothing_restored(room: lastgood.Space, cluste
 
 @pytest.mark.parametrize("tx", ["answered", "applied", "lost", "late"])
 @pytest.mark.parametrize("snapshot", ["answered", "applied", "lost", "late"])
-async def test_an_open_outcome_is_found_out(room: lastgood.Space, cluster: FakeCluster, tx: str, snapshot: str) -> None:
+async def test_keep_resolves_unknown_outcome(
+    room: lastgood.Space, cluster: FakeCluster, tx: str, snapshot: str
+) -> None:
     """After `keep` returns it is kept, and what comes late changes nothing."""
     scores = Scores(ann=1)
     doubtful: Any = Doubtful(room, tx=["answered", tx], snapshot=["answered", snapshot])
@@ -148,7 +150,7 @@ async def test_an_open_outcome_is_found_out(room: lastgood.Space, cluster: FakeC
 
 @pytest.mark.parametrize("call", ["tx", "snapshot"])
 @pytest.mark.parametrize("then", ["lost", "refused"])
-async def test_it_stays_open_when_nobody_answers(room: lastgood.Space, call: str, then: str) -> None:
+async def test_outcome_stays_unknown_if_retry_fails(room: lastgood.Space, call: str, then: str) -> None:
     """A refusal afterwards says nothing about the first try."""
     doubtful: Any = Doubtful(room, **{call: ["lost", then]})
     caretaker = lastgood.Caretaker(doubtful, Scores(ann=1))
@@ -157,14 +159,16 @@ async def test_it_stays_open_when_nobody_answers(room: lastgood.Space, call: str
     assert (await caretaker.keep("one")).label == "one"
 
 
-async def test_looking_may_fail_too(room: lastgood.Space) -> None:
+async def test_outcome_stays_unknown_if_version_check_fails(room: lastgood.Space) -> None:
     doubtful: Any = Doubtful(room, tx=["applied"], read_version=["refused"])
     caretaker = lastgood.Caretaker(doubtful, Scores(ann=1))
     with pytest.raises(lastgood.UnknownOutcome, match="applied; then: no_leader"):
         await caretaker.keep("one")
 
 
-async def test_two_writers_do_not_mix(room: lastgood.Space, store: lastgood.Store, cluster: FakeCluster) -> None:
+async def test_concurrent_caretakers_keep_their_own_labels(
+    room: lastgood.Space, store: lastgood.Store, cluster: FakeCluster
+) -> None:
     """What a label names is what was kept under it, even when another caretaker writes in between."""
     one, two = Scores(one=1), Scores(two=2)
     other = lastgood.Caretaker(await store.space("room"), two)
@@ -182,7 +186,7 @@ async def test_two_writers_do_not_mix(room: lastgood.Space, store: lastgood.Stor
     assert [kept.label async for kept in mine.kept()] == ["one", "two"]
 
 
-async def test_a_rollback_by_somebody_else_fences_it(room: lastgood.Space, store: lastgood.Store) -> None:
+async def test_rollback_by_another_client_fences_caretaker(room: lastgood.Space, store: lastgood.Store) -> None:
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
     await caretaker.keep("one")
@@ -193,7 +197,7 @@ async def test_a_rollback_by_somebody_else_fences_it(room: lastgood.Space, store
     await caretaker.keep("two")
 
 
-async def test_after_the_handles_own_rollback_it_keeps_nothing_until_it_has_restored(room: lastgood.Space) -> None:
+async def test_own_rollback_blocks_keep_until_restore(room: lastgood.Space) -> None:
     """The originator still has the bad state."""
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
@@ -208,7 +212,7 @@ async def test_after_the_handles_own_rollback_it_keeps_nothing_until_it_has_rest
     assert (await caretaker.keep("two")).label == "two"
 
 
-async def test_in_a_block_that_has_gone_back_it_writes_nothing(room: lastgood.Space) -> None:
+async def test_keep_in_aborted_guard_writes_nothing(room: lastgood.Space) -> None:
     """What the failed version does after it has restored was written, and only its label refused."""
     scores = Scores(ann=1)
     caretaker = lastgood.Caretaker(room, scores)
@@ -223,7 +227,7 @@ async def test_in_a_block_that_has_gone_back_it_writes_nothing(room: lastgood.Sp
     assert await room.load() == {"ann": 1}
 
 
-async def test_who_refuses_a_memento_or_lets_others_load_it_keeps_nothing(room: lastgood.Space) -> None:
+async def test_failed_restore_and_unrelated_load_leave_caretaker_fenced(room: lastgood.Space) -> None:
     class Choosy(Scores):
         def restore(self, memento: lastgood.Memento) -> None:
             raise lastgood.Incompatible("another game's")
@@ -238,7 +242,7 @@ async def test_who_refuses_a_memento_or_lets_others_load_it_keeps_nothing(room: 
         await caretaker.keep("two")
 
 
-async def test_mementos_larger_than_a_piece(room: lastgood.Space) -> None:
+async def test_memento_larger_than_one_write_is_restored(room: lastgood.Space) -> None:
     codec = lastgood.FixedCodec({"text": "S4000"}, name="rows", version=1)
     rows = [(b"%d" % number,) for number in range(700)]
 
@@ -256,14 +260,14 @@ async def test_mementos_larger_than_a_piece(room: lastgood.Space) -> None:
     assert holder.rows == rows
 
 
-def test_what_is_no_originator() -> None:
+def test_object_without_save_and_restore_is_rejected() -> None:
     for make in (lastgood.Caretaker, lastgood.sync.Caretaker):
         with pytest.raises(TypeError, match="dict is not an originator: it must define save"):
             make(None, {})  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("label", ["17", "@one", "a\nb", "x" * 129])
-async def test_nothing_is_written_under_a_label_that_no_snapshot_can_have(room: lastgood.Space, label: str) -> None:
+async def test_invalid_label_is_rejected_before_writing(room: lastgood.Space, label: str) -> None:
     with pytest.raises(lastgood.BadRequest, match="not all digits"):
         await lastgood.Caretaker(room, Scores(ann=1)).keep(label)
     assert await room.read() == b""

@@ -1,4 +1,4 @@
-"""ProtobufCodec, with classes made here instead of by protoc."""
+"""ProtobufCodec, tested with message classes that are built at run time instead of by protoc."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def message(name: str, *fields: tuple[int, str, str, bool], inner: Any = None) -
 PLAYER = message("Player", (1, "name", "string", False), (2, "hp", "int32", False))
 
 
-def test_it_comes_back() -> None:
+def test_message_round_trips() -> None:
     codec = lastgood.ProtobufCodec(PLAYER, version=1)
     state = PLAYER(name="Ann", hp=-7)
     saved = codec.pack(state)
     assert codec.unpack(lastgood.Memento.from_bytes(bytes(saved))) == state and saved.schema == "player"
 
 
-def test_golden() -> None:
+def test_message_matches_golden_file() -> None:
     raw = (Path(__file__).parents[3] / "golden" / "sdk" / "memento-protobuf.bin").read_bytes()
     team = message("Team", (1, "players", "message", True), inner=PLAYER)
     codec, state = lastgood.ProtobufCodec(team, version=1), team()
@@ -53,7 +53,7 @@ def test_golden() -> None:
     assert codec.unpack(lastgood.Memento.from_bytes(raw)) == state
 
 
-def test_other_versions() -> None:
+def test_fields_are_matched_by_number_across_versions() -> None:
     """By number: renamed is nothing, added and removed are understood, what older code does not know survives it."""
     new = message("Player", (1, "nick", "string", False), (2, "hp", "int64", False), (3, "mana", "double", False))
     saved = lastgood.ProtobufCodec(PLAYER, version=1).pack(PLAYER(name="Ann", hp=7))
@@ -79,7 +79,7 @@ def test_other_versions() -> None:
         ("string", "bytes", "anna"),
     ],
 )
-def test_another_type_is_refused(old: str, new: str, value: Any) -> None:
+def test_changed_field_type_is_incompatible(old: str, new: str, value: Any) -> None:
     """protobuf itself would drop the value, or make another one of the same bytes, without a word."""
     was, now = (message("Player", (1, "hp", kind, False)) for kind in (old, new))
     saved = lastgood.ProtobufCodec(was, version=1).pack(was(hp=value))
@@ -87,14 +87,14 @@ def test_another_type_is_refused(old: str, new: str, value: Any) -> None:
         lastgood.ProtobufCodec(now, version=2).unpack(saved)
 
 
-def test_one_value_does_not_become_many() -> None:
+def test_repeated_field_is_incompatible_with_singular_field() -> None:
     many = message("Player", (1, "name", "string", True))
     saved = lastgood.ProtobufCodec(many, version=2).pack(many(name=["Ann", "Bob"]))
     with pytest.raises(lastgood.Incompatible, match=r"player.name was repeated string, which does not fit string"):
         lastgood.ProtobufCodec(PLAYER, version=1).unpack(saved)
 
 
-def test_a_message_that_contains_itself() -> None:
+def test_recursive_message_round_trips() -> None:
     from google.protobuf import struct_pb2
 
     state = struct_pb2.Struct()
@@ -103,7 +103,7 @@ def test_a_message_that_contains_itself() -> None:
     assert lastgood.ProtobufCodec(struct_pb2.Struct, version=2).unpack(saved) == state
 
 
-def test_another_type_further_in() -> None:
+def test_changed_type_in_nested_message_is_incompatible() -> None:
     new = message("Player", (1, "name", "string", False), (2, "hp", "double", False))
     team, later = (message("Team", (1, "players", "message", True), inner=one) for one in (PLAYER, new))
     state = team()
@@ -114,7 +114,7 @@ def test_another_type_further_in() -> None:
         lastgood.ProtobufCodec(later, version=2).unpack(saved)
 
 
-def test_refusals() -> None:
+def test_wrong_class_schema_or_payload_is_rejected() -> None:
     codec = lastgood.ProtobufCodec(PLAYER, version=1)
     other = message("Player", (1, "name", "string", False))
     with pytest.raises(lastgood.Unsavable, match="player must be a Player"):
@@ -136,7 +136,7 @@ def test_refusals() -> None:
             codec.unpack(broken)
 
 
-def test_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_explains_installation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "google.protobuf", None)
     with pytest.raises(ImportError, match=r"pip install 'lastgood\[protobuf\]'"):
         lastgood.ProtobufCodec(PLAYER, version=1)

@@ -1,4 +1,4 @@
-"""StructCodec and JsonCodec: what comes back, what is refused with its path, and how versions understand each other."""
+"""StructCodec and JsonCodec: round trips, rejected values and excluded fields."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def game() -> Game:
 
 
 @both
-def test_what_was_packed_comes_back(codec: Any) -> None:
+def test_state_round_trips(codec: Any) -> None:
     made = codec(Game, version=3)
     saved = made.pack(game())
     assert made.unpack(saved) == game()
@@ -91,7 +91,7 @@ def test_what_was_packed_comes_back(codec: Any) -> None:
     ),
     seen=st.sets(st.integers(0, 2**64 - 1)),
 )
-def test_any_state_comes_back(codec: Any, players: list[Player], seen: set[int]) -> None:
+def test_arbitrary_states_round_trip(codec: Any, players: list[Player], seen: set[int]) -> None:
     made = codec(Game, version=1)
     state = Game(players, seen=seen)
     assert made.unpack(made.pack(state)) == state
@@ -120,7 +120,7 @@ def things() -> dict[str, Any]:
 
 @both
 @pytest.mark.parametrize("what", things())
-def test_it_is_refused_with_its_path(codec: Any, what: str) -> None:
+def test_unsavable_value_is_rejected_with_its_path(codec: Any, what: str) -> None:
     state = game()
     state.players[1].lock = things()[what]
     with pytest.raises(lastgood.Unsavable) as refused:
@@ -130,7 +130,7 @@ def test_it_is_refused_with_its_path(codec: Any, what: str) -> None:
 
 
 @both
-async def test_tasks_and_sockets_too(codec: Any) -> None:
+async def test_tasks_and_sockets_are_rejected(codec: Any) -> None:
     state = game()
     state.items["a"].owner = Player("Eve")
     task = asyncio.ensure_future(asyncio.sleep(0))
@@ -154,7 +154,7 @@ async def test_tasks_and_sockets_too(codec: Any) -> None:
         ((1, 2), "game.extra[0]", "a tuple comes back as a list"),
     ],
 )
-def test_values_that_would_not_come_back(codec: Any, value: Any, path: str, words: str) -> None:
+def test_lossy_values_are_rejected(codec: Any, value: Any, path: str, words: str) -> None:
     if codec is lastgood.JsonCodec and value == 2**64:
         value = 2**64 + 1  # JSON has it, and reads it back
         assert codec(Game, version=1).unpack(codec(Game, version=1).pack(Game([], extra=[value]))).extra == [value]
@@ -165,7 +165,7 @@ def test_values_that_would_not_come_back(codec: Any, value: Any, path: str, word
 
 
 @both
-def test_a_subclass_would_lose_its_class(codec: Any) -> None:
+def test_subclass_instance_is_rejected(codec: Any) -> None:
     with pytest.raises(lastgood.Unsavable, match=r"game.players\[0\]: a Wizard comes back as a Player"):
         codec(Game, version=1).pack(Game([Wizard("Merlin")]))
     with pytest.raises(lastgood.Unsavable, match="player must be a Player, got Wizard"):
@@ -203,7 +203,7 @@ class Mixed:
         (Mixed(unseen=(1, 2)), "mixed.unseen: a tuple comes back as a list"),
     ],
 )
-def test_what_equals_it_is_not_the_same(codec: Any, state: Mixed, words: str) -> None:
+def test_loss_that_equality_ignores_is_rejected(codec: Any, state: Mixed, words: str) -> None:
     """`==` sees no difference in any of them."""
     with pytest.raises(lastgood.Unsavable, match=words):
         codec(Mixed, version=1).pack(state)
@@ -225,7 +225,7 @@ class Fresh:
 @both
 @pytest.mark.parametrize(("hp", "words"), [(7, "fresh.hp: 7 comes back as 100"), (0, "fresh .* a new player needs hp")])
 @pytest.mark.parametrize("exclude", [[], ["Fresh.lock"]])
-def test_what_making_it_again_would_change(codec: Any, exclude: list[str], hp: int, words: str) -> None:
+def test_state_altered_by_reconstruction_is_rejected(codec: Any, exclude: list[str], hp: int, words: str) -> None:
     state = Fresh()
     state.hp = hp
     with pytest.raises(lastgood.Unsavable, match=words):
@@ -233,14 +233,14 @@ def test_what_making_it_again_would_change(codec: Any, exclude: list[str], hp: i
 
 
 @both
-def test_a_wrong_type_is_found_when_it_is_saved(codec: Any) -> None:
+def test_wrong_field_type_is_rejected_on_pack(codec: Any) -> None:
     """Not when it is to be restored."""
     with pytest.raises(lastgood.Unsavable, match=r"Expected `int`, got `str` - at `game.players\[0\].hp`"):
         codec(Game, version=1).pack(Game([Player("Ann", hp="many")]))
 
 
 @both
-def test_a_state_that_contains_itself(codec: Any) -> None:
+def test_cyclic_state_is_rejected(codec: Any) -> None:
     loop: list[Any] = [1]
     loop.append({"again": loop})
     with pytest.raises(lastgood.Unsavable, match=r"game.extra\[1\]\['again'\] refers back to game.extra"):
@@ -248,7 +248,7 @@ def test_a_state_that_contains_itself(codec: Any) -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])
-def test_json_has_no_text_for_some_numbers(number: float) -> None:
+def test_json_rejects_non_finite_numbers(number: float) -> None:
     state = Game([Player("Ann", x=number)])
     with pytest.raises(lastgood.Unsavable, match=r"game.players\[0\].x is not a finite number"):
         lastgood.JsonCodec(Game, version=1).pack(state)
@@ -256,7 +256,7 @@ def test_json_has_no_text_for_some_numbers(number: float) -> None:
     assert str(made.unpack(made.pack(state)).players[0].x) == str(number)
 
 
-def test_json_has_no_bytes() -> None:
+def test_json_rejects_bytes_fields() -> None:
     """A str of an older version would be read as bytes: "anna" as b"jy\\xda"."""
     with pytest.raises(
         lastgood.Unsavable, match=r"seeds\[\] has type bytes, which JSON cannot distinguish from a string"
@@ -268,7 +268,7 @@ def test_json_has_no_bytes() -> None:
         made.unpack(lastgood.StructCodec(dict[str, str], name="seeds", version=1).pack({"a": "anna"}))
 
 
-def test_unchecked_saves_time_and_says_less() -> None:
+def test_unchecked_codec_detects_wrong_type_only_on_unpack() -> None:
     made = lastgood.StructCodec(Game, version=1, checked=False)
     wrong = made.pack(Game([Player("Ann", hp="many")]))
     with pytest.raises(lastgood.Incompatible, match=r"game.players"):
@@ -314,12 +314,12 @@ class Events(msgspec.Struct):
         (list[Events], r"s\[\]\.one is of type Event, .*exclude=\['Events\.one'\]"),
     ],
 )
-def test_types_that_are_refused_at_once(kind: Any, words: str) -> None:
+def test_unsupported_types_are_rejected_by_constructor(kind: Any, words: str) -> None:
     with pytest.raises(lastgood.Unsavable, match=words):
         lastgood.StructCodec(kind, name="s", version=1)
 
 
-def test_bad_arguments() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     for wrong in ({"version": 0}, {"version": 1, "reads_from": 2}, {"version": 1, "name": "x" * 129}):
         with pytest.raises(ValueError):
             lastgood.StructCodec(Game, **wrong)
@@ -371,7 +371,7 @@ class Hall:
 
 
 @both
-def test_exclusions_anywhere_inside(codec: Any) -> None:
+def test_exclusions_apply_in_nested_containers(codec: Any) -> None:
     made = codec(Hall, version=1, exclude=["Hall.task", "Named.lock"])
     state = Hall({"a": Named("Ann")}, [[Named("Bob")], []], Named("Cid"), (Named("Dan"), Named("Eve")), [1, 2])
     state.task, state.made = threading.Lock(), 7
@@ -398,7 +398,7 @@ class Shield(msgspec.Struct, tag=True, frozen=True):
 
 
 @both
-def test_exclusions_in_tagged_structs(codec: Any) -> None:
+def test_exclusions_apply_in_tagged_structs(codec: Any) -> None:
     made = codec(list[Sword | Shield], name="items", version=1, exclude=["Sword.cache"])
     assert made.unpack(made.pack([Sword(3, object()), Shield(4)])) == [Sword(3), Shield(4)]
 
@@ -414,7 +414,7 @@ class Node:
     lock: Any = None
 
 
-def test_exclusions_that_can_not_be() -> None:
+def test_exclusion_without_default_or_in_recursive_class_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"Must.lock needs a default"):
         lastgood.StructCodec(Must, version=1, exclude=["Must.lock"])
     with pytest.raises(lastgood.Unsavable, match="Node contains itself"):

@@ -1,4 +1,4 @@
-"""Old mementos in newer code and newer ones in older code: understood, or refused naming field and versions."""
+"""A memento of another schema version is either read correctly, or rejected with the field and the versions."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def carried(make: Any, old: Any, new: Any, state: Any, old_version: int = 1, **o
     return make(new, version=2, **options).unpack(make(old, version=old_version).pack(state))
 
 
-def test_a_field_was_added(make: Any) -> None:
+def test_added_field_gets_its_default(make: Any) -> None:
     new = player(name=str, health=int, mana=(int, 50))
     assert carried(make, OLD, new, OLD("Ann", 7)) == new("Ann", 7, 50)
 
 
-def test_a_field_was_added_without_a_default(make: Any) -> None:
+def test_added_field_without_default_is_incompatible(make: Any) -> None:
     new = player(name=str, health=int, mana=int)
     with pytest.raises(
         lastgood.Incompatible, match=r"missing required field `mana`.* version 1, but this code has version 2"
@@ -41,19 +41,19 @@ def test_a_field_was_added_without_a_default(make: Any) -> None:
         carried(make, OLD, new, OLD("Ann", 7))
 
 
-def test_a_field_was_removed(make: Any) -> None:
+def test_removed_field_is_dropped(make: Any) -> None:
     new = player(name=str)
     assert carried(make, OLD, new, OLD("Ann", 7)) == new("Ann")
 
 
-def test_a_field_was_renamed(make: Any) -> None:
+def test_renamed_field_is_read_from_its_old_name(make: Any) -> None:
     new = player(name=str, hp=int)
     assert carried(make, OLD, new, OLD("Ann", 7), renamed={"Player.hp": ("health", "life")}) == new("Ann", 7)
     with pytest.raises(lastgood.Incompatible, match="missing required field `hp`"):
         carried(make, OLD, new, OLD("Ann", 7))
 
 
-def test_renamed_fields_anywhere_inside(make: Any) -> None:
+def test_renames_apply_in_nested_containers(make: Any) -> None:
     new = player(name=str, hp=int)
     shapes: list[tuple[Any, Any, Any]] = [
         (list[OLD], list[new], lambda one: [one, one]),
@@ -69,7 +69,7 @@ def test_renamed_fields_anywhere_inside(make: Any) -> None:
         assert read == build(new("Ann", 7))
 
 
-def test_renamed_fields_in_tagged_structs(make: Any) -> None:
+def test_renames_apply_in_tagged_structs(make: Any) -> None:
     sword = msgspec.defstruct("Sword", [("power", int)], tag=True)
     shield = msgspec.defstruct("Shield", [("power", int)], tag=True)
     new = msgspec.defstruct("Sword", [("force", int)], tag=True)
@@ -78,18 +78,18 @@ def test_renamed_fields_in_tagged_structs(make: Any) -> None:
     assert read == [new(3), shield(4)]
 
 
-def test_where_both_names_are_there_the_new_one_counts(make: Any) -> None:
+def test_new_field_name_takes_precedence_over_old(make: Any) -> None:
     both = player(name=str, health=int, hp=int)
     new = player(name=str, hp=int)
     assert carried(make, both, new, both("Ann", 7, 8), renamed={"Player.hp": "health"}) == new("Ann", 8)
 
 
-def test_a_type_was_widened(make: Any) -> None:
+def test_widened_type_is_converted(make: Any) -> None:
     new = player(name=(str | None), health=float)
     assert carried(make, OLD, new, OLD("Ann", 7)) == new("Ann", 7.0)
 
 
-def test_a_type_became_another(make: Any) -> None:
+def test_changed_type_is_incompatible(make: Any) -> None:
     new = player(name=str, health=str)
     with pytest.raises(lastgood.Incompatible) as refused:
         carried(make, OLD, new, OLD("Ann", 7))
@@ -104,7 +104,7 @@ def test_older_code_reads_a_newer_memento(make: Any) -> None:
     assert make(OLD, version=1).unpack(saved) == OLD("Ann", 7)
 
 
-def test_newer_code_says_who_may_read(make: Any) -> None:
+def test_readable_from_rejects_older_code(make: Any) -> None:
     """A field that the old code does not know may be lost there; only the new code can know whether that is bad."""
     new = player(name=str, hp=(int, 100))
     saved = make(new, version=3, readable_from=2).pack(new("Ann", 7))
@@ -115,21 +115,21 @@ def test_newer_code_says_who_may_read(make: Any) -> None:
     assert make(new, version=2).unpack(saved) == new("Ann", 7)
 
 
-def test_newer_code_says_what_it_still_reads(make: Any) -> None:
+def test_reads_from_rejects_older_mementos(make: Any) -> None:
     with pytest.raises(
         lastgood.Incompatible, match="has version 1, but version 2 of this code reads only version 2 and later"
     ):
         carried(make, OLD, OLD, OLD("Ann", 7), reads_from=2)
 
 
-def test_one_version_has_one_shape(make: Any) -> None:
+def test_same_version_with_different_fields_is_incompatible(make: Any) -> None:
     new = player(name=str, health=int, mana=(int, 50))
     saved = make(OLD, version=2).pack(OLD("Ann", 7))
     with pytest.raises(lastgood.Incompatible, match="both have version 2, but their fields differ"):
         make(new, version=2).unpack(saved)
 
 
-def test_another_schema_or_codec(make: Any) -> None:
+def test_different_schema_name_or_codec_is_incompatible(make: Any) -> None:
     saved = make(OLD, version=1).pack(OLD("Ann", 7))
     with pytest.raises(lastgood.Incompatible, match=r"a memento of 'player' .* reads 'npc'"):
         make(OLD, name="npc", version=1).unpack(saved)
@@ -138,7 +138,7 @@ def test_another_schema_or_codec(make: Any) -> None:
         other(OLD, version=1).unpack(saved)
 
 
-def test_the_fingerprint_is_of_the_fields(make: Any) -> None:
+def test_fingerprint_depends_only_on_fields(make: Any) -> None:
     def mark(kind: Any) -> str:
         return make(kind, name="p", version=1)._fingerprint.hex()
 
@@ -160,7 +160,7 @@ def test_the_fingerprint_is_of_the_fields(make: Any) -> None:
     assert one == "b85678306390de59838e41b75194c32c"
 
 
-def test_nothing_changes_when_reading_fails(make: Any) -> None:
+def test_failed_restore_leaves_state_unchanged(make: Any) -> None:
     class Scores:
         codec = make(dict[str, int], name="scores", version=2, reads_from=2)
 

@@ -1,4 +1,4 @@
-"""A space whose writes end without an answer."""
+"""A space whose requests can end with an unknown outcome."""
 
 from __future__ import annotations
 
