@@ -5,9 +5,13 @@
             frame = await host.tick(inputs)       # in one task
     outcome = await host.swap("rules_v2.py")      # in another
 
-`Host` is for asyncio, `ThreadHost` for threads; docs/hotswap.md is the guide. Reading order: `loading.py` and
-`imports.py`, `core.py` (what a swap decides), `migrations.py`, `lineage.py`, `takeover.py` and `swap.py` (how a version
-gets its state), `base.py` (both hosts), `state_sync.py` (the room), `memory.py` (an arena).
+`Host` is for asyncio and `ThreadHost` is for threads. The user guide is docs/hotswap.md. Read the code in this order:
+
+1. `loading.py` and `imports.py` load several versions of the user's module, called the *rules*, side by side.
+2. `core.py`, `game.py` and `swap_machine.py` define the public types, the checks of the rules and the phases of a swap.
+3. `migrations.py`, `lineage.py`, `takeover.py` and `swap.py` determine how a version obtains its state.
+4. `base.py` runs the ticks and swaps of both hosts, using `job_thread.py` and `tick_timings.py`.
+5. `state_sync.py` stores the state in a room, and `memory.py` stores it in an arena.
 """
 
 from lastgood.hotswap.core import BrokenRule, HotswapError, Limits, Outcome, Phase, Reason, SwapInProgress

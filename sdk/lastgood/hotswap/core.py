@@ -1,4 +1,4 @@
-"""A swap of code: its limits, its state machine, and its outcome."""
+"""The public types of a swap: its errors, limits, phases and outcome."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from lastgood.errors import LastgoodError
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
-from lastgood.hotswap.migrations import SUPPORTED_STATES, check_count, migrations_of, saves_field
-from lastgood.hotswap.takeover import Newcomer, first_lineage
+from lastgood.hotswap.migrations import SUPPORTED_STATES, check_count, migrations_of, saves_migration_count
+from lastgood.hotswap.takeover import IncomingVersion, first_lineage
 from lastgood.memento import Codec
 from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import NAME_BYTES_MAX, Memento
@@ -32,34 +32,35 @@ from lastgood.verdicts import is_false
 # ------------------------------------------------------------------
 # Duration of ticks, judged over many of them: a single slow one may be due to the garbage collector or the machine.
 
-MANY: Final = 10
-TICKS_KEPT: Final = 64
-BUSY: Final = 0.8
-"""Share of a loop's time above which its ticks count as coming without a pause."""
-FLOOR_S: Final = 0.005
-"""Time that a thread may have to wait for the interpreter."""
+JUDGED_TICKS_MIN: Final = 10
+"""Fewer ticks than this are too few to judge."""
+RECORDED_TICKS_MAX: Final = 64
+BUSY_FRACTION: Final = 0.8
+"""If ticks take at least this fraction of the interval between them, they count as running back to back."""
+BUDGET_S_MIN: Final = 0.005
+"""The smallest budget, which is the time that a thread may have to wait for the GIL."""
 
 
-class Pace:
-    """Durations of the last ticks of one version."""
+class TickTimings:
+    """Records the start and end times of the most recent ticks of one version."""
 
     def __init__(self) -> None:
         self.ticks = 0
-        self._kept = deque[tuple[float, float]](maxlen=TICKS_KEPT)
+        self._spans = deque[tuple[float, float]](maxlen=RECORDED_TICKS_MAX)
 
-    def add(self, begun: float, ended: float) -> None:
+    def add(self, start_s: float, end_s: float) -> None:
         self.ticks += 1
-        self._kept.append((begun, ended))
+        self._spans.append((start_s, end_s))
 
     @property
     def tick_s(self) -> float | None:
-        """Usual duration of a tick, None if there were fewer than 10."""
-        took = [ended - begun for begun, ended in self._kept]
-        return _usual(took, len(took)) if len(took) >= MANY else None
+        """The typical duration of a tick, or None if there have been too few ticks."""
+        durations_s = [end_s - start_s for start_s, end_s in self._spans]
+        return _trimmed_mean(durations_s, len(durations_s)) if len(durations_s) >= JUDGED_TICKS_MIN else None
 
     @property
     def longest_s(self) -> float:
-        return max((ended - begun for begun, ended in self._kept), default=0.0)
+        return max((end_s - start_s for start_s, end_s in self._spans), default=0.0)
 
     def budget_s(self) -> float | None:
         """Returns how long ticks may take without slowing down the loop that makes them. None if there were too few
@@ -67,22 +68,22 @@ class Pace:
         took = self.tick_s
         if took is None:
             return None
-        begun = [begun for begun, _ in self._kept]
-        every = _usual([later - earlier for earlier, later in pairwise(begun)], len(begun) - 1)
-        return max(every if took < BUSY * every else 2 * took, FLOOR_S)
+        start_s = [start_s for start_s, _ in self._spans]
+        every = _trimmed_mean([later - earlier for earlier, later in pairwise(start_s)], len(start_s) - 1)
+        return max(every if took < BUSY_FRACTION * every else 2 * took, BUDGET_S_MIN)
 
-    def too_slow(self, budget_s: float | None, ticks: int) -> float | None:
+    def duration_if_too_slow(self, budget_s: float | None, ticks: int) -> float | None:
         """Returns the usual duration of a tick if it is too long: even if the rest of `ticks` took no time, the
         budget would be exceeded. Else None."""
-        if budget_s is None or ticks < MANY:
+        if budget_s is None or ticks < JUDGED_TICKS_MIN:
             return None
-        took = [ended - begun for begun, ended in self._kept]
-        if _usual(took, max(len(took), min(ticks, TICKS_KEPT))) <= budget_s:
+        took = [end_s - start_s for start_s, end_s in self._spans]
+        if _trimmed_mean(took, max(len(took), min(ticks, RECORDED_TICKS_MAX))) <= budget_s:
             return None
-        return _usual(took, len(took))
+        return _trimmed_mean(took, len(took))
 
 
-def _usual(values: Iterable[float], count: int) -> float:
+def _trimmed_mean(values: Iterable[float], count: int) -> float:
     """Returns the mean of `count` values without the slowest tenth. Missing values count as 0."""
     slow = max(1, count // 10)
     ordered = sorted(values)
@@ -92,17 +93,20 @@ def _usual(values: Iterable[float], count: int) -> float:
 # ------------------------------------------------------------------
 # Codec for states of plain values, for modules that define no codec.
 
-SAVED_BY: Final = "state of "
+SCHEMA_PREFIX: Final = "state of "
 
 
 class PlainCodec:
-    """Saves dicts, lists, texts and numbers. The schema's name includes the version of the code that saved."""
+    """Encodes plain values, such as dicts, lists, strings and numbers, for rules that define no codec.
+
+    The name of the schema includes the version that saved the state.
+    """
 
     def __init__(self, version: str) -> None:
-        self._name = f"{SAVED_BY}{version}".encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+        self._name = f"{SCHEMA_PREFIX}{version}".encode()[:NAME_BYTES_MAX].decode(errors="ignore")
 
     def pack(self, state: Any) -> Memento:
-        """Raises Unsavable with the path of a value that would not come back as it was."""
+        """Encodes a state. Raises Unsavable, with the path of the value, if a value would not be restored exactly."""
         return pack_plain(state, self._name, exact=True)
 
     def unpack(self, memento: Memento) -> Any:
@@ -111,14 +115,14 @@ class PlainCodec:
 
     @staticmethod
     def saved_by(memento: Memento) -> str | None:
-        """Returns the version of the code that saved the memento, None if it was not saved by a host."""
-        return memento.schema.removeprefix(SAVED_BY) if memento.schema.startswith(SAVED_BY) else None
+        """Returns the version of the rules that saved the memento, or None if it was not saved with this codec."""
+        return memento.schema.removeprefix(SCHEMA_PREFIX) if memento.schema.startswith(SCHEMA_PREFIX) else None
 
 
 # ------------------------------------------------------------------
 # A thread for code that is not trusted yet: a caller can stop waiting for it.
 
-Answer = Callable[[bool, Any], None]
+ResultCallback = Callable[[bool, Any], None]
 """Called in the thread of the job with (True, result) or (False, exception)."""
 
 
@@ -126,7 +130,7 @@ Answered = tuple[bool, Any] | None
 """(True, result), (False, exception), or None if there was no answer in time."""
 
 
-class LaneAnswer(Protocol):
+class ResultFuture(Protocol):
     """Receives the outcome of work that runs elsewhere, and lets a caller wait for it."""
 
     def __call__(self, ok: bool, result: Any, /) -> None: ...
@@ -137,34 +141,33 @@ class Abandoned(BaseException):
     """Raised inside a hanging job, to end it if it runs Python code."""
 
 
-class Lane:
-    """Runs jobs in a thread, one after the other. After `abandon` it starts no more jobs and reports no more
-    outcomes."""
+class JobThread:
+    """Runs jobs in one thread, in order. After `abandon`, it starts no more jobs and reports no more results."""
 
     def __init__(self, name: str) -> None:
         # The class is looked up now, because gevent may patch it after this module is imported.
-        self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Answer] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], ResultCallback] | None] = queue.SimpleQueue()
         self.abandoned = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def start(self, job: Callable[[], Any], answer: Answer) -> None:
+    def start(self, job: Callable[[], Any], on_result: ResultCallback) -> None:
         """Queues a job, which runs with the caller's context variables."""
         context = contextvars.copy_context()
-        self._jobs.put((lambda: context.run(job), answer))
+        self._jobs.put((lambda: context.run(job), on_result))
 
     def _run(self) -> None:
         try:
             while (item := self._jobs.get()) is not None:
-                job, answer = item
+                job, on_result = item
                 try:
-                    outcome = True, job()
+                    result = True, job()
                 except BaseException as error:  # SystemExit too: it ends the job, not the program
-                    outcome = False, error
+                    result = False, error
                 if self.abandoned:
                     return
-                answer(*outcome)
-                del item, job, answer, outcome  # frees them before the next job comes
+                on_result(*result)
+                del item, job, on_result, result  # frees them before the next job comes
         except Abandoned:
             pass
 
@@ -174,11 +177,11 @@ class Lane:
         return self._thread.is_alive()
 
     def close(self) -> None:
-        """Ends the thread after the present job."""
+        """Ends the thread after the queued jobs."""
         self._jobs.put(None)
 
     def abandon(self) -> None:
-        """Ignores the present job from now on, and ends it if it runs Python code. A call of C can't be ended."""
+        """Discards the result of the current job and interrupts it. A call into C code cannot be interrupted."""
         self.abandoned = True
         self._jobs.put(None)
         if self._thread.ident is not None and self._thread.is_alive():
@@ -251,9 +254,9 @@ class Limits:
     def __post_init__(self) -> None:
         if self.probation_ticks < 1:
             raise ValueError(f"probation_ticks is {self.probation_ticks}, but must be at least 1")
-        if self.budget_s is not None and self.probation_ticks < MANY:
+        if self.budget_s is not None and self.probation_ticks < JUDGED_TICKS_MIN:
             raise ValueError(
-                f"budget_s needs a probation of {MANY} ticks, but probation_ticks is {self.probation_ticks}"
+                f"budget_s needs a probation of {JUDGED_TICKS_MIN} ticks, but probation_ticks is {self.probation_ticks}"
             )
         for name in ("tick_s", "load_s", "migrate_s", "check_s", "guard_s", "probation_s", "budget_s"):
             value = getattr(self, name)
@@ -289,46 +292,47 @@ class Outcome:
     warnings: tuple[str, ...] = ()
 
 
-class InCharge(NamedTuple):
-    """The running version, its state, and the versions that have had that before. `warning`: set if `migrate`
-    may have repeated or missed a migration."""
+class HostedGame(NamedTuple):
+    """A version of the rules together with its state."""
 
     code: Code
     state: Any
     lineage: Lineage = Lineage()
+    """The versions that have run this state."""
     warning: str | None = None
+    """Is set if `migrate` may have repeated or missed a migration."""
 
 
 class Running(NamedTuple):
-    """The running version and its state, as a program gets them."""
+    """The running version and its state, as `between_ticks` provides them to the program."""
 
     code: Code
     state: Any
 
 
-GivenCodec = Codec[Any] | type[PlainCodec] | None
-"""Codec of a host for modules without a CODEC. If it is a class, each version gets its own."""
+DefaultCodec = Codec[Any] | type[PlainCodec] | None
+"""The codec that a host uses for rules without a `CODEC`. If it is a class, each version gets its own instance."""
 
 
-def codec_of(code: Code, given: GivenCodec) -> Codec[Any]:
+def codec_of(code: Code, default_codec: DefaultCodec) -> Codec[Any]:
     """Returns the module's own codec, or the one given to the host. Raises HotswapError."""
-    codec: GivenCodec = code.get("CODEC") or given
+    codec: DefaultCodec = code.get("CODEC") or default_codec
     if codec is None:
         raise HotswapError(f"{code.name} {code.version} defines no CODEC, and the host was given none")
     return codec(code.version) if isinstance(codec, type) and issubclass(codec, PlainCodec) else codec
 
 
 def new_state(code: Code) -> Any:
-    """Returns the first state of a version. Raises HotswapError."""
-    make = code.get("new_state")
-    if make is None:
+    """Creates an initial state with the `new_state` function of the rules. Raises HotswapError."""
+    create_state = code.get("new_state")
+    if create_state is None:
         raise HotswapError(f"{code.name} {code.version} defines no new_state, and the host was given no state")
     migrations = migrations_of(code)
-    return given_state(code, make()) if migrations is None else migrations.new(make())
+    return prepare_initial_state(code, create_state()) if migrations is None else migrations.new(create_state())
 
 
-def given_state(code: Code, state: Any) -> Any:
-    """Prepares the state that was passed to a host. It is new unless it has a number. Raises Incompatible."""
+def prepare_initial_state(code: Code, state: Any) -> Any:
+    """Marks an initial state as new, or migrates it if it already has a migration count. Raises Incompatible."""
     migrations, count = migrations_of(code), count_of(state)
     check_count(count, migrations, code.version, had_count=False)
     if migrations is None:
@@ -337,22 +341,22 @@ def given_state(code: Code, state: Any) -> Any:
     return migrations.new(state) if is_new else migrations.apply(state)
 
 
-def first_charge(code: Code, state: Any) -> InCharge:
-    """Returns a version with a state that was made for it."""
-    lineage = first_lineage(newcomer_of(code))
-    return InCharge(code, state, replace(lineage, had_count=migrations_of(code) is not None))
+def initial_game(code: Code, state: Any) -> HostedGame:
+    """Pairs a version with a newly created state, and starts the lineage of that state."""
+    lineage = first_lineage(describe_incoming(code))
+    return HostedGame(code, state, replace(lineage, had_count=migrations_of(code) is not None))
 
 
-def newcomer_of(code: Code) -> Newcomer:
-    return Newcomer(code.version, code._migration, has_migrate=code.get("migrate") is not None)
+def describe_incoming(code: Code) -> IncomingVersion:
+    return IncomingVersion(code.version, code._identity, has_migrate=code.get("migrate") is not None)
 
 
-def check_code(code: Code, codec: GivenCodec) -> None:
+def check_code(code: Code, default_codec: DefaultCodec) -> None:
     """Raises HotswapError if a host can't run the code."""
-    used = codec_of(code, codec)
-    if migrations_of(code) is not None and not isinstance(used, PlainCodec) and not saves_field(used):
+    codec = codec_of(code, default_codec)
+    if migrations_of(code) is not None and not isinstance(codec, PlainCodec) and not saves_migration_count(codec):
         raise HotswapError(
-            f"{code.name} {code.version} defines MIGRATIONS, but its state ({type(used).__name__}) cannot hold the "
+            f"{code.name} {code.version} defines MIGRATIONS, but its state ({type(codec).__name__}) cannot hold the "
             f"field {FIELD}; {SUPPORTED_STATES}. Arenas and codecs other than StructCodec and JsonCodec need `migrate`"
         )
     for name in ("tick", "new_state", "migrate", "health_check", "invariant"):
@@ -365,38 +369,38 @@ def check_code(code: Code, codec: GivenCodec) -> None:
             raise HotswapError(f"{name} of {code.name} {code.version} is a coroutine: it has to be a plain function")
 
 
-def check_invariant(charge: InCharge) -> None:
+def check_invariant(game: HostedGame) -> None:
     """Checks that a state may be saved. Raises BrokenRule."""
-    migrations = migrations_of(charge.code)
-    if migrations is not None and (count := count_of(charge.state)) != len(migrations):
+    migrations = migrations_of(game.code)
+    if migrations is not None and (count := count_of(game.state)) != len(migrations):
         raise BrokenRule(
             f"the rules changed {FIELD} from {len(migrations)} to {count!r:.80}; "
             "call MIGRATIONS.new(state) after resetting a state"
         )
-    check_own_invariant(charge)
+    check_own_invariant(game)
 
 
-def check_own_invariant(charge: InCharge) -> None:
+def check_own_invariant(game: HostedGame) -> None:
     """Checks a state with the module's `invariant`. Raises BrokenRule."""
-    rule = charge.code.get("invariant")
-    if rule is None:
+    invariant = game.code.get("invariant")
+    if invariant is None:
         return
     try:
-        held = rule(charge.state)
+        verdict = invariant(game.state)
     except Exception as error:
         raise BrokenRule(f"{type(error).__name__}: {error}") from error
-    if is_false(held):
+    if is_false(verdict):
         raise BrokenRule("invariant returned False")
 
 
-def words_of(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Formats an error as one line. Keeping the exception itself would keep the failed code in memory."""
     if isinstance(error, BrokenRule):
         return str(error)
     return "".join(traceback.format_exception_only(error)).strip()
 
 
-def trace_of(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
     return "".join(traceback.format_exception(error))
 
 
@@ -445,7 +449,10 @@ class Reason(StrEnum):
 
 
 class Step(StrEnum):
-    """Step that the host is to do. It reports Done or Failed, except for the last two, which it does at once."""
+    """The next action for the host.
+
+    It executes INSTALL and RESTORE immediately. After any other step, it reports `Done` or `Failed`.
+    """
 
     LOAD = "load"
     MIGRATE = "migrate"
@@ -454,13 +461,13 @@ class Step(StrEnum):
     CONFIRM = "confirm"
     INSTALL = "install"
     """The new version and its state take over, between two ticks."""
-    PUT_BACK = "put back"
+    RESTORE = "put back"
     """The old version and its state take over again."""
 
 
 @dataclass(frozen=True)
 class Done:
-    """The last step is done."""
+    """The current step has succeeded."""
 
 
 @dataclass(frozen=True)
@@ -470,28 +477,29 @@ class Ticked:
 
 @dataclass(frozen=True)
 class TimeIsUp:
-    """The probation has lasted long enough, and the new version was used in it."""
+    """The probation has reached its time limit with at least one successful tick."""
 
 
 @dataclass(frozen=True)
 class Failed:
-    """The last step raised an exception. `reason` is given if something else went wrong."""
+    """The current step or tick has failed. Without a `reason`, the reason follows from the phase."""
 
-    words: str
+    message: str
     trace: str | None = None
     reason: Reason | None = None
 
 
 Event = Done | Ticked | TimeIsUp | Failed
 
-AFTER: Final[dict[Phase, tuple[Phase, Step | None]]] = {
+TRANSITIONS: Final[dict[Phase, tuple[Phase, Step | None]]] = {
     Phase.LOADING: (Phase.MIGRATING, Step.MIGRATE),
     Phase.MIGRATING: (Phase.CHECKING, Step.CHECK),
     Phase.CHECKING: (Phase.SWITCHING, Step.SWITCH),
     Phase.SWITCHING: (Phase.PROBATION, Step.INSTALL),
     Phase.CONFIRMING: (Phase.LIVE, None),
 }
-WHY: Final = {
+"""The phase and the step that follow `Done` in each phase."""
+FAILURE_REASONS: Final = {
     Phase.LOADING: Reason.IMPORT,
     Phase.MIGRATING: Reason.MIGRATION,
     Phase.CHECKING: Reason.HEALTH,
@@ -500,15 +508,14 @@ WHY: Final = {
 }
 
 
-class Machine:
-    """State machine of one swap, which begins with `Step.LOAD`. Ignores events that have no meaning in the present
-    phase."""
+class SwapMachine:
+    """Tracks the phase of one swap, whose first step is `Step.LOAD`. It ignores events that do not fit the phase."""
 
     def __init__(self, probation_ticks: int) -> None:
         self.phase = Phase.LOADING
         self.ticks = 0
         self.reason: Reason | None = None
-        self.words: str | None = None
+        self.message: str | None = None
         self.trace: str | None = None
         self.ended_in = Phase.LOADING
         """Phase in which the swap failed, or LIVE."""
@@ -518,15 +525,15 @@ class Machine:
     def ended(self) -> bool:
         return self.phase in (Phase.LIVE, Phase.ROLLED_BACK)
 
-    def on(self, event: Event) -> Step | None:
+    def handle(self, event: Event) -> Step | None:
         """Takes an event, and returns the next step, if any."""
         if self.ended:
             return None
         if isinstance(event, Failed):
-            return self._failed(event)
+            return self._handle_failure(event)
         step = None
-        if isinstance(event, Done) and self.phase in AFTER:
-            self.phase, step = AFTER[self.phase]
+        if isinstance(event, Done) and self.phase in TRANSITIONS:
+            self.phase, step = TRANSITIONS[self.phase]
         elif isinstance(event, Ticked | TimeIsUp) and self.phase is Phase.PROBATION:
             self.ticks += isinstance(event, Ticked)
             if self.ticks == self._probation_ticks or isinstance(event, TimeIsUp):
@@ -534,8 +541,8 @@ class Machine:
         self.ended_in = self.phase
         return step
 
-    def _failed(self, event: Failed) -> Step | None:
-        reason = event.reason or WHY.get(self.phase)
+    def _handle_failure(self, event: Failed) -> Step | None:
+        reason = event.reason or FAILURE_REASONS.get(self.phase)
         a_tick = event.reason in (Reason.TICK, Reason.INVARIANT, Reason.SLOW)
         # During confirmation only its own outcome counts.
         stopped = event.reason in (Reason.CANCELLED, Reason.UNUSED)
@@ -545,6 +552,6 @@ class Machine:
             or (stopped and self.phase is Phase.CONFIRMING)
         ):
             return None
-        self.reason, self.words, self.trace = reason, event.words, event.trace
+        self.reason, self.message, self.trace = reason, event.message, event.trace
         self.ended_in, self.phase = self.phase, Phase.ROLLED_BACK
-        return Step.PUT_BACK if self.ended_in in (Phase.PROBATION, Phase.CONFIRMING) else None
+        return Step.RESTORE if self.ended_in in (Phase.PROBATION, Phase.CONFIRMING) else None

@@ -15,49 +15,49 @@ from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 
 T = TypeVar("T")
-CLOSE_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 5.0
 Guard = AbstractAsyncContextManager[Any]
 
 
-class _Answer:
-    """Outcome that any thread may set, and that is awaited on the loop on which it was made."""
+class _LoopFuture:
+    """A result that any thread may set, and that is awaited on the event loop that created it."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._said: asyncio.Future[Answered] = self._loop.create_future()
+        self._future: asyncio.Future[Answered] = self._loop.create_future()
 
     def __call__(self, ok: bool, result: Any) -> None:
         with suppress(RuntimeError):  # the loop is closed, nobody waits
-            self._loop.call_soon_threadsafe(self._settle, (ok, result))
+            self._loop.call_soon_threadsafe(self._set_on_loop, (ok, result))
 
-    def _settle(self, outcome: Answered) -> None:
-        if not self._said.done():
-            self._said.set_result(outcome)
+    def _set_on_loop(self, outcome: Answered) -> None:
+        if not self._future.done():
+            self._future.set_result(outcome)
 
     async def wait(self, limit_s: float | None) -> Answered:
-        done, _ = await asyncio.wait({self._said}, timeout=limit_s)
-        return self._said.result() if done else None
+        done, _ = await asyncio.wait({self._future}, timeout=limit_s)
+        return self._future.result() if done else None
 
 
-class _Guarding:
-    """A guard that is opened and ended in background tasks, started by `away`."""
+class _TaskGuard:
+    """Opens and ends a guard in background tasks, which continue even if the caller stops waiting."""
 
-    def __init__(self, guard: Guard, away: Callable[[Callable[[], Awaitable[Any]]], _Answer]) -> None:
+    def __init__(self, guard: Guard, start_request: Callable[[Callable[[], Awaitable[Any]]], _LoopFuture]) -> None:
         self._guard = guard
-        self._away = away
-        self._opened: _Answer | None = None
+        self._start_request = start_request
+        self._enter_future: _LoopFuture | None = None
 
-    def enter(self) -> _Answer:
-        self._opened = self._away(self._guard.__aenter__)
-        return self._opened
+    def enter(self) -> _LoopFuture:
+        self._enter_future = self._start_request(self._guard.__aenter__)
+        return self._enter_future
 
-    def leave(self, error: RolledBack | None = None) -> _Answer:
-        async def end() -> None:
-            said = None if self._opened is None else await self._opened.wait(None)
-            if said is not None and said[0]:
+    def leave(self, error: RolledBack | None = None) -> _LoopFuture:
+        async def exit_guard() -> None:
+            enter_result = None if self._enter_future is None else await self._enter_future.wait(None)
+            if enter_result is not None and enter_result[0]:
                 await self._guard.__aexit__(type(error) if error else None, error, None)
 
-        return self._away(end)
+        return self._start_request(exit_guard)
 
 
 class Host(BaseHost[Guard]):
@@ -80,7 +80,7 @@ class Host(BaseHost[Guard]):
     >>> async with lastgood.hotswap.Host(rules, {"turn": 1}, room=room) as host:
     ...     swapping = asyncio.create_task(host.swap(plugins / "rules_v2.py"))
     ...     while not swapping.done():
-    ...         said = await host.tick()
+    ...         frame = await host.tick()
     ...     host.way_back.version, host.health.failures, host.version
     ...     (await host.take_back()).version, await room.load() == host.state
     ('v1', 0, 'v2')
@@ -89,28 +89,28 @@ class Host(BaseHost[Guard]):
     ...     await host.tick()
     ...     swapping = asyncio.create_task(host.swap(plugins / "rules_v2.py"))
     ...     while not swapping.done():
-    ...         said = await host.tick()
+    ...         frame = await host.tick()
     ...     outcome = await swapping
     ...     async with host.between_ticks() as (code, state):
-    ...         outcome.live, code.version == host.version, said == f"turn {state['turn']} of v2"
-    ...     host.phase.value, host.state is state, await host.call("tick") != said
+    ...         outcome.live, code.version == host.version, frame == f"turn {state['turn']} of v2"
+    ...     host.phase.value, host.state is state, await host.call("tick") != frame
     'turn 2'
     (True, True, True)
     ('live', True, True)
     """
 
-    _answer = _Answer
-    _ticking: asyncio.Lock
-    _saving: asyncio.Lock
+    _new_future = _LoopFuture
+    _tick_lock: asyncio.Lock
+    _save_lock: asyncio.Lock
 
-    def _prepare(self) -> None:
-        self._ticking, self._saving = asyncio.Lock(), asyncio.Lock()
+    def _create_locks(self) -> None:
+        self._tick_lock, self._save_lock = asyncio.Lock(), asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Host:
         """Loads the state from the room. Raises the errors of `room.load`, and those of the module if it refuses the
         state."""
-        await self._begin_keeping()
+        await self._start_state_sync()
         return self
 
     async def __aexit__(
@@ -137,8 +137,8 @@ class Host(BaseHost[Guard]):
     @asynccontextmanager
     async def between_ticks(self) -> AsyncIterator[Running]:
         """Provides access to the running version and its state while blocking ticks and switches."""
-        async with self._ticking:
-            yield Running(self._charge.code, self._charge.state)
+        async with self._tick_lock:
+            yield Running(self._game.code, self._game.state)
 
     async def swap(self, source: Code | str | os.PathLike[str], *, version: str | None = None) -> Outcome:
         """Swaps to the version at a path, or to code loaded before. Returns when it is live or rolled back.
@@ -157,12 +157,12 @@ class Host(BaseHost[Guard]):
         With a room it saves for the last time, and raises LastgoodError if that fails.
         """
         self._closed = True
-        self._feed(Failed("the host was closed", reason=Reason.CANCELLED))
+        self._report_event(Failed("the host was closed", reason=Reason.CANCELLED))
         try:
-            await self._end_keeping()
+            await self._stop_state_sync()
         finally:
             if self._tasks:
-                await asyncio.wait(self._tasks, timeout=CLOSE_S)
+                await asyncio.wait(self._tasks, timeout=CLOSE_TIMEOUT_S)
 
     async def take_back(self) -> WayBack:
         """Restores the version before the last swap and its state as of the switch, including in the room.
@@ -171,31 +171,31 @@ class Host(BaseHost[Guard]):
         current state, use `swap(rules)` instead to keep them. Raises HotswapError if there is no previous version, or
         LastgoodError if the room could not be rolled back. In both cases, nothing is changed.
         """
-        return await self._whole(self._kept.take_back())
+        return await self._run_shielded(self._room_sync.take_back())
 
-    # ------------------------------------------------------------ how it waits
+    # ------------------------------------------------------------ background work with asyncio
 
-    def _guarding(self, guard: Guard) -> _Guarding:
-        return _Guarding(guard, self._away)
+    def _wrap_guard(self, guard: Guard) -> _TaskGuard:
+        return _TaskGuard(guard, self._start_request)
 
-    def _away(self, call: Callable[[], Awaitable[Any]]) -> _Answer:
-        answer = _Answer()
+    def _start_request(self, call: Callable[[], Awaitable[Any]]) -> _LoopFuture:
+        future = _LoopFuture()
 
-        async def tell() -> None:
+        async def run() -> None:
             try:
-                answer(True, await call())
+                future(True, await call())
             except BaseException as error:
-                answer(False, error)
+                future(False, error)
 
-        task = asyncio.ensure_future(tell())
+        task = asyncio.ensure_future(run())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        return answer
+        return future
 
-    def _beside(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._away(work)
+    def _start_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._start_request(work)
 
-    async def _whole(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.ensure_future(work)
         try:
             return await asyncio.shield(task)

@@ -1,6 +1,9 @@
-"""Finds the modules of the program that rules import, and those of them that have changed since Python loaded them.
+"""Finds the program's modules that the rules import, and detects which of them have changed since they were loaded.
 
-Imports are read from the source, so those within functions count too. Libraries are not looked at.
+A new version gets a private copy of a changed module if only rules use that module. If the rest of the program uses it
+too, it stays as it was loaded and is reported as stale.
+
+Imports are read from the source, so those inside functions count too. Libraries are ignored.
 """
 
 from __future__ import annotations
@@ -21,15 +24,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final, NamedTuple
 
-PREFIX: Final = "_lastgood_"
-"""Beginning of the names under which versions of modules are in `sys.modules`."""
-LIBRARIES: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[1])
-IMPORTING: Final = ("import_module", "__import__")
-INSTALLED: Final = {"site-packages", "dist-packages"}
+ALIAS_PREFIX: Final = "_lastgood_"
+"""The prefix of the names under which versions and copies of modules are registered in `sys.modules`."""
+LIBRARY_DIRECTORIES: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[1])
+IMPORT_FUNCTIONS: Final = ("import_module", "__import__")
+INSTALL_DIRECTORY_NAMES: Final = {"site-packages", "dist-packages"}
 
 
 class Source(NamedTuple):
-    """The file of a module, as it is now."""
+    """The source file of a module, with its content at the time it was read."""
 
     name: str
     path: Path
@@ -41,64 +44,71 @@ class Source(NamedTuple):
 
 
 class Imports(NamedTuple):
-    """Imports of a version. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
-    `stale`: files that have changed, but stay as they were loaded. `texts`: the sources that it runs. `files`: the
-    source files of the rules themselves. `modules`: the names of the program's modules that it may import."""
+    """The sources and modules that one version of the rules uses."""
 
-    anew: dict[str, Source]
+    copies: dict[str, Source]
+    """The modules of which it needs a copy, keyed by the name of the copy in `sys.modules`."""
     stale: list[Path]
+    """Files that have changed but are not reloaded, because the rest of the program uses them."""
     texts: tuple[bytes, ...]
+    """All source code that the version runs."""
     files: dict[Path, bytes]
+    """The source files of the rules themselves."""
     modules: frozenset[str]
+    """The names of the program's modules that it may import."""
 
 
 @dataclass
-class _Known:
-    """A module as Python has loaded it, or will."""
+class _TrackedModule:
+    """Remembers the source from which Python has loaded, or will load, a module of the program."""
 
     source: Source
-    of_rules: bool
+    belongs_to_rules: bool
+    """Whether rules referred to it before the rest of the program had loaded it."""
     module: weakref.ref[ModuleType] | None = None
-    beside: bool = False
-    """Whether it lay in the folder of the rules. Rules in another folder then get the file that lies there."""
-    copied: bool = False
+    is_next_to_rules: bool = False
+    """Whether it was in the directory of the rules. If so, rules in another directory get the file next to them."""
+    has_copy: bool = False
 
 
-_known: Final[dict[str, _Known]] = {}
-_libraries: Final[set[str]] = set()
-"""The other loaded modules, which need no second look."""
+_tracked_modules: Final[dict[str, _TrackedModule]] = {}
+_ignored_modules: Final[set[str]] = set()
+"""The other loaded modules, such as libraries, which need not be examined again."""
 _lock: Final = threading.Lock()
 
 
-def before_loading(place: Path, name: str) -> Imports:
+def plan_imports(rules_path: Path, name: str) -> Imports:
     """Looks at the rules at `place`, which are about to be loaded as `name`."""
     with _lock:
-        _note_loaded(place.parent)
-        texts, sources = _imported(place, name)
-        changed = {one for one, source in sources.items() if source.text != _known[one].source.text}
-        free = sources.keys() - _of_the_program(sources) if changed else set()
-        anew = {}
+        _track_loaded_modules(rules_path.parent)
+        texts, sources = _scan_imports(rules_path, name)
+        changed = {one for one, source in sources.items() if source.text != _tracked_modules[one].source.text}
+        free = sources.keys() - _shared_with_program(sources) if changed else set()
+        copies = {}
         for one in free:
-            below = sorted(_reach([one], {each: sources[each] for each in free}))
+            below = sorted(_reachable_modules([one], {each: sources[each] for each in free}))
             if changed.intersection(below):  # versions share a copy as long as nothing below it changes
                 digest = blake2b(repr([sources[each] for each in below]).encode(), digest_size=6).hexdigest()
-                anew[f"{PREFIX}{one.replace('.', '_')}_{digest}"], _known[one].copied = sources[one], True
+                copies[f"{ALIAS_PREFIX}{one.replace('.', '_')}_{digest}"], _tracked_modules[one].has_copy = (
+                    sources[one],
+                    True,
+                )
         stale = sorted(sources[one].path for one in changed - free)
-        texts += [(sources[one] if one in free else _known[one].source).text for one in sorted(sources)]
-        return Imports(anew, stale, tuple(texts), _files_of(place), frozenset(sources))
+        texts += [(sources[one] if one in free else _tracked_modules[one].source).text for one in sorted(sources)]
+        return Imports(copies, stale, tuple(texts), _read_rule_files(rules_path), frozenset(sources))
 
 
-def _files_of(place: Path) -> dict[Path, bytes]:
+def _read_rule_files(rules_path: Path) -> dict[Path, bytes]:
     """Reads all source files of the rules, because a deployment may replace them before they are imported."""
-    if not place.is_dir():
-        return {place: place.read_bytes()}
+    if not rules_path.is_dir():
+        return {rules_path: rules_path.read_bytes()}
     files: dict[Path, bytes] = {}
-    for directory, inner, names in os.walk(place, followlinks=True):
-        here = Path(directory)
-        if here.is_symlink() and any(map(here.samefile, here.parents)):  # a cycle of links
-            inner.clear()
+    for directory_name, subdirectories, names in os.walk(rules_path, followlinks=True):
+        directory = Path(directory_name)
+        if directory.is_symlink() and any(map(directory.samefile, directory.parents)):  # a cycle of links
+            subdirectories.clear()
             continue
-        paths = [here / name for name in names if name.endswith(".py")]
+        paths = [directory / name for name in names if name.endswith(".py")]
         files |= {path: path.read_bytes() for path in paths if path.is_file()}
     return files
 
@@ -106,138 +116,159 @@ def _files_of(place: Path) -> dict[Path, bytes]:
 def pinned_source(name: str) -> Source | None:
     """Returns the source that a module had when rules first referred to it, if Python has not loaded it yet. Versions
     that were loaded with another source import a copy instead."""
-    known = _known.get(name)
-    if known is None or known.module is not None or _file_for(name) not in (None, known.source.path):
+    tracked = _tracked_modules.get(name)
+    if tracked is None or tracked.module is not None or _resolve_file(name) not in (None, tracked.source.path):
         return None
-    return known.source
+    return tracked.source
 
 
-def after_loading(place: Path, name: str) -> None:
-    """Notes what the rules have imported. They may have changed `sys.path` for that."""
+def track_imports(rules_path: Path, name: str) -> None:
+    """Tracks the modules that the rules have imported. It scans again, because they may have changed `sys.path`."""
     with _lock:
-        _imported(place, name)
-        _note_loaded(place.parent)
+        _scan_imports(rules_path, name)
+        _track_loaded_modules(rules_path.parent)
 
 
-def _note_loaded(folder: Path) -> None:
-    """Notes the loaded modules. Those that no rules have asked for are the program's."""
-    for name, known in list(_known.items()):
-        if known.module is not None and (name not in sys.modules or known.module() is not sys.modules[name]):
-            del _known[name]
+def _track_loaded_modules(rules_directory: Path) -> None:
+    """Brings `_tracked_modules` up to date with `sys.modules`. Modules that no rules have referred to belong to the
+    program.
+    """
+    for name, tracked in list(_tracked_modules.items()):
+        if tracked.module is not None and (name not in sys.modules or tracked.module() is not sys.modules[name]):
+            del _tracked_modules[name]
     modules = sys.modules.copy()
-    _libraries.intersection_update(modules)
-    for name in modules.keys() - _libraries:
-        if name not in _known and (source := _source(name, _file_of(modules[name]), folder)) is not None:
-            _known[name] = _Known(source, of_rules=False)
-        if name in _known and issubclass(type(modules[name]), ModuleType):
-            _known[name].module = weakref.ref(modules[name])
-        elif not name.startswith(PREFIX):
-            _libraries.add(name)
+    _ignored_modules.intersection_update(modules)
+    for name in modules.keys() - _ignored_modules:
+        if (
+            name not in _tracked_modules
+            and (source := _read_source(name, _loaded_file(modules[name]), rules_directory)) is not None
+        ):
+            _tracked_modules[name] = _TrackedModule(source, belongs_to_rules=False)
+        if name in _tracked_modules and issubclass(type(modules[name]), ModuleType):
+            _tracked_modules[name].module = weakref.ref(modules[name])
+        elif not name.startswith(ALIAS_PREFIX):
+            _ignored_modules.add(name)
 
 
-def _imported(place: Path, name: str) -> tuple[list[bytes], dict[str, Source]]:
+def _scan_imports(rules_path: Path, name: str) -> tuple[list[bytes], dict[str, Source]]:
     """Returns the texts of the rules, and all modules that they import, directly or not."""
-    files = sorted(place.rglob("*.py")) if place.is_dir() else [place]
+    files = sorted(rules_path.rglob("*.py")) if rules_path.is_dir() else [rules_path]
     texts = [path.read_bytes() for path in files if path.is_file()]
-    todo = [one for text in texts for one in _names(text, "")[0] if not f"{one}.".startswith(f"{name}.")]
-    folder, seen, sources = place.parent, set[str](), {}
-    while todo:
-        if (one := todo.pop()) in seen or one in _libraries:
+    pending_names = [
+        one for text in texts for one in _imported_names(text, "")[0] if not f"{one}.".startswith(f"{name}.")
+    ]
+    rules_directory, seen, sources = rules_path.parent, set[str](), {}
+    while pending_names:
+        if (one := pending_names.pop()) in seen or one in _ignored_modules:
             continue
         seen.add(one)
-        known, beside = _known.get(one), _file_in([folder], one)
-        source = _source(one, beside if beside and known and known.beside else _file_for(one), folder)
+        tracked, is_next_to_rules = _tracked_modules.get(one), _find_file([rules_directory], one)
+        source = _read_source(
+            one,
+            is_next_to_rules if is_next_to_rules and tracked and tracked.is_next_to_rules else _resolve_file(one),
+            rules_directory,
+        )
         if source is None:
             continue
-        if known is None or (known.module is None and known.source.path != source.path):
-            known = _known[one] = _Known(source, of_rules=True)
-        known.beside |= source.path == beside
+        if tracked is None or (tracked.module is None and tracked.source.path != source.path):
+            tracked = _tracked_modules[one] = _TrackedModule(source, belongs_to_rules=True)
+        tracked.is_next_to_rules |= source.path == is_next_to_rules
         sources[one] = source
-        todo += _needs(source)
+        pending_names += _dependencies(source)
     return texts, sources
 
 
-def _of_the_program(sources: dict[str, Source]) -> set[str]:
-    """Returns those of the modules that others than the rules use too, or that `importlib` is asked for."""
-    words = {name.rpartition(".")[2].encode() for name in sources}
-    used = [name for name in sources if not _known[name].of_rules]
-    for known in _known.values():
-        if any(word in known.source.text for word in words):
-            stated, asked = _names(known.source.text, known.source.package)
-            used += asked if known.of_rules else asked | stated
-    return {name for name in _reach(used, sources) if not _known[name].copied}
+def _shared_with_program(sources: dict[str, Source]) -> set[str]:
+    """Selects the modules that cannot be copied: the rest of the program uses them, or they are imported
+    dynamically.
+    """
+    base_names = {name.rpartition(".")[2].encode() for name in sources}
+    shared_names = [name for name in sources if not _tracked_modules[name].belongs_to_rules]
+    for tracked in _tracked_modules.values():
+        if any(base_name in tracked.source.text for base_name in base_names):
+            all_names, dynamic_names = _imported_names(tracked.source.text, tracked.source.package)
+            shared_names += dynamic_names if tracked.belongs_to_rules else dynamic_names | all_names
+    return {name for name in _reachable_modules(shared_names, sources) if not _tracked_modules[name].has_copy}
 
 
-def _reach(names: Iterable[str], among: dict[str, Source]) -> set[str]:
-    todo, found = list(names), set[str]()
-    while todo:
-        if (name := todo.pop()) in among and name not in found:
-            found.add(name)
-            todo += _needs(among[name])
-    return found
+def _reachable_modules(names: Iterable[str], sources: dict[str, Source]) -> set[str]:
+    """Returns these modules and their transitive dependencies, limited to those in `sources`."""
+    pending_names, reachable_names = list(names), set[str]()
+    while pending_names:
+        if (name := pending_names.pop()) in sources and name not in reachable_names:
+            reachable_names.add(name)
+            pending_names += _dependencies(sources[name])
+    return reachable_names
 
 
-def _needs(source: Source) -> list[str]:
-    return [*_names(source.text, source.package)[0], *_with_packages([source.name])]
+def _dependencies(source: Source) -> list[str]:
+    return [*_imported_names(source.text, source.package)[0], *_with_parent_packages([source.name])]
 
 
 @lru_cache(maxsize=512)
-def _names(text: bytes, package: str) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns the names that may be modules: those in statements of import, and those given to `import_module`."""
-    stated, asked = list[str](), list[str]()
-    for node in ast.walk(parsed(text)):
+def _imported_names(text: bytes, package: str) -> tuple[frozenset[str], frozenset[str]]:
+    """Returns all imported names that may be modules, and the subset that is imported with `IMPORT_FUNCTIONS`."""
+    static_names, dynamic_names = list[str](), list[str]()
+    for node in ast.walk(parse_source(text)):
         if isinstance(node, ast.Import):
-            stated += [one.name for one in node.names]
+            static_names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            with suppress(ImportError):  # within the package of the rules
+            with suppress(ImportError):  # a relative import within the rules has no package to resolve against
                 base = resolve_name("." * node.level + (node.module or ""), package)
-                stated += [f"{base}.{one.name}" for one in node.names]
-        elif isinstance(node, ast.Call) and getattr(node.func, "attr", getattr(node.func, "id", "")) in IMPORTING:
-            asked += [str(one.value) for one in node.args[:1] if isinstance(one, ast.Constant)]
-    return _with_packages(stated + asked), _with_packages(asked)
+                static_names += [f"{base}.{alias.name}" for alias in node.names]
+        elif (
+            isinstance(node, ast.Call) and getattr(node.func, "attr", getattr(node.func, "id", "")) in IMPORT_FUNCTIONS
+        ):
+            dynamic_names += [str(argument.value) for argument in node.args[:1] if isinstance(argument, ast.Constant)]
+    return _with_parent_packages(static_names + dynamic_names), _with_parent_packages(dynamic_names)
 
 
-def parsed(text: bytes) -> ast.Module:
-    """Parses a source. One with an error counts as empty: its import will tell."""
+def parse_source(text: bytes) -> ast.Module:
+    """Parses source code. Invalid code counts as empty, because importing it will report the error."""
     try:
         return ast.parse(text)
     except (SyntaxError, ValueError):
         return ast.Module([], [])
 
 
-def _with_packages(names: list[str]) -> frozenset[str]:
-    return frozenset(name.rsplit(".", cut)[0] for name in names for cut in range(name.count(".") + 1))
+def _with_parent_packages(names: list[str]) -> frozenset[str]:
+    return frozenset(name.rsplit(".", levels_up)[0] for name in names for levels_up in range(name.count(".") + 1))
 
 
-def _file_for(name: str) -> Path | None:
-    """Returns the file that `import` has taken, or would take."""
-    package, _, last = name.rpartition(".")
+def _resolve_file(name: str) -> Path | None:
+    """Returns the file that `import` has loaded, or would load, for this name."""
+    package, _, base_name = name.rpartition(".")
     if name in sys.modules:
-        return _file_of(sys.modules[name])
+        return _loaded_file(sys.modules[name])
     if package in sys.modules:
-        return _file_in(getattr(sys.modules[package], "__path__", ()), last)
-    return _file_in(sys.path, name)
+        return _find_file(getattr(sys.modules[package], "__path__", ()), base_name)
+    return _find_file(sys.path, name)
 
 
-def _file_of(module: object) -> Path | None:
+def _loaded_file(module: object) -> Path | None:
     with suppress(AttributeError, KeyError, TypeError):
         return Path(object.__getattribute__(module, "__dict__")["__file__"])  # `getattr` would load a lazy module
     return None
 
 
-def _file_in(folders: Iterable[str | Path], name: str) -> Path | None:
-    places = [Path(folder, *name.split(".")).absolute() for folder in folders]
+def _find_file(folders: Iterable[str | Path], name: str) -> Path | None:
+    places = [Path(rules_directory, *name.split(".")).absolute() for rules_directory in folders]
     return next((file for one in places for file in (one / "__init__.py", Path(f"{one}.py")) if file.is_file()), None)
 
 
-def _source(name: str, path: Path | None, folder: Path) -> Source | None:
-    """Reads a file of the program. If the program is installed like a library, that is what lies with the rules."""
-    if path is None or name.startswith(PREFIX) or (path.suffix != ".py" and name != "__main__"):
+def _read_source(name: str, path: Path | None, rules_directory: Path) -> Source | None:
+    """Reads a source file of the program. Returns None for a library or an unreadable file.
+
+    If the program is itself installed as a package, only the files under the directory of the rules count as its own.
+    """
+    if path is None or name.startswith(ALIAS_PREFIX) or (path.suffix != ".py" and name != "__main__"):
         return None
-    if INSTALLED.intersection(path.parts):
-        if not INSTALLED.intersection(folder.parts[:-1]) or not path.is_relative_to(folder):
+    if INSTALL_DIRECTORY_NAMES.intersection(path.parts):
+        if not INSTALL_DIRECTORY_NAMES.intersection(rules_directory.parts[:-1]) or not path.is_relative_to(
+            rules_directory
+        ):
             return None
-    elif any(map(path.is_relative_to, LIBRARIES)):
+    elif any(map(path.is_relative_to, LIBRARY_DIRECTORIES)):
         return None
     with suppress(OSError):
         return Source(name, path, path.read_bytes())

@@ -1,6 +1,10 @@
-"""Decides how a version takes over a state: whether `migrate` runs, what it is told, and what is recorded afterwards.
+"""Decides how a version takes over a state: whether `migrate` runs, with which arguments, and what is recorded.
 
-`plan_takeover` is a pure function of the state's lineage, so that swaps, starts and rollbacks decide alike.
+`plan_takeover` is a pure function of the state's lineage, so swaps, starts and rollbacks all decide in the same way.
+
+`Lineage.met` lists the versions that have run the state, oldest first, and `Lineage.at` is the index of the one that
+ran last, whose name is `Lineage.by`. In this module, `position` is the index of the incoming version, or None if it is
+not listed. A version is *behind* if it is older than the last migration of the state.
 """
 
 from __future__ import annotations
@@ -11,9 +15,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, Migration, digest
+from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, VersionIdentity, digest
 
-NUMBERED: Final = re.compile(r"(\D*)(\d{1,18}(?:[._-]\d{1,18})*)")
+NUMBERED_NAME: Final = re.compile(r"(\D*)(\d{1,18}(?:[._-]\d{1,18})*)")
 REPLACES_MAX: Final = 32
 REPLACES_DIGEST_BYTES: Final = 4
 
@@ -40,11 +44,11 @@ class Origin:
         return self.newest == self.from_version
 
 
-class Newcomer(NamedTuple):
+class IncomingVersion(NamedTuple):
     """The version that takes over, and how its codec compares with the one that packed the state."""
 
     version: str
-    migration: Migration
+    identity: VersionIdentity
     has_migrate: bool
     may_migrate: bool = True
     """False at a start that must not migrate, whatever the lineage says."""
@@ -57,12 +61,12 @@ class Attempt(NamedTuple):
     """One way to take over a state."""
 
     origin: Origin | None
-    """What `migrate` is told, or None if the state is used as it is."""
+    """The origin that is passed to `migrate`, or None if `migrate` does not run."""
     lineage: Lineage
     lineage_if_altered: Lineage
     """Replaces `lineage` if the codec drops fields or `migrate` changes the state."""
     doubt: str = ""
-    """The doubt that this takeover reports."""
+    """Why the recorded shape of the state may be wrong, if this takeover is to warn about it."""
 
     @property
     def warning(self) -> str | None:
@@ -81,165 +85,186 @@ class Attempt(NamedTuple):
         )
 
 
-def plan_takeover(saved: Lineage, new: Newcomer) -> list[Attempt]:
+def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
     """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous."""
-    saved = _completed(saved)
-    place = saved.place_of(new.migration)
-    if place is None and not saved.doubt and _is_unordered(saved, new):
-        other = saved.migrated_by or "the version that last migrated the state"
-        saved = replace(saved, doubt=f"it is unknown whether {new.version:.40} is older or newer than {other:.40}")
-    attempts = _attempts(saved, new, place)
-    if not (saved.doubt and new.has_migrate):
+    saved = _fill_missing_fields(saved)
+    position = saved.position_of(incoming.identity)
+    if position is None and not saved.doubt and _is_unordered(saved, incoming):
+        last_migrator = saved.migrated_by or "the version that last migrated the state"
+        saved = replace(
+            saved, doubt=f"it is unknown whether {incoming.version:.40} is older or newer than {last_migrator:.40}"
+        )
+    attempts = _list_attempts(saved, incoming, position)
+    if not (saved.doubt and incoming.has_migrate):
         return attempts
     # A version that merely reloads its own state neither runs nor skips a migration.
-    return [attempt if place == saved.at and attempt.origin is None else _reporting(attempt) for attempt in attempts]
+    return [
+        attempt if position == saved.at and attempt.origin is None else _with_doubt_reported(attempt)
+        for attempt in attempts
+    ]
 
 
-def _reporting(attempt: Attempt) -> Attempt:
+def _with_doubt_reported(attempt: Attempt) -> Attempt:
     """Reports the doubt. It stays in the lineage while older code has the state, because newer code will follow."""
     origin, lineage, if_altered, _ = attempt
-    remaining = lineage.doubt if lineage.is_with_older_code else ""
+    remaining = lineage.doubt if lineage.is_downgraded else ""
     return Attempt(origin, replace(lineage, doubt=remaining), replace(if_altered, doubt=remaining), lineage.doubt)
 
 
-def _attempts(saved: Lineage, new: Newcomer, place: int | None) -> list[Attempt]:
-    texts = new.migration.texts
-    is_behind = _is_behind(saved, new, place)
+def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | None) -> list[Attempt]:
+    mentioned_names = incoming.identity.strings
+    is_behind = _is_behind(saved, incoming, position)
     newest = saved.shape or None
     from_last_run = Origin(saved.by, saved.by, newest)
     from_shape = from_last_run if saved.is_mixed else Origin(saved.shape, saved.by, newest)
 
-    def keeping_shape(origin: Origin | None) -> Attempt:
-        kept = _behind(saved, new, place)
-        return Attempt(origin, replace(kept, is_mixed=kept.is_mixed or is_behind is None), replace(kept, is_mixed=True))
+    def attempt_keeping_shape(origin: Origin | None) -> Attempt:
+        new_lineage = _record_older_version(saved, incoming, position)
+        return Attempt(
+            origin,
+            replace(new_lineage, is_mixed=new_lineage.is_mixed or is_behind is None),
+            replace(new_lineage, is_mixed=True),
+        )
 
-    def migrating(origin: Origin) -> Attempt:
-        after = _migrated(saved, new, place)
+    def attempt_migration(origin: Origin) -> Attempt:
+        new_lineage = _record_migration(saved, incoming, position)
         if is_behind and not origin.certain:  # the newer migrations may still be in effect
-            newer = {"shape": saved.shape, "migrated_by": saved.migrated_by, "replaces": saved.replaces}
-            after = replace(after, **newer, migrated_at=len(after.met), is_mixed=True)
-        return Attempt(origin, after, after)
+            newer_migration = {"shape": saved.shape, "migrated_by": saved.migrated_by, "replaces": saved.replaces}
+            new_lineage = replace(new_lineage, **newer_migration, migrated_at=len(new_lineage.met), is_mixed=True)
+        return Attempt(origin, new_lineage, new_lineage)
 
     if is_behind is False:
-        after = _current(saved, new, place)
-        unmigrated = Attempt(None, after, after)
+        new_lineage = _record_matching_version(saved, incoming, position)
+        without_migrate = Attempt(None, new_lineage, new_lineage)
     else:
-        unmigrated = keeping_shape(None)
-    if not (new.has_migrate and new.may_migrate):
-        return [unmigrated]
-    if place is None:
-        if is_behind and from_shape.from_version not in texts:  # this `migrate` was written for older states
-            return [keeping_shape(from_shape)]
-        return [migrating(origin) for origin in dict.fromkeys([from_shape, from_last_run])]
+        without_migrate = attempt_keeping_shape(None)
+    if not (incoming.has_migrate and incoming.may_migrate):
+        return [without_migrate]
+    if position is None:
+        if is_behind and from_shape.from_version not in mentioned_names:  # this `migrate` was written for older states
+            return [attempt_keeping_shape(from_shape)]
+        return [attempt_migration(origin) for origin in dict.fromkeys([from_shape, from_last_run])]
     # The version has run this state before. Only a `migrate` that names a newer version can convert back from it.
-    if place != saved.at and (is_behind or place < saved.at) and from_shape.from_version in texts:
-        return [migrating(from_shape)]
-    if place < saved.at and saved.by in texts:
-        return [migrating(from_last_run)]
-    if place > saved.at and new.has_newer_fields and from_shape == from_last_run:
-        return [migrating(from_last_run)]
-    return [unmigrated, migrating(from_shape if is_behind else from_last_run)]
+    if position != saved.at and (is_behind or position < saved.at) and from_shape.from_version in mentioned_names:
+        return [attempt_migration(from_shape)]
+    if position < saved.at and saved.by in mentioned_names:
+        return [attempt_migration(from_last_run)]
+    if position > saved.at and incoming.has_newer_fields and from_shape == from_last_run:
+        return [attempt_migration(from_last_run)]
+    return [without_migrate, attempt_migration(from_shape if is_behind else from_last_run)]
 
 
-def first_lineage(new: Newcomer) -> Lineage:
+def first_lineage(incoming: IncomingVersion) -> Lineage:
     """Returns the lineage of a state that this version has created."""
-    return _current(Lineage(migrated_at=-1), new, None)
+    return _record_matching_version(Lineage(migrated_at=-1), incoming, None)
 
 
-def unrecorded_lineage(by: str, *, is_name: bool) -> Lineage:
-    """Returns the lineage of a state that was saved without one. `is_name`: `by` names a version of the rules, and not
-    a version of a codec."""
-    return Lineage(by=by, at=0, met=((digest(by) if is_name else b"", b""),))
+def unrecorded_lineage(saved_by: str, *, is_name: bool) -> Lineage:
+    """Returns a lineage for a state that was saved without one.
+
+    `is_name` is true if `saved_by` names a version of the rules, and false if it is the version of a codec.
+    """
+    return Lineage(by=saved_by, at=0, met=((digest(saved_by) if is_name else b"", b""),))
 
 
-def _completed(saved: Lineage) -> Lineage:
+def _fill_missing_fields(saved: Lineage) -> Lineage:
     """Fills in what earlier releases did not record. Any of the versions may have migrated the state."""
     if saved.migrated_at is not None:
         return saved
-    last = len(saved.met) - 1
-    if saved.at < last:
-        return replace(saved, migrated_at=last, is_mixed=True)
-    name = saved.by if saved.met[last][0] == digest(saved.by) else ""
-    return replace(saved, shape=saved.by, migrated_at=last, migrated_by=name)
+    last_position = len(saved.met) - 1
+    if saved.at < last_position:
+        return replace(saved, migrated_at=last_position, is_mixed=True)
+    name = saved.by if saved.met[last_position][0] == digest(saved.by) else ""
+    return replace(saved, shape=saved.by, migrated_at=last_position, migrated_by=name)
 
 
-def _is_behind(saved: Lineage, new: Newcomer, place: int | None) -> bool | None:
-    """Tells whether a version is older than the last migration of the state. Returns None if that is unknown."""
+def _is_behind(saved: Lineage, incoming: IncomingVersion, position: int | None) -> bool | None:
+    """Returns whether a version is older than the last migration of the state. Returns None if that is unknown."""
     migrated_at = _migrated_at(saved)
-    if place is not None:
-        return place < migrated_at
-    if (is_older := _is_older(saved, new)) is not None:
+    if position is not None:
+        return position < migrated_at
+    if (is_older := _is_older(saved, incoming)) is not None:
         return is_older
     # After a downgrade, a version without `migrate` may be a fix of either the older or the newer version.
-    return None if saved.at < migrated_at and not new.has_migrate else False
+    return None if saved.at < migrated_at and not incoming.has_migrate else False
 
 
-def _is_older(saved: Lineage, new: Newcomer) -> bool | None:
+def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
     """Orders a version that has never run the state against its last migration. Returns None if nothing decides."""
     if _migrated_at(saved) < 0 and not saved.migrated_by:
         return False
-    name = new.migration.name
-    if new.has_older_codec or (name != saved.migrated_by and _short_digest(name) in saved.replaces):
+    name = incoming.identity.name
+    if incoming.has_older_codec or (name != saved.migrated_by and _short_digest(name) in saved.replaces):
         return True
-    own, other = NUMBERED.fullmatch(name), NUMBERED.fullmatch(saved.migrated_by)
+    own, other = NUMBERED_NAME.fullmatch(name), NUMBERED_NAME.fullmatch(saved.migrated_by)
     if own and other and own[1] == other[1]:
-        return _numbers(own[2]) < _numbers(other[2])
+        return _version_numbers(own[2]) < _version_numbers(other[2])
     return None
 
 
-def _is_unordered(saved: Lineage, new: Newcomer) -> bool:
-    """Tells whether the host can only guess that a version is newer than the last migration of the state."""
+def _is_unordered(saved: Lineage, incoming: IncomingVersion) -> bool:
+    """Returns whether the host can only guess that a version is newer than the last migration of the state."""
     migrated_at = _migrated_at(saved)
     if 0 <= migrated_at < len(saved.met) and not saved.met[migrated_at][1]:  # no `migrate` is known to have run
         return False
-    knows_migration = bool(saved.migrated_by) and saved.migrated_by in {new.migration.name, *new.migration.texts}
-    return _is_older(saved, new) is None and not knows_migration
+    knows_migration = bool(saved.migrated_by) and saved.migrated_by in {
+        incoming.identity.name,
+        *incoming.identity.strings,
+    }
+    return _is_older(saved, incoming) is None and not knows_migration
 
 
-def _behind(saved: Lineage, new: Newcomer, place: int | None) -> Lineage:
+def _record_older_version(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records an older version that leaves the shape of the state as it is."""
-    if place is None:
-        place = max(0, _migrated_at(saved))
-        met = (*saved.met[:place], _entry(new), *saved.met[place:])
-        saved = replace(saved, met=met, migrated_at=place + 1)
-    return _run_by(saved, new, place)
+    if position is None:
+        position = max(0, _migrated_at(saved))
+        versions = (*saved.met[:position], _lineage_entry(incoming), *saved.met[position:])
+        saved = replace(saved, met=versions, migrated_at=position + 1)
+    return _record_last_run(saved, incoming, position)
 
 
-def _current(saved: Lineage, new: Newcomer, place: int | None) -> Lineage:
+def _record_matching_version(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records a version that expects the shape that the state has."""
-    if place is None:
-        place, saved = len(saved.met), replace(saved, met=(*saved.met, _entry(new)))
-        if new.has_migrate:
+    if position is None:
+        position, saved = len(saved.met), replace(saved, met=(*saved.met, _lineage_entry(incoming)))
+        if incoming.has_migrate:
             # Numbered versions are ordered by their numbers, which saves the space for the digests.
-            texts = () if NUMBERED.fullmatch(new.migration.name) else sorted(new.migration.texts - {""}, key=_by_length)
-            replaces = tuple(map(_short_digest, texts[:REPLACES_MAX]))
-            name = new.migration.name[:NAME_CHARS_MAX]
-            saved = replace(saved, migrated_at=place, migrated_by=name, replaces=replaces)
-    return _run_by(replace(saved, shape=new.version[:NAME_CHARS_MAX], is_mixed=False), new, place)
+            strings = (
+                ()
+                if NUMBERED_NAME.fullmatch(incoming.identity.name)
+                else sorted(incoming.identity.strings - {""}, key=_by_length)
+            )
+            replaces = tuple(map(_short_digest, strings[:REPLACES_MAX]))
+            name = incoming.identity.name[:NAME_CHARS_MAX]
+            saved = replace(saved, migrated_at=position, migrated_by=name, replaces=replaces)
+    return _record_last_run(replace(saved, shape=incoming.version[:NAME_CHARS_MAX], is_mixed=False), incoming, position)
 
 
-def _migrated(saved: Lineage, new: Newcomer, place: int | None) -> Lineage:
+def _record_migration(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records a migration. If it leads back to an earlier shape, the migrations after that shape are due again."""
-    named = (at for at, (name, _) in enumerate(saved.met) if new.migration.name and name == _entry(new)[0])
-    return _current(replace(saved, met=saved.met[: next(named, place)]), new, None)
+    named = (
+        at for at, (name, _) in enumerate(saved.met) if incoming.identity.name and name == _lineage_entry(incoming)[0]
+    )
+    return _record_matching_version(replace(saved, met=saved.met[: next(named, position)]), incoming, None)
 
 
-def _run_by(lineage: Lineage, new: Newcomer, place: int) -> Lineage:
-    met, migrated_at = lineage.met, _migrated_at(lineage)
-    if len(met) > VERSIONS_MAX:
-        oldest = int(place == 0)  # the running version must stay in the list
-        met = met[:oldest] + met[oldest + 1 :]
-        place, migrated_at = place - (place > oldest), migrated_at - (migrated_at > oldest)
-    by, sources = new.version[:NAME_CHARS_MAX], new.migration.sources
-    return replace(lineage, by=by, at=place, met=met, sources=sources, migrated_at=migrated_at)
+def _record_last_run(lineage: Lineage, incoming: IncomingVersion, position: int) -> Lineage:
+    """Records that the version at `position` now runs the state, and evicts the oldest one if the list is too long."""
+    versions, migrated_at = lineage.met, _migrated_at(lineage)
+    if len(versions) > VERSIONS_MAX:
+        oldest = int(position == 0)  # the running version must stay in the list
+        versions = versions[:oldest] + versions[oldest + 1 :]
+        position, migrated_at = position - (position > oldest), migrated_at - (migrated_at > oldest)
+    name, sources = incoming.version[:NAME_CHARS_MAX], incoming.identity.sources
+    return replace(lineage, by=name, at=position, met=versions, sources=sources, migrated_at=migrated_at)
 
 
 def _migrated_at(lineage: Lineage) -> int:
     return -1 if lineage.migrated_at is None else lineage.migrated_at
 
 
-def _entry(new: Newcomer) -> tuple[bytes, bytes]:
-    return digest(new.migration.name), new.migration.mark
+def _lineage_entry(incoming: IncomingVersion) -> tuple[bytes, bytes]:
+    return digest(incoming.identity.name), incoming.identity.mark
 
 
 def _short_digest(text: str) -> bytes:
@@ -250,5 +275,5 @@ def _by_length(text: str) -> tuple[int, str]:
     return len(text), text
 
 
-def _numbers(text: str) -> list[int]:
+def _version_numbers(text: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", text)]

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
-from lastgood.hotswap.core import Answered, Failed, Lane, Outcome, Reason, Running
+from lastgood.hotswap.core import Answered, Failed, JobThread, Outcome, Reason, Running
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 
@@ -20,38 +20,38 @@ T = TypeVar("T")
 Guard = AbstractContextManager[Any]
 
 
-class _Lock:
-    """Lock that serves waiting threads in their order, so that a loop of ticks does not keep a swap waiting."""
+class _FairLock:
+    """Serves waiting threads in order of arrival, so that a loop of ticks cannot starve a swap."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._held = False
+        self._is_locked = False
         self._waiting: deque[threading.Event] = deque()
 
     def __enter__(self) -> None:
         with self._lock:
-            if not self._held:
-                self._held = True
+            if not self._is_locked:
+                self._is_locked = True
                 return
-            mine = threading.Event()
-            self._waiting.append(mine)
+            granted = threading.Event()
+            self._waiting.append(granted)
         try:
-            mine.wait()
+            granted.wait()
         except BaseException:
             with self._lock:
-                got_it = mine.is_set()
-                if not got_it:
-                    self._waiting.remove(mine)
-            if got_it:
+                owns_lock = granted.is_set()
+                if not owns_lock:
+                    self._waiting.remove(granted)
+            if owns_lock:
                 self.__exit__()
             raise
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
             if self._waiting:
-                self._waiting.popleft().set()
+                self._waiting.popleft().set()  # the lock passes directly to that thread
             else:
-                self._held = False
+                self._is_locked = False
 
     async def __aenter__(self) -> None:
         self.__enter__()
@@ -60,42 +60,42 @@ class _Lock:
         self.__exit__()
 
 
-class _Answer:
-    """Outcome that another thread will set."""
+class _ThreadFuture:
+    """A result that another thread sets. Waiting for it blocks the calling thread."""
 
     def __init__(self) -> None:
-        self._said = threading.Event()
-        self.outcome: Answered = None
+        self._ready = threading.Event()
+        self.result: Answered = None
 
     def __call__(self, ok: bool, result: Any) -> None:
-        self.outcome = ok, result
-        self._said.set()
+        self.result = ok, result
+        self._ready.set()
 
     async def wait(self, limit_s: float | None) -> Answered:
-        self._said.wait(limit_s)
-        return self.outcome
+        self._ready.wait(limit_s)
+        return self.result
 
 
-class _Guarding:
-    """A guard that is opened and ended in a thread of its own, because the cluster may not answer."""
+class _ThreadGuard:
+    """Opens and ends a guard in a separate thread, because the cluster may not respond."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
-        self._lane = Lane("lastgood-guard")
-        self._opened = _Answer()
+        self._job_thread = JobThread("lastgood-guard")
+        self._enter_future = _ThreadFuture()
 
-    def enter(self) -> _Answer:
-        self._lane.start(self._guard.__enter__, self._opened)
-        return self._opened
+    def enter(self) -> _ThreadFuture:
+        self._job_thread.start(self._guard.__enter__, self._enter_future)
+        return self._enter_future
 
-    def leave(self, error: RolledBack | None = None) -> _Answer:
+    def leave(self, error: RolledBack | None = None) -> _ThreadFuture:
         def end() -> None:  # runs after `enter`
-            if self._opened.outcome is not None and self._opened.outcome[0]:
+            if self._enter_future.result is not None and self._enter_future.result[0]:
                 self._guard.__exit__(type(error) if error else None, error, None)
 
-        ended = _Answer()
-        self._lane.start(end, ended)
-        self._lane.close()
+        ended = _ThreadFuture()
+        self._job_thread.start(end, ended)
+        self._job_thread.close()
         return ended
 
 
@@ -106,23 +106,23 @@ class ThreadHost(BaseHost[Guard]):
     ...     with ThreadPoolExecutor() as pool:
     ...         swapping = pool.submit(host.swap, plugins / "rules_v2.py")
     ...         while not swapping.done():
-    ...             said = host.tick()
+    ...             frame = host.tick()
     ...     with host.between_ticks() as (code, state):
-    ...         swapping.result().live, code.version == host.version, said == f"turn {state['turn']} of v2"
+    ...         swapping.result().live, code.version == host.version, frame == f"turn {state['turn']} of v2"
     (True, True, True)
     """
 
-    _answer = _Answer
-    _guarding = _Guarding
-    _ticking: _Lock
-    _saving: _Lock
+    _new_future = _ThreadFuture
+    _wrap_guard = _ThreadGuard
+    _tick_lock: _FairLock
+    _save_lock: _FairLock
 
-    def _prepare(self) -> None:
-        self._ticking, self._saving = _Lock(), _Lock()
+    def _create_locks(self) -> None:
+        self._tick_lock, self._save_lock = _FairLock(), _FairLock()
 
     def __enter__(self) -> ThreadHost:
         """Loads the state from the room. See `Host.__aenter__`."""
-        _run(self._begin_keeping())
+        _run_blocking(self._start_state_sync())
         return self
 
     def __exit__(
@@ -136,13 +136,13 @@ class ThreadHost(BaseHost[Guard]):
 
     def call(self, function: str, *args: Any) -> Any:
         """Calls a function of the running version: `function(state, *args)`. See `Host.call`."""
-        return _run(self._call(function, args))
+        return _run_blocking(self._call(function, args))
 
     @contextmanager
     def between_ticks(self) -> Iterator[Running]:
         """Provides access to the running version and its state while blocking ticks and switches."""
-        with self._ticking:
-            yield Running(self._charge.code, self._charge.state)
+        with self._tick_lock:
+            yield Running(self._game.code, self._game.state)
 
     def swap(self, source: Code | str | os.PathLike[str], *, version: str | None = None) -> Outcome:
         """Swaps to another version, and returns when it is live or rolled back. Other threads tick meanwhile. See
@@ -150,7 +150,7 @@ class ThreadHost(BaseHost[Guard]):
 
         A KeyboardInterrupt has the same effect as cancelling `Host.swap`.
         """
-        return _run(self._swap(source, version))
+        return _run_blocking(self._swap(source, version))
 
     def close(self) -> None:
         """Ends the host. A running swap is rolled back. The running version stays loaded. Idempotent.
@@ -158,53 +158,53 @@ class ThreadHost(BaseHost[Guard]):
         With a room it saves for the last time, and raises LastgoodError if that fails.
         """
         self._closed = True
-        self._feed(Failed("the host was closed", reason=Reason.CANCELLED))
-        _run(self._end_keeping())
+        self._report_event(Failed("the host was closed", reason=Reason.CANCELLED))
+        _run_blocking(self._stop_state_sync())
 
     def take_back(self) -> WayBack:
         """Restores the version before the last swap and its state as of the switch. See `Host.take_back`."""
-        return _run(self._whole(self._kept.take_back()))
+        return _run_blocking(self._run_shielded(self._room_sync.take_back()))
 
-    # ------------------------------------------------------------ how it waits
+    # ------------------------------------------------------------ background work with threads
 
-    def _away(self, call: Callable[[], Awaitable[Any]]) -> _Answer:
-        answer = _Answer()
+    def _start_request(self, call: Callable[[], Awaitable[Any]]) -> _ThreadFuture:
+        future = _ThreadFuture()
 
-        def tell(done: Future[Any]) -> None:
+        def deliver(done: Future[Any]) -> None:
             error = done.exception()
-            answer(error is None, done.result() if error is None else error)
+            future(error is None, done.result() if error is None else error)
 
-        self._room._worker.start(call).add_done_callback(tell)
-        return answer
+        self._room._worker.start(call).add_done_callback(deliver)
+        return future
 
-    def _beside(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        lane = Lane("lastgood-saving")
-        lane.start(lambda: _run(work()), _Answer())
-        lane.close()
+    def _start_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        thread = JobThread("lastgood-saving")
+        thread.start(lambda: _run_blocking(work()), _ThreadFuture())
+        thread.close()
 
-    async def _whole(self, work: Coroutine[Any, Any, T]) -> T:
-        lane, answer = Lane("lastgood-swap"), _Answer()
-        lane.start(lambda: _run(work), answer)
-        lane.close()
+    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+        thread, future = JobThread("lastgood-swap"), _ThreadFuture()
+        thread.start(lambda: _run_blocking(work), future)
+        thread.close()
         try:
-            await answer.wait(None)
+            await future.wait(None)
         except BaseException:
-            while answer.outcome is None:
+            while future.result is None:
                 with suppress(BaseException):
-                    await answer.wait(None)
+                    await future.wait(None)
             raise
-        said: Any = answer.outcome
+        said: Any = future.result
         if not said[0]:
             raise said[1]
         result: T = said[1]
         return result
 
 
-def _run(work: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine to its end in this thread. It may only wait by blocking."""
+def _run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine to completion in this thread. The coroutine may block, but must never suspend."""
     try:
         work.send(None)
-    except StopIteration as done:
-        result: T = done.value
+    except StopIteration as stop:
+        result: T = stop.value
         return result
     raise RuntimeError("a threaded host cannot wait for an event loop")

@@ -182,7 +182,7 @@ async def test_cancelled_while_it_is_confirmed(tmp_path: Path, fate: dict[str, A
     ending = asyncio.Event()
     async with made(tmp_path, guard=guarded(log, exit_gate=ending, **fate)) as host:
         swapping = asyncio.ensure_future(host.swap(plugins.good(tmp_path)))
-        while host.phase is not hotswap.Phase.CONFIRMING or host._open is not None:
+        while host.phase is not hotswap.Phase.CONFIRMING or host._active_guard is not None:
             await host.tick()
         for _ in range(3):
             swapping.cancel()

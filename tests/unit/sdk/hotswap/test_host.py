@@ -154,24 +154,24 @@ def health_check(state):
 
 async def test_threads_that_hang_are_bounded(tmp_path: Path, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
     async with made(tmp_path, limits=limits(check_s=SHORT_S)) as host:
-        from_lane = host._from_lane
+        from_lane = host._wait_for_job
 
         async def hangs() -> bool:
-            return host._lane._thread.name == "hangs"
+            return host._job_thread._thread.name == "hangs"
 
         async def once_it_hangs(answer: object, limit_s: float) -> object:
             if limit_s == SHORT_S:  # a thread that is given up on its way to the check just ends
                 await eventually(hangs)
             return await from_lane(answer, limit_s)
 
-        monkeypatch.setattr(host, "_from_lane", once_it_hangs)
+        monkeypatch.setattr(host, "_wait_for_job", once_it_hangs)
         path = plugins.write(tmp_path, "bad.py", plugins.GOOD + CANNOT_BE_ENDED)
         for _ in range(4):
             outcome, _ = await swap(host, path)
             assert outcome.reason is Reason.HANG
         with pytest.raises(hotswap.HotswapError, match="4 threads of earlier versions hang"):
             await host.swap(path)
-        stuck = list(host._stuck)
+        stuck = list(host._hung_threads)
         gate.set()
         for lane in stuck:
             lane._thread.join(60)
@@ -245,7 +245,7 @@ async def test_a_cancelled_tick_puts_back(host: Host, tmp_path: Path, gate: Gate
     while host.phase is not Phase.PROBATION:
         await asyncio.sleep(0)
     ticking = asyncio.ensure_future(host.tick())
-    while not host._ticking.locked():
+    while not host._tick_lock.locked():
         await asyncio.sleep(0)
     ticking.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -6,26 +6,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood.hotswap.core import AFTER, Done, Event, Failed, Machine, Phase, Reason, Step, Ticked
+from lastgood.hotswap.core import TRANSITIONS, Done, Event, Failed, Phase, Reason, Step, SwapMachine, Ticked
 
 BOOM = Failed("boom", "trace")
 HUNG = Failed("slow", reason=Reason.HANG)
 
 
-def at(phase: Phase, ticks: int = 3) -> Machine:
+def at(phase: Phase, ticks: int = 3) -> SwapMachine:
     """A machine that got to the phase without trouble."""
-    machine = Machine(ticks)
+    machine = SwapMachine(ticks)
     while machine.phase is not phase:
-        machine.on(Ticked() if machine.phase is Phase.PROBATION else Done())
+        machine.handle(Ticked() if machine.phase is Phase.PROBATION else Done())
     return machine
 
 
 def test_a_good_swap() -> None:
-    machine = Machine(2)
-    assert [machine.on(Done()) for _ in range(4)] == [Step.MIGRATE, Step.CHECK, Step.SWITCH, Step.INSTALL]
-    assert machine.phase is Phase.PROBATION and machine.on(Done()) is None
-    assert [machine.on(Ticked()) for _ in range(3)] == [None, Step.CONFIRM, None] and machine.ticks == 2
-    assert machine.on(Done()) is None and machine.phase is Phase.LIVE and machine.reason is None
+    machine = SwapMachine(2)
+    assert [machine.handle(Done()) for _ in range(4)] == [Step.MIGRATE, Step.CHECK, Step.SWITCH, Step.INSTALL]
+    assert machine.phase is Phase.PROBATION and machine.handle(Done()) is None
+    assert [machine.handle(Ticked()) for _ in range(3)] == [None, Step.CONFIRM, None] and machine.ticks == 2
+    assert machine.handle(Done()) is None and machine.phase is Phase.LIVE and machine.reason is None
 
 
 @pytest.mark.parametrize(
@@ -35,13 +35,13 @@ def test_a_good_swap() -> None:
         (Phase.MIGRATING, Reason.MIGRATION, None),
         (Phase.CHECKING, Reason.HEALTH, None),
         (Phase.SWITCHING, Reason.SWITCH, None),
-        (Phase.CONFIRMING, Reason.CONFIRM, Step.PUT_BACK),
+        (Phase.CONFIRMING, Reason.CONFIRM, Step.RESTORE),
     ],
 )
 def test_a_step_fails(phase: Phase, reason: Reason, step: Step | None) -> None:
     machine = at(phase)
-    assert machine.on(BOOM) is step
-    assert (machine.phase, machine.ended_in, machine.reason, machine.words) == (
+    assert machine.handle(BOOM) is step
+    assert (machine.phase, machine.ended_in, machine.reason, machine.message) == (
         Phase.ROLLED_BACK,
         phase,
         reason,
@@ -49,28 +49,28 @@ def test_a_step_fails(phase: Phase, reason: Reason, step: Step | None) -> None:
     )
 
 
-@pytest.mark.parametrize("phase", [*AFTER, Phase.PROBATION])
+@pytest.mark.parametrize("phase", [*TRANSITIONS, Phase.PROBATION])
 def test_a_hang(phase: Phase) -> None:
     machine = at(phase)
     new = phase in (Phase.PROBATION, Phase.CONFIRMING)
-    assert machine.on(HUNG) is (Step.PUT_BACK if new else None)
+    assert machine.handle(HUNG) is (Step.RESTORE if new else None)
     assert machine.reason is Reason.HANG and machine.phase is Phase.ROLLED_BACK
 
 
 @pytest.mark.parametrize("reason", [Reason.TICK, Reason.INVARIANT])
 def test_a_tick_fails(reason: Reason) -> None:
     machine = at(Phase.PROBATION)
-    machine.on(Ticked())
-    assert machine.on(Failed("boom", "trace", reason)) is Step.PUT_BACK
+    machine.handle(Ticked())
+    assert machine.handle(Failed("boom", "trace", reason)) is Step.RESTORE
     assert (machine.reason, machine.ticks, machine.trace) == (reason, 1, "trace")
 
 
 def test_a_stop_from_outside() -> None:
     stop = Failed("closed", reason=Reason.CANCELLED)
-    assert at(Phase.CHECKING).on(stop) is None
-    assert at(Phase.PROBATION).on(stop) is Step.PUT_BACK
+    assert at(Phase.CHECKING).handle(stop) is None
+    assert at(Phase.PROBATION).handle(stop) is Step.RESTORE
     confirming = at(Phase.CONFIRMING)
-    assert confirming.on(stop) is None and confirming.phase is Phase.CONFIRMING
+    assert confirming.handle(stop) is None and confirming.phase is Phase.CONFIRMING
 
 
 EVENTS = st.sampled_from(
@@ -82,14 +82,14 @@ EVENTS = st.sampled_from(
 @given(st.lists(EVENTS, max_size=30), st.integers(1, 4))
 def test_any_events_keep_one_version_in_charge(events: list[Event], ticks: int) -> None:
     """New code is in charge exactly between Install and PutBack; nothing happens after the end."""
-    machine = Machine(ticks)
+    machine = SwapMachine(ticks)
     new = False
     for event in events:
         ended = machine.ended
-        step = machine.on(event)
+        step = machine.handle(event)
         assert step is None or not ended
-        if step in (Step.INSTALL, Step.PUT_BACK):
-            assert new == (step is Step.PUT_BACK)
+        if step in (Step.INSTALL, Step.RESTORE):
+            assert new == (step is Step.RESTORE)
             new = not new
         assert new == (machine.phase in (Phase.PROBATION, Phase.CONFIRMING, Phase.LIVE))
         assert (machine.reason is not None) == (machine.phase is Phase.ROLLED_BACK)

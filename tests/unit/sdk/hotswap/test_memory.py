@@ -65,8 +65,8 @@ async def test_a_killed_game_goes_on_from_its_last_tick(tmp_path: Path, room: la
         await host.__aenter__()
         assert host.state is arena.memory and len(await room.read()) == 0, "zeros are not sent"
         assert [await host.tick() for _ in range(3)][-1] == "3 of v1"
-        await host._kept.save()
-        host._kept.watch_at = 0.0
+        await host._room_sync.save()
+        host._room_sync.next_check_at = 0.0
         assert await host.tick() == "4 of v1"  # and nobody closes the host
     assert (await room.read())[0] == 3
     with arena_of(room, tmp_path) as arena:
@@ -85,7 +85,7 @@ async def test_a_failed_tick_is_taken_back(tmp_path: Path, room: lastgood.Space)
             await host.tick()
             before = bytes(arena.memory)
             assert await host.tick("raise") is None and bytes(arena.memory) == before
-            host._kept.watch_at = 0.0
+            host._room_sync.next_check_at = 0.0
             assert await host.tick("steal") is None and bytes(arena.memory) == before
             assert (host.health.failures, host.health.error) == (2, "invariant returned False")
             assert await host.tick() == "2 of v1"
@@ -101,7 +101,7 @@ async def test_a_failed_version_leaves_nothing(tmp_path: Path, room: lastgood.Sp
                 assert (outcome.reason, outcome.guard_error, host.version) == (Reason.TICK, None, "v1")
                 assert arena.memory[9000] == 0 and said[-1] == f"{arena.memory[0]} of v1", turn
                 assert host.state is arena.memory
-                await host._kept.save()  # the play since then counts: nothing is loaded
+                await host._room_sync.save()  # the play since then counts: nothing is loaded
                 assert await room.read() == bytes(arena.memory) and said[-1] == f"{arena.memory[0]} of v1"
 
 
@@ -125,7 +125,7 @@ async def test_a_version_that_is_not_confirmed_leaves_nothing(
     good = plugins.write(tmp_path, "good.py", RULES)
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
-            saving = host._kept.save_new
+            saving = host._room_sync.save_candidate
 
             async def fail() -> Any:
                 if why == "invariant":
@@ -134,15 +134,17 @@ async def test_a_version_that_is_not_confirmed_leaves_nothing(
                 assert arena.memory[0] >= 5, "the new version's state is in the arena"
                 raise lastgood.StorageFull("no room")
 
-            monkeypatch.setattr(host._kept, "save_new", fail)
+            monkeypatch.setattr(host._room_sync, "save_candidate", fail)
             outcome, said = await swap(host, good)
             assert (outcome.reason, host.version) == (Reason.CONFIRM, "v1")
             assert host.state is arena.memory
             left = arena.memory[0]
             assert left == sum(one.endswith("v1") for one in said), "only what v1 has played counts"
-            assert host._kept.holds(host._charge)  # takes the snapshot that is not due after each of these quick ticks
+            assert host._room_sync.enforce_invariant(
+                host._game
+            )  # takes the snapshot that is not due after each of these quick ticks
             assert await host.tick("raise") is None and arena.memory[0] == left
-            await host._kept.save()
+            await host._room_sync.save()
             assert (await room.read())[0] == left
 
 
@@ -154,7 +156,7 @@ async def test_killed_before_a_version_is_confirmed(
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
             await host.tick()
-            saving = host._kept.save_new
+            saving = host._room_sync.save_candidate
 
             async def copy() -> Any:
                 """The files are those of a process that was killed here."""
@@ -165,9 +167,9 @@ async def test_killed_before_a_version_is_confirmed(
                         (files / file.name).write_bytes(file.read_bytes())
                 raise lastgood.StorageFull("no room")
 
-            monkeypatch.setattr(host._kept, "save_new", copy)
+            monkeypatch.setattr(host._room_sync, "save_candidate", copy)
             await swap(host, good)
-            await host._kept.save()
+            await host._room_sync.save()
             played = bytes(arena.memory)
     with lastgood.Arena(await room.store.space(room.name), SIZE, path=str(files)) as arena:
         assert bytes(arena.memory) != played, "the new version's state"
@@ -179,23 +181,23 @@ async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: las
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
             await host.tick()
-            await host._kept.save()
+            await host._room_sync.save()
             good = await room.snapshot("good")
             await host.tick()
-            await host._kept.save()
+            await host._room_sync.save()
             other = await room.store.space(room.name)
             await other.rollback(good)
-            await host._kept.save()  # though nothing has changed here
+            await host._room_sync.save()  # though nothing has changed here
             assert await host.tick() == "2 of v1"
             await other.resync()
             await other.write(1, b"\x63")  # what the invariant does not accept
             for _ in range(2):
                 with pytest.raises(hotswap.BrokenRule):
                     await host.tick()
-                    await host._kept.save()
+                    await host._room_sync.save()
             assert arena.memory[1] == 0 and (await other.read())[1] == 0x63, "neither takes the other's state"
             await other.write(1, b"\x05")
-            await host._kept.save()
+            await host._room_sync.save()
             assert arena.memory[1] == 5
 
 
@@ -204,7 +206,7 @@ async def test_a_game_that_stands_still_follows_a_write(tmp_path: Path, room: la
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
             await (await room.store.space(room.name)).write(0, b"\x20")
-            await host._kept.save()
+            await host._room_sync.save()
             assert await host.tick() == "33 of v1"
     assert (await room.read())[0] == 33
 
@@ -236,8 +238,8 @@ async def test_a_second_try_to_follow_a_rollback_returns_to_the_version_before(
             cluster.events = [turned(1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
             with monkeypatch.context() as broken, pytest.raises(lastgood.Unavailable):
                 broken.setattr(arena._link, "load", fail)
-                await host._kept.save()
-            await host._kept.save()
+                await host._room_sync.save()
+            await host._room_sync.save()
             assert await host.tick() == "1 of v1"
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood.hotswap.core import FLOOR_S, MANY, TICKS_KEPT, Pace
+from lastgood.hotswap.core import BUDGET_S_MIN, JUDGED_TICKS_MIN, RECORDED_TICKS_MAX, TickTimings
 
 
-def paced(took_s: list[float], every_s: float = 0.0) -> Pace:
+def paced(took_s: list[float], every_s: float = 0.0) -> TickTimings:
     """A tick begins `every_s` after the one before, or when that has ended."""
-    pace, now = Pace(), 0.0
+    pace, now = TickTimings(), 0.0
     for took in took_s:
         pace.add(now, now + took)
         now += max(took, every_s)
@@ -22,30 +22,33 @@ def test_a_loop_with_pauses_gives_its_interval() -> None:
 
 def test_a_loop_without_pauses_gives_twice_what_a_tick_took() -> None:
     assert paced([0.02] * 20).budget_s() == pytest.approx(0.04)
-    assert paced([0.00001] * 20).budget_s() == FLOOR_S
+    assert paced([0.00001] * 20).budget_s() == BUDGET_S_MIN
 
 
 def test_few_ticks_say_nothing() -> None:
-    few = paced([9.0] * (MANY - 1))
+    few = paced([9.0] * (JUDGED_TICKS_MIN - 1))
     assert few.budget_s() is few.tick_s is None
-    assert few.too_slow(0.01, MANY - 1) is None and paced([9.0] * 20).too_slow(None, 20) is None
+    assert (
+        few.duration_if_too_slow(0.01, JUDGED_TICKS_MIN - 1) is None
+        and paced([9.0] * 20).duration_if_too_slow(None, 20) is None
+    )
 
 
 def test_one_slow_tick_is_not_a_slow_version() -> None:
-    assert paced([0.001] * 9 + [2.0]).too_slow(0.01, 10) is None
-    assert paced([0.001] * 18 + [2.0, 3.0]).too_slow(0.01, 20) is None
+    assert paced([0.001] * 9 + [2.0]).duration_if_too_slow(0.01, 10) is None
+    assert paced([0.001] * 18 + [2.0, 3.0]).duration_if_too_slow(0.01, 20) is None
 
 
 def test_every_third_tick_is() -> None:
-    assert paced([0.001, 0.001, 0.2] * 7).too_slow(0.033, 21) is not None
+    assert paced([0.001, 0.001, 0.2] * 7).duration_if_too_slow(0.033, 21) is not None
 
 
 def test_it_is_said_as_soon_as_nothing_can_change_it() -> None:
-    slow = [paced([0.07] * ticks).too_slow(0.033, 20) for ticks in range(21)]
+    slow = [paced([0.07] * ticks).duration_if_too_slow(0.033, 20) for ticks in range(21)]
     assert slow[:11] == [None] * 11 and slow[11:] == pytest.approx([0.07] * 10)
     late = paced([0.2] * 3 + [0.001] * 7)
-    assert late.too_slow(0.033, 20) is None, "the first ticks load what the others need"
+    assert late.duration_if_too_slow(0.033, 20) is None, "the first ticks load what the others need"
 
 
 def test_the_last_ones_count() -> None:
-    assert paced([5.0] * 30 + [0.01] * TICKS_KEPT).tick_s == pytest.approx(0.01)
+    assert paced([5.0] * 30 + [0.01] * RECORDED_TICKS_MAX).tick_s == pytest.approx(0.01)

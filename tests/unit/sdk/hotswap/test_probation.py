@@ -51,7 +51,7 @@ async def ticked(host: Host, swapping: asyncio.Future[Outcome], *args: Any) -> O
 
 
 async def test_calls_do_not_count_beside_ticks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base, "CALLS_COUNT_S", 0)
+    monkeypatch.setattr(base, "TICKLESS_AFTER_S", 0)
     async with made(tmp_path) as host:
         await host.tick()
         swapping = await on_probation(host, tmp_path, SHOP + "def tick(state): 1 / 0")
@@ -61,7 +61,7 @@ async def test_calls_do_not_count_beside_ticks(tmp_path: Path, monkeypatch: pyte
 
 
 async def test_calls_count_in_a_game_without_ticks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base, "CALLS_COUNT_S", 0.05)
+    monkeypatch.setattr(base, "TICKLESS_AFTER_S", 0.05)
     async with made(tmp_path, probation_s=NEVER_S) as host:
         swapping = await on_probation(host, tmp_path)
         for _ in range(5):
@@ -123,7 +123,7 @@ async def test_a_refusal_after_damage_is_one(tmp_path: Path, room: lastgood.Spac
 async def test_a_refusal_in_doubt_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     source = SHOP.replace("    if price", "    state['gold'] -= 1\n    if price") if why == "both change it" else SHOP
     if why == "no time to pack":
-        monkeypatch.setattr("lastgood.hotswap.swap.PACKING_FREE_S", -1e12)
+        monkeypatch.setattr("lastgood.hotswap.swap.PACKING_ALLOWANCE_S", -1e12)
     async with made(tmp_path, source) as host:
         swapping = await on_probation(host, tmp_path, source)
         with pytest.raises(Exception, match="gold"):
@@ -158,7 +158,7 @@ def test_a_refusal_in_threads(tmp_path: Path) -> None:
 
 
 def time_is_up(host: Host, probations: int = 1) -> None:
-    host._judge(host._swapping, probations * host._limits.probation_s)
+    host._evaluate_probation(host._current_swap, probations * host._limits.probation_s)
 
 
 async def test_a_slow_game_passes_when_the_time_is_up(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ async def test_migrated_calls_wait_for_a_tick(tmp_path: Path, comes: bool) -> No
         assert host.phase is Phase.PROBATION
         if comes:
             await host.tick()
-        time_is_up(host, base.PROBATIONS_MAX)
+        time_is_up(host, base.PROBATION_FACTOR_MAX)
         outcome = await swapping
         lost = (False, ("the effects of 1 calls are lost",), 100)
         assert (outcome.live, outcome.warnings, host.state["gold"]) == ((True, (), 70) if comes else lost)
@@ -213,7 +213,7 @@ class Outage:
             raise lastgood.Unavailable("no node answers")
 
         monkeypatch.setattr(lastgood.Space, "tx", fail)
-        monkeypatch.setattr(base, "AGAIN_S", 0.001)
+        monkeypatch.setattr(base, "CONFIRM_RETRY_S", 0.001)
 
 
 @pytest.mark.parametrize("in_arena", [False, True])
@@ -250,7 +250,7 @@ async def test_the_cluster_is_away(
             await asyncio.wait({swapping})
             assert host.version == ("v2" if stays else "v1")
             await host.call("buy", 1)
-            await host._kept.save()
+            await host._room_sync.save()
             assert await saved() == (69 if stays else 99) and host.health.save_error is None
             if stays:
                 await host.take_back()
@@ -271,7 +271,7 @@ def tick(state, inbox, woken):
 
 @pytest.mark.parametrize("debug", [False, True])
 async def test_a_tick_has_the_loop_to_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, debug: bool) -> None:
-    monkeypatch.setattr(base, "HOLD_S", NEVER_S)  # the machine may be busy
+    monkeypatch.setattr(base, "BLOCK_LOOP_S", NEVER_S)  # the machine may be busy
     asyncio.get_running_loop().set_debug(debug)
     sent: list[int] = []
     inbox: list[int] = []
@@ -297,7 +297,7 @@ async def test_a_tick_has_the_loop_to_itself(tmp_path: Path, monkeypatch: pytest
 
 
 async def test_a_tick_beside_other_tasks_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gate: Any) -> None:
-    monkeypatch.setattr(base, "HOLD_S", 0.001)
+    monkeypatch.setattr(base, "BLOCK_LOOP_S", 0.001)
     async with made(tmp_path) as host:
         swapping = await on_probation(host, tmp_path, plugins.WAITS)
         ticking = asyncio.ensure_future(ticked(host, swapping))

@@ -66,7 +66,7 @@ async def test_a_failed_version_leaves_the_room_as_it_was_at_the_switch(tmp_path
             pass
         kept = await room.load()
         assert host.state["turn"] == kept["turn"] + 1000
-        await host._kept.save()
+        await host._room_sync.save()
         assert await room.load() == kept, "nothing of a version on probation is saved"
         said = [await host.tick()]
         while not swapping.done():
@@ -75,7 +75,7 @@ async def test_a_failed_version_leaves_the_room_as_it_was_at_the_switch(tmp_path
         assert outcome.reason is Reason.TICK and outcome.guard_error is None
         assert next(one for one in said if one.endswith("v1")) == f"{kept['turn'] + 1} of v1"
         assert [one.state for one in await room.store.updates.list(space=room.name)] == ["aborted"]
-        await host._kept.save()
+        await host._room_sync.save()
         assert await room.load() == host.state
 
 
@@ -94,7 +94,7 @@ async def test_a_state_that_the_room_refuses_keeps_the_old_version(tmp_path: Pat
         await other.save({"turn": 500, "by": "hand"})
         outcome, said = await swap(host, plugins.good(tmp_path))
         assert outcome.reason is Reason.SWITCH and "conflict" in str(outcome.error) and said[-1].endswith("v1")
-        await host._kept.save()
+        await host._room_sync.save()
         assert host.state == {"turn": 500, "by": "hand"} and await host.tick() == "501 of v1"
 
 
@@ -132,15 +132,15 @@ async def test_after_the_probation_a_tick_may_fail(tmp_path: Path, room: lastgoo
     async with made(tmp_path, room, LATE) as host:
         assert [await host.tick(what) for what in ("work", "raise", "work")] == [1, None, 3]
         assert (host.health.failures, host.health.error) == (1, "RuntimeError: boom")
-        await host._kept.save()
+        await host._room_sync.save()
         await host.tick()
-        host._kept.watch_at = 0.0
+        host._room_sync.next_check_at = 0.0
         assert await host.tick("steal") is None, "the invariant is looked at"
         assert host.state == {"turn": 3, "gold": 2}, "the last good state"
         assert (host.health.failures, host.health.error) == (2, "invariant returned False")
-        host._kept.watch_at = float("inf")
+        host._room_sync.next_check_at = float("inf")
         await host.tick("steal")
-        await host._kept.save()
+        await host._room_sync.save()
         assert await room.load() == host.state == {"turn": 3, "gold": 2}, "what is saved is looked at in any case"
         with pytest.raises(TypeError):
             await host.call("no_such_function")
@@ -200,10 +200,10 @@ async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: las
     async with made(tmp_path, room) as host:
         good = await room.snapshot("good")
         await host.tick()
-        await host._kept.save()
+        await host._room_sync.save()
         await (await room.store.space(room.name)).rollback(good)
         await host.tick()
-        await host._kept.save()
+        await host._room_sync.save()
         assert host.state == {"turn": 0, "by": ""} and await host.tick() == "1 of v1"
     assert await room.load() == {"turn": 1, "by": "v1"}
 
@@ -212,10 +212,10 @@ async def test_a_game_that_stands_still_follows_too(tmp_path: Path, room: lastgo
     async with made(tmp_path, room) as host:
         good = await room.snapshot("good")
         await host.tick()
-        await host._kept.save()
+        await host._room_sync.save()
         await (await room.store.space(room.name)).rollback(good)
         assert (await room.load())["turn"] == 0  # by a page of the same program, which is not the game
-        await host._kept.save()
+        await host._room_sync.save()
         assert host.state == {"turn": 0, "by": ""}
 
 
@@ -227,10 +227,10 @@ async def test_what_the_game_can_not_go_on_with_is_not_written_over(tmp_path: Pa
         for _ in range(2):
             await host.tick()
             with pytest.raises(hotswap.BrokenRule):
-                await host._kept.save()
+                await host._room_sync.save()
         assert await other.load() == {"gems": 7}
         await other.save({"turn": 5, "by": ""})
-        await host._kept.save()
+        await host._room_sync.save()
         assert host.state["turn"] == 5
 
 
@@ -263,7 +263,7 @@ async def test_a_new_version_may_be_started_with(tmp_path: Path, room: lastgood.
     for _ in range(2):
         async with made(tmp_path, room, RULES + more, "v3") as host:
             assert host.state["from"] == "v1"
-            await host._kept.save()
+            await host._room_sync.save()
 
 
 async def test_a_typed_state(tmp_path: Path, room: lastgood.Space) -> None:
@@ -285,10 +285,10 @@ new_state = Game
             pass
     async with made(tmp_path, room, source + "CODEC = lastgood.StructCodec(Game, version=1)") as host:
         await host.tick()
-        await host._kept.save()
+        await host._room_sync.save()
         await host.tick(0.5)  # a float where whole numbers are declared could not be loaded again
         with pytest.raises(lastgood.Incompatible):
-            await host._kept.save()
+            await host._room_sync.save()
         assert await room.load() == {"turn": 1}
         host.state.turn = 2
     assert await room.load() == {"turn": 2}
@@ -326,7 +326,7 @@ async def test_a_game_that_stands_still_follows_a_save(tmp_path: Path, room: las
     """Otherwise it would notice the save by its next move, and lose that move."""
     async with made(tmp_path, room) as host:
         await (await room.store.space(room.name)).save({"turn": 500, "by": "hand"})
-        await host._kept.save()
+        await host._room_sync.save()
         assert await host.tick() == "501 of v1"
     assert await room.load() == {"turn": 501, "by": "v1"}
 
@@ -344,8 +344,8 @@ async def test_a_rollback_stays_if_the_cluster_fails_while_it_is_followed(
         cluster.events = [turned(1, done.epoch, room.uid)]
         with monkeypatch.context() as broken, pytest.raises(lastgood.Unavailable):
             broken.setattr(state_sync, "last_rollback", fail)
-            await host._kept.save()
-        await host._kept.save()
+            await host._room_sync.save()
+        await host._room_sync.save()
         assert host.state == await room.load() == {"turn": 0, "by": ""}
 
 
@@ -355,16 +355,16 @@ async def test_a_second_try_to_follow_a_save_does_not_take_it_for_an_old_rollbac
     async with made(tmp_path, room) as host:
         done = await room.rollback(await room.snapshot())
         cluster.events = [turned(1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
-        await host._kept.save()
+        await host._room_sync.save()
         assert (await swap(host, plugins.good(tmp_path, more=RULES.removeprefix(plugins.GOOD))))[0].live
         other = await room.store.space(room.name)
         await other.load()
         await other.save({"turn": -1, "by": "hand"})
         await host.tick()
         with pytest.raises(hotswap.BrokenRule):
-            await host._kept.save()
+            await host._room_sync.save()
         await other.save({"turn": 5, "by": "hand"})
-        await host._kept.save()
+        await host._room_sync.save()
         assert await host.tick() == "6 of v2"
 
 
@@ -373,12 +373,12 @@ async def test_the_undo_of_a_rollback_returns_to_the_build_that_saved_the_state(
 ) -> None:
     """Both builds have the same VERSION, so only their sources distinguish them."""
     async with made(tmp_path, room) as host:
-        other, old, target = await room.store.space(room.name), host._charge.code, (await room.snapshot()).id
+        other, old, target = await room.store.space(room.name), host._game.code, (await room.snapshot()).id
         assert (await swap(host, plugins.good(tmp_path, "fixed.py", "v1", more="FIXED = True")))[0].live
-        new = host._charge.code
+        new = host._game.code
         for code in (old, new, old):
             done = await other.rollback(target)
             cluster.events += [turned(len(cluster.events) + 1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
-            await host._kept.save()
-            assert host._charge.code is code and (host.way_back is None) == (code is old)
+            await host._room_sync.save()
+            assert host._game.code is code and (host.way_back is None) == (code is old)
             target = done.left_snapshot

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood.hotswap.lineage import VERSIONS_MAX, Lineage, migration_of
-from lastgood.hotswap.takeover import Attempt, Newcomer, first_lineage, plan_takeover, unrecorded_lineage
+from lastgood.hotswap.lineage import VERSIONS_MAX, Lineage, identify_version
+from lastgood.hotswap.takeover import Attempt, IncomingVersion, first_lineage, plan_takeover, unrecorded_lineage
 
 # A version is written as NAME, or as NAME(A,B) if it has a `migrate` that mentions A and B. Suffixes:
 #   !  its codec drops fields, or its `migrate` changes the state
@@ -64,11 +64,11 @@ SEQUENCES = {
 }
 
 
-def newcomer(word: str) -> Newcomer:
+def newcomer(word: str) -> IncomingVersion:
     name, has_migrate, mentioned = word.rstrip("!+?)").partition("(")
     source = f"def migrate(old, version): return {mentioned.split(',')}" * bool(has_migrate)
-    migration = migration_of([source.encode()], name, None, name)
-    return Newcomer(name, migration, bool(has_migrate), has_newer_fields="+" in word)
+    migration = identify_version([source.encode()], name, None, name)
+    return IncomingVersion(name, migration, bool(has_migrate), has_newer_fields="+" in word)
 
 
 def last_attempt(sequence: str) -> Attempt:
@@ -81,7 +81,7 @@ def last_attempt(sequence: str) -> Attempt:
         attempt = plan_takeover(lineage, newcomer(word))["?" in word]
         assert attempt.origin is None or attempt.origin.last_run == lineage.by
         lineage = Lineage.from_bytes(bytes(attempt.lineage_if_altered if "!" in word else attempt.lineage))
-        assert lineage.place_of(newcomer(word).migration) == lineage.at and len(lineage.met) <= VERSIONS_MAX
+        assert lineage.position_of(newcomer(word).migration) == lineage.at and len(lineage.met) <= VERSIONS_MAX
     return attempt
 
 

@@ -11,7 +11,7 @@ import pytest
 import lastgood
 from lastgood import hotswap
 from lastgood.hotswap import Phase, Reason, ThreadHost
-from lastgood.hotswap.threads import _Lock
+from lastgood.hotswap.threads import _FairLock
 from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.hosts import HANGS, PATIENT, SHORT_S, limits, turns
 from tests.unit.sdk.hotswap.plugins import Gate
@@ -97,7 +97,7 @@ def test_many_threads_tick(tmp_path: Path) -> None:
 
 
 def test_the_turn_is_given_in_order() -> None:
-    lock = _Lock()
+    lock = _FairLock()
     order: list[int] = []
 
     def take(number: int) -> None:
