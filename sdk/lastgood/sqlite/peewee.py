@@ -1,6 +1,6 @@
 """Peewee database in a space: `SpaceDatabase("shop.db", host="127.0.0.1")`.
 
-`playhouse.db_url.connect` takes it as `lastgood://127.0.0.1:7801/shop.db`.
+`playhouse.db_url.connect` accepts URLs such as `lastgood://127.0.0.1:7801/shop.db`.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ from lastgood.sqlite import dbapi
 
 
 class SpaceDatabase(SqliteDatabase):
-    """Peewee's `SqliteDatabase` on a space. `host`: a node, or several with commas. For other arguments see
-    `lastgood.sqlite.dbapi.connect`."""
+    """Peewee's `SqliteDatabase` for a space.
+
+    `host` is a node or a comma-separated list of nodes. For the other arguments, see `lastgood.sqlite.dbapi.connect`.
+    """
 
     def _connect(self: Any) -> Any:
         options = dict(self.connect_params)
         port = options.pop("port", DEFAULT_PORT)
         hosts = [name if ":" in name else f"{name}:{port}" for name in options.pop("host", "127.0.0.1").split(",")]
-        made = dbapi.connect(hosts, self.database, timeout=self._timeout, isolation_level=None, **options)
+        connection = dbapi.connect(hosts, self.database, timeout=self._timeout, isolation_level=None, **options)
         try:
-            self._add_conn_hooks(made)
+            self._add_conn_hooks(connection)
         except Exception:
-            made.close()
+            connection.close()
             raise
-        return made
+        return connection
 
 
 register_database(SpaceDatabase, "lastgood")

@@ -29,16 +29,15 @@ OPTIONS: Final[dict[str, Callable[[str], Any]]] = {
 }
 
 
-def _of_this_process(connection: Any, record: Any, proxy: Any) -> None:
-    """Replaces connections of the parent process: forked workers of a web server inherit its pool."""
+def _discard_if_inherited(connection: Any, record: Any, proxy: Any) -> None:
+    """Makes the pool replace a connection that a forked worker has inherited from its parent process."""
     if record.info.setdefault("pid", os.getpid()) != os.getpid():
         record.dbapi_connection = proxy.dbapi_connection = None
         raise exc.DisconnectionError(FORKED)
 
 
 class Dialect(SQLiteDialect_pysqlite):
-    """SQLAlchemy's own dialect for SQLite, on a space. It keeps the name `sqlite`, which Alembic, pandas and
-    programs check."""
+    """SQLAlchemy's SQLite dialect for a space. It keeps the name `sqlite`, which Alembic, pandas and programs check."""
 
     driver = "lastgood"
     supports_statement_cache = True
@@ -53,22 +52,22 @@ class Dialect(SQLiteDialect_pysqlite):
 
     @classmethod
     def engine_created(cls, engine: Engine) -> None:
-        event.listen(engine, "checkout", _of_this_process)
+        event.listen(engine, "checkout", _discard_if_inherited)
 
     def create_connect_args(self, url: URL) -> Any:
-        if url.password is not None:  # the "@" of `?at=@good` seems to end a name and a password
+        if url.password is not None:  # SQLAlchemy mistakes the "@" in `?at=@good` for the end of "user:password"
             url = make_url(f"{url.drivername}://{url.username}:{url.password}%40{url.host}")
-        asked: dict[str, Any] = dict(url.query)
+        query: dict[str, Any] = dict(url.query)
         host = f"[{url.host}]" if ":" in (url.host or "") else url.host or ""
         hosts = [f"{name}:{url.port or DEFAULT_PORT}" for name in host.split(",") if name] + to_list(
-            asked.pop("host", [])
+            query.pop("host", [])
         )
         options: dict[str, Any] = {}
-        if "token_file" in asked:
-            options["token"] = Path(asked.pop("token_file"))
-        if "cacert" in asked:
-            options["cafile"] = asked.pop("cacert")
-        for name, value in asked.items():
+        if "token_file" in query:
+            options["token"] = Path(query.pop("token_file"))
+        if "cacert" in query:
+            options["cafile"] = query.pop("cacert")
+        for name, value in query.items():
             try:
                 options[name] = OPTIONS[name](value)
             except KeyError:
@@ -80,7 +79,7 @@ class Dialect(SQLiteDialect_pysqlite):
         if not hosts or not url.database:
             raise exc.ArgumentError("expected a URL of the form lastgood://HOST:PORT/SPACE")
         scheme = "https" if options.pop("tls", "cafile" in options) else "http"
-        return ([f"{scheme}://{each}" for each in hosts], url.database), options
+        return ([f"{scheme}://{address}" for address in hosts], url.database), options
 
     def do_ping(self, dbapi_connection: Any) -> bool:
         """Checks the connection with a request to the cluster, which `select 1` would not send."""

@@ -1,4 +1,4 @@
-"""Reads rows with texts that are not UTF-8, which apsw refuses: some programs store Latin-1."""
+"""Reads rows whose text values are not valid UTF-8. Some programs store Latin-1, which apsw rejects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import apsw
 
 
 class Answer(NamedTuple):
-    """Result of a statement. `columns` is empty if it returns no rows. `reads`: it changes nothing."""
+    """The result of a statement. `columns` is empty if it cannot return rows, and the flag is true if it is
+    read-only.
+    """
 
     columns: list[str]
     rows: Iterator[tuple[Any, ...]]
@@ -18,51 +20,52 @@ class Answer(NamedTuple):
 
 
 def answer(db: apsw.Connection, sql: str, bindings: Any = None, *, errors: str = "surrogateescape") -> Answer:
-    """Runs one statement. `errors`: how to decode bytes that are not UTF-8, as in `bytes.decode`."""
+    """Runs one statement. `errors` determines how invalid UTF-8 is decoded, as in `bytes.decode`."""
     columns: list[str] = []
-    reads = True
+    is_readonly = True
 
-    def begun(cursor: apsw.Cursor, statement: str, values: object) -> bool:
-        nonlocal reads
+    def on_compiled(cursor: apsw.Cursor, statement: str, values: object) -> bool:
+        nonlocal is_readonly
         columns.extend(name for name, *_ in cursor.get_description())
-        reads = cursor.is_readonly
+        is_readonly = cursor.is_readonly
         return True
 
     cursor = db.cursor()
-    cursor.exec_trace = begun
+    cursor.exec_trace = on_compiled
     cursor.execute(sql, bindings)
-    return Answer(columns, rows_of(cursor, sql, bindings, columns, errors), reads)
+    return Answer(columns, rows_of(cursor, sql, bindings, columns, errors), is_readonly)
 
 
 def rows_of(cursor: apsw.Cursor, sql: str, bindings: Any, columns: Sized, errors: str) -> Iterator[tuple[Any, ...]]:
-    """Yields the rows of a cursor that has run this statement. Runs it again if a text is not UTF-8."""
-    taken = 0
+    """Yields the rows of a cursor that has run this statement. Runs it again if a text value is not valid UTF-8."""
+    rows_read = 0
     try:
         for row in cursor:
-            taken += 1
+            rows_read += 1
             yield row
         return
     except UnicodeDecodeError:
         cursor.exec_trace = None
-        rest = undecoded(cursor, sql, bindings, columns, taken)
-    for row in rest:
+        remaining_rows = undecoded(cursor, sql, bindings, columns, rows_read)
+    for row in remaining_rows:
         yield tuple(value.decode("utf-8", errors) if isinstance(value, Text) else value for value in row)
 
 
 class Text(bytes):
-    """A text as stored, not decoded."""
+    """A text value as it is stored, without decoding."""
 
 
 def undecoded(cursor: apsw.Cursor, sql: str, bindings: Any, columns: Sized, taken: int) -> Iterator[tuple[Any, ...]]:
-    """Runs a SELECT again, and yields the rows after the first `taken`, with texts as `Text`."""
-    names = [f"c{at}" for at in range(len(columns))]
-    chosen = ", ".join(
+    """Runs a SELECT again, skips the `taken` rows that were already read, and yields text values as `Text`."""
+    names = [f"c{index}" for index in range(len(columns))]
+    # Each column becomes two: whether the value is text, and the value with any text cast to a blob.
+    select_list = ", ".join(
         f"typeof({name}) = 'text', iif(typeof({name}) = 'text', cast({name} as blob), {name})" for name in names
     )
-    asked = f"with asked({', '.join(names)}) as ({sql.rstrip().rstrip(';')}\n) select {chosen} from asked"
+    wrapped_sql = f"with asked({', '.join(names)}) as ({sql.rstrip().rstrip(';')}\n) select {select_list} from asked"
     try:
-        cursor.execute(asked, bindings)
+        cursor.execute(wrapped_sql, bindings)
     except apsw.SQLError as error:  # not a SELECT
         raise apsw.MismatchError("a text value is not UTF-8; select it as a blob") from error
     for row in islice(cursor, taken, None):
-        yield tuple(Text(value) if text else value for text, value in zip(row[::2], row[1::2], strict=True))
+        yield tuple(Text(value) if is_text else value for is_text, value in zip(row[::2], row[1::2], strict=True))

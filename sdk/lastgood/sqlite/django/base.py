@@ -2,8 +2,8 @@
 
     DATABASES = {"default": {"ENGINE": "lastgood.sqlite.django", "HOST": "http://127.0.0.1:7801", "NAME": "shop.db"}}
 
-`HOST` may name several nodes, separated by commas. `OPTIONS` may have those of Django's backend and of
-`lastgood.sqlite.dbapi`.
+`HOST` may list several nodes, separated by commas. `OPTIONS` accepts the options of Django's SQLite backend and those
+of `lastgood.sqlite.dbapi`.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Creation(DatabaseCreation):
             source.backup(target)
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
-        with self._open(test_database_name) as found:
-            found.space.delete()
+        with self._open(test_database_name) as database:
+            database.space.delete()
 
 
 class Features(DatabaseFeatures):
@@ -73,6 +73,8 @@ class Features(DatabaseFeatures):
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
+    """Connects Django to the database in a space."""
+
     connection: Any
     Database = dbapi
     client_class = Client
@@ -84,7 +86,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Sets whether transactions may continue after a rollback of the space. Opens no connection."""
         self._follow = follow
         if self.connection is not None:
-            self.connection.raw._files.patience.follow = follow
+            self.connection.raw._vfs.context.follow = follow
 
     def get_connection_params(self) -> Any:
         options = super().get_connection_params()
@@ -97,22 +99,22 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return {**options, "store": f"{host}:{port}" if port else host, "space": name}
 
     def ensure_connection(self) -> None:
-        """Opens a new connection in forked workers of a web server, which inherit that of their parent."""
-        if self.connection is not None and self._process != os.getpid():
+        """Opens a connection if necessary. A forked worker discards the one that it inherited from its parent."""
+        if self.connection is not None and self._connection_pid != os.getpid():
             self.connection = None
         super().ensure_connection()
 
     def get_new_connection(self, conn_params: Any) -> Any:
-        self._process = os.getpid()
-        made = dbapi.connect(**conn_params)
-        made.raw._files.patience.follow = self._follow
-        register(made)
+        self._connection_pid = os.getpid()
+        connection = dbapi.connect(**conn_params)
+        connection.raw._vfs.context.follow = self._follow
+        register(connection)
         for command in ("PRAGMA foreign_keys = ON", *getattr(self, "init_commands", ())):  # since Django 5.1
-            made.executescript(command)
-        return made
+            connection.executescript(command)
+        return connection
 
     def is_usable(self) -> bool:
-        """Tells whether the cluster answers. Django calls this before a request, with CONN_HEALTH_CHECKS."""
+        """Returns whether the cluster responds. With CONN_HEALTH_CHECKS, Django calls this before each request."""
         try:
             self.connection.execute("PRAGMA schema_version")
         except dbapi.Error:
@@ -123,23 +125,24 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return self.connection.cursor(factory=Cursor)
 
 
-def _migrates(using: str, *, follow: bool) -> None:
-    """Sets whether transactions may continue after a rollback of the space: not during migrations.
+def _set_follow(using: str, *, follow: bool) -> None:
+    """Sets whether transactions may continue after a rollback of the space. This is disabled during migrations.
 
-    Each migration is a transaction. After a rollback, the next ones would change a state that lacks those before them.
+    Each migration is a separate transaction. After a rollback, the remaining ones would run on a state that lacks their
+    predecessors.
     """
     database = connections[using]
     if isinstance(database, DatabaseWrapper):
         database.follow(follow)
 
 
-def _begins(using: str, **_: Any) -> None:
-    _migrates(using, follow=False)
+def _on_pre_migrate(using: str, **_: Any) -> None:
+    _set_follow(using, follow=False)
 
 
-def _ends(using: str, **_: Any) -> None:
-    _migrates(using, follow=True)
+def _on_post_migrate(using: str, **_: Any) -> None:
+    _set_follow(using, follow=True)
 
 
-pre_migrate.connect(_begins)
-post_migrate.connect(_ends)
+pre_migrate.connect(_on_pre_migrate)
+post_migrate.connect(_on_post_migrate)
