@@ -69,9 +69,8 @@ class PagesFile:
         offset = block_number * BLOCK_BYTES
         if offset >= self._size:
             return b""
-        self._read_ahead_blocks = (
-            min(2 * self._read_ahead_blocks, READ_AHEAD_BLOCKS_MAX) if block_number == self._next_block else 1
-        )
+        is_sequential = block_number == self._next_block
+        self._read_ahead_blocks = min(2 * self._read_ahead_blocks, READ_AHEAD_BLOCKS_MAX) if is_sequential else 1
         length = min(self._read_ahead_blocks * BLOCK_BYTES, self._size - offset)
         data = self._fetch_exactly(offset, length)
         if block_number == 0 and len(data) > FORMATS.stop:
@@ -96,7 +95,8 @@ class PagesFile:
                 block = self._blocks.get(block_number)
                 block_offset = block_number * BLOCK_BYTES
                 if block is not None and offset < block_offset + len(block):
-                    start, stop = max(offset, block_offset), min(offset + len(data), block_offset + len(block))
+                    start = max(offset, block_offset)
+                    stop = min(offset + len(data), block_offset + len(block))
                     self._blocks[block_number] = (
                         block[: start - block_offset]
                         + data[start - offset : stop - offset]

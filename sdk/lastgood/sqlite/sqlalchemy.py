@@ -59,9 +59,8 @@ class Dialect(SQLiteDialect_pysqlite):
             url = make_url(f"{url.drivername}://{url.username}:{url.password}%40{url.host}")
         query: dict[str, Any] = dict(url.query)
         host = f"[{url.host}]" if ":" in (url.host or "") else url.host or ""
-        hosts = [f"{name}:{url.port or DEFAULT_PORT}" for name in host.split(",") if name] + to_list(
-            query.pop("host", [])
-        )
+        hosts = [f"{name}:{url.port or DEFAULT_PORT}" for name in host.split(",") if name]
+        hosts += to_list(query.pop("host", []))
         options: dict[str, Any] = {}
         if "token_file" in query:
             options["token"] = Path(query.pop("token_file"))

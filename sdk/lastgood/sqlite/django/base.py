@@ -90,7 +90,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_connection_params(self) -> Any:
         options = super().get_connection_params()
-        host, port = self.settings_dict["HOST"], self.settings_dict["PORT"]
+        host = self.settings_dict["HOST"]
+        port = self.settings_dict["PORT"]
         if not host:
             raise ImproperlyConfigured(
                 'HOST must be a node URL such as "http://127.0.0.1:7801", or a comma-separated list of URLs'
