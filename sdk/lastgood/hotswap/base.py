@@ -32,38 +32,32 @@ from weakref import WeakSet
 
 from lastgood.errors import LastgoodError, StaleEpoch, UpdateRolledBack
 from lastgood.hotswap.core import (
-    Answered,
     BrokenRule,
-    DefaultCodec,
-    Done,
-    Event,
-    Failed,
-    HostedGame,
     HotswapError,
-    JobThread,
     Limits,
     Outcome,
     Phase,
-    PlainCodec,
     Reason,
-    ResultCallback,
-    ResultFuture,
-    Step,
     SwapInProgress,
-    Ticked,
-    TickTimings,
-    TimeIsUp,
-    check_code,
-    check_invariant,
     format_error,
     format_traceback,
+)
+from lastgood.hotswap.game import (
+    DefaultCodec,
+    HostedGame,
+    PlainCodec,
+    check_code,
+    check_invariant,
     initial_game,
     new_state,
     prepare_initial_state,
 )
+from lastgood.hotswap.job_thread import DONE, JobResult, JobThread, ResultCallback, ResultFuture
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import Health, StateSync, WayBack, is_transient, log_warning
 from lastgood.hotswap.swap import CapturedState, PreparedGame, Swap
+from lastgood.hotswap.swap_machine import Done, Event, Failed, Step, Ticked, TimeIsUp
+from lastgood.hotswap.tick_timings import TickTimings
 from lastgood.memento import Codec
 
 G = TypeVar("G")
@@ -135,7 +129,8 @@ class BaseHost(ABC, Generic[G]):
         if arena is not None:
             from lastgood.hotswap.memory import MemoryCodec, MemorySync  # needs NumPy
 
-            codec, room = MemoryCodec(arena.size), arena.space
+            codec = MemoryCodec(arena.size)
+            room = arena.space
             if room is None:
                 raise TypeError("this arena is not linked to a space, which a host needs to store its state")
         self._codec: DefaultCodec = codec or (None if room is None else PlainCodec)
@@ -240,9 +235,9 @@ class BaseHost(ABC, Generic[G]):
         async with self._tick_lock:
             self._has_ticked |= function == "tick"
             if self.phase is Phase.PROBATION:
-                made = await self._call_on_probation(self._game, function, args)
-                if made is not None:
-                    return made[1]
+                result = await self._call_on_probation(self._game, function, args)
+                if result is not None:
+                    return result.value
             return self._call_directly(self._game, function, args)
 
     def _call_directly(self, game: HostedGame, function: str, args: tuple[Any, ...]) -> Any:
@@ -272,68 +267,75 @@ class BaseHost(ABC, Generic[G]):
             if end_s >= state_sync.next_check_at and not state_sync.enforce_invariant(game):
                 return None
             if state_sync.after_tick is not None:
-                state_sync.after_tick(True, None)
+                state_sync.after_tick.set(DONE)
                 state_sync.after_tick = None
         return result
 
-    async def _call_on_probation(self, game: HostedGame, function: str, args: tuple[Any, ...]) -> Answered:
-        """Calls a function of a version on probation. Returns None if the old version must repeat the call."""
-        swap, limits, loop = self._current_swap, self._limits, asyncio._get_running_loop()
+    async def _call_on_probation(self, game: HostedGame, function: str, args: tuple[Any, ...]) -> JobResult | None:
+        """Calls a function of a version on probation. Returns None if the old version must retry the call."""
+        swap = self._current_swap
+        limits = self._limits
+        loop = asyncio._get_running_loop()
         if swap is None:
             return None
 
-        def turn() -> Any:
-            asyncio._set_running_loop(loop)  # its thread waits for this one
-            begun = perf_counter()
+        def timed_call() -> tuple[JobResult, float, float]:
+            asyncio._set_running_loop(loop)  # the rules may use the loop, because its thread waits for this one
+            start_s = perf_counter()
             try:
-                result = True, game.code.get(function)(game.state, *args)
+                call_result = JobResult(True, game.code.get(function)(game.state, *args))
             except Exception as error:
                 if function == "tick":
                     raise
-                result = False, error
+                call_result = JobResult(False, error)  # it may be a deliberate refusal
             finally:
-                ended = perf_counter()
+                end_s = perf_counter()
                 asyncio._set_running_loop(None)
             check_invariant(game)
-            return result, begun, ended
+            return call_result, start_s, end_s
 
-        found = None if function == "tick" else swap.pack_before_call()
-        hold_s = 0.0 if loop is None else min(limits.tick_s / 2, max(BLOCK_LOOP_S, 2 * swap.old_timings.longest_s))
+        state_before = None if function == "tick" else swap.pack_before_call()
+        block_s = 0.0 if loop is None else min(limits.tick_s / 2, max(BLOCK_LOOP_S, 2 * swap.old_timings.longest_s))
         try:
-            answer = await self._run_job_blocking_loop(turn, limits.tick_s, hold_s, swap)
+            result = await self._run_job_blocking_loop(timed_call, limits.tick_s, block_s, swap)
         except BaseException:
             self._abandon_job_thread()
             self._report_event(Failed("a tick was cancelled", reason=Reason.CANCELLED))
             raise
         if self._game is not game:
-            return None  # the old version is back, so the effects of this call are gone
-        if answer is not None and answer[0]:
-            answer, begun, ended = answer[1]
-            if not answer[0]:
-                if (fault := swap.diagnose_error(function, args, answer[1], found)) is None:
-                    raise answer[1]
-                answer = False, fault
-        if answer is None or not answer[0]:
-            broken = answer is not None and isinstance(answer[1], BrokenRule)
-            self._report_result(answer, function, limits.tick_s, Reason.INVARIANT if broken else Reason.TICK)
+            return None  # the old version was restored meanwhile, which discarded the effects of this call
+
+        if result is not None and result.ok:
+            call_result, start_s, end_s = result.value
+            if call_result.ok:
+                result = call_result
+            elif (fault := swap.diagnose_error(function, args, call_result.value, state_before)) is None:
+                raise call_result.value
+            else:
+                result = JobResult(False, fault)
+
+        if result is None or not result.ok:
+            violates_invariant = result is not None and isinstance(result.value, BrokenRule)
+            reason = Reason.INVARIANT if violates_invariant else Reason.TICK
+            self._report_result(result, function, limits.tick_s, reason)
         elif function != "tick":
             swap.uncounted_calls += 1
-            self._report_event(Done())  # wakes the probation, which decides whether calls count
-            return answer
-        elif self._check_tick_budget(swap, begun, ended):
+            self._report_event(Done())  # wakes `_wait_for_probation`, which decides whether such calls count
+            return result
+        elif self._check_tick_budget(swap, start_s, end_s):
             self._report_event(Ticked())
-            return answer
+            return result
         await self._roll_back_guard(limits.guard_s)
         return None
 
-    def _check_tick_budget(self, swap: Swap, begun: float, ended: float) -> bool:
-        """Checks whether the new version can still keep its time budget. If not, it has failed."""
-        self._timings.add(begun, ended)
-        took = self._timings.duration_if_too_slow(swap.budget_s, self._limits.probation_ticks)
-        if took is None:
+    def _check_tick_budget(self, swap: Swap, start_s: float, end_s: float) -> bool:
+        """Records a tick. If the new version can no longer meet its time budget, fails the swap and returns False."""
+        self._timings.add(start_s, end_s)
+        tick_s = self._timings.duration_if_too_slow(swap.budget_s, self._limits.probation_ticks)
+        if tick_s is None:
             return True
-        words = f"ticks take {took * 1000:.1f} ms, but their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
-        self._report_event(Failed(words, reason=Reason.SLOW))
+        message = f"ticks take {tick_s * 1000:.1f} ms, but their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
+        self._report_event(Failed(message, reason=Reason.SLOW))
         return False
 
     def _unload(self, code: Code | None) -> None:
@@ -341,91 +343,104 @@ class BaseHost(ABC, Generic[G]):
         if code is not None and code in self._owned_code and code is not self._game.code:
             code.unload()
 
-    # ------------------------------------------------------------ new code runs in a thread
+    # ------------------------------------------------------------ the thread for new code
 
-    async def _run_job(self, job: Callable[[], Any], limit_s: float) -> Answered:
-        """Runs a job in the thread for new code, and returns its outcome. Gives up the thread if the job hangs."""
+    async def _run_job(self, job: Callable[[], Any], limit_s: float) -> JobResult | None:
+        """Runs a job in the thread for new code. After a timeout, abandons the thread and returns None."""
         return await self._wait_for_job(self._start_job(job), limit_s)
 
-    def _start_job(self, job: Callable[[], Any], also: ResultCallback | None = None) -> ResultFuture:
+    def _start_job(self, job: Callable[[], Any], on_result: ResultCallback | None = None) -> ResultFuture:
         self._job_thread = thread = self._job_thread or JobThread("lastgood-hotswap")
-        answer = self._new_future()
+        future = self._new_future()
 
-        def tell(ok: bool, result: Any) -> None:
-            answer(ok, result)
-            if also is not None:
-                also(ok, result)
+        def deliver(result: JobResult) -> None:
+            future.set(result)
+            if on_result is not None:
+                on_result(result)
 
-        thread.start(job, tell)
-        return answer
+        thread.start(job, deliver)
+        return future
 
-    async def _wait_for_job(self, answer: ResultFuture, limit_s: float) -> Answered:
-        said = await answer.wait(limit_s)
-        if said is None:
+    async def _wait_for_job(self, future: ResultFuture, limit_s: float) -> JobResult | None:
+        result = await future.wait(limit_s)
+        if result is None:
             self._abandon_job_thread()
-        return said
+        return result
 
     async def _run_job_blocking_loop(
-        self, job: Callable[[], Any], limit_s: float, hold_s: float, swap: Swap
-    ) -> Answered:
-        """Like `_run_job`, but no other task runs for the first `hold_s`. So the job may use the loop, and its
-        arguments don't change before the caller has the answer."""
-        if not hold_s:
+        self, job: Callable[[], Any], limit_s: float, block_s: float, swap: Swap
+    ) -> JobResult | None:
+        """Runs a job as `_run_job` does, but blocks the event loop for up to `block_s`.
+
+        During that time the job may use the loop, and no other task can modify its arguments.
+        """
+        if not block_s:
             return await self._run_job(job, limit_s)
-        loop, done = asyncio.get_running_loop(), queue.SimpleQueue[Answered]()
-        if debug := loop.get_debug():
-            loop.set_debug(False)  # it would refuse calls of another thread
+        loop = asyncio.get_running_loop()
+        results = queue.SimpleQueue[JobResult]()
+        if was_debug := loop.get_debug():
+            loop.set_debug(False)  # in debug mode, the loop rejects calls from other threads
         try:
-            answer = self._start_job(job, lambda *said: done.put(said))
+            future = self._start_job(job, results.put)
             with suppress(queue.Empty):
-                return done.get(timeout=hold_s)
+                return results.get(timeout=block_s)
         finally:
-            if debug:
+            if was_debug:
                 loop.set_debug(True)
-        said = await self._wait_for_job(answer, limit_s - hold_s)
-        words = f"a call took more than {hold_s:g} s, so other tasks ran concurrently with it"
-        swap.warnings += [words] if said is not None and words not in swap.warnings else []
-        return said
+        result = await self._wait_for_job(future, limit_s - block_s)
+        warning = f"a call took more than {block_s:g} s, so other tasks ran concurrently with it"
+        if result is not None and warning not in swap.warnings:
+            swap.warnings.append(warning)
+        return result
 
     def _abandon_job_thread(self) -> None:
-        """Gives up the thread for new code, because its job hangs."""
-        thread, self._job_thread = self._job_thread, None
+        """Abandons the thread for new code after a timeout or a cancellation. The next job gets a new thread."""
+        thread = self._job_thread
+        self._job_thread = None
         if thread is not None:
             thread.abandon()
             self._hung_threads.append(thread)
 
-    def _report_result(self, answer: Answered, what: str, limit_s: float, reason: Reason | None = None) -> None:
-        """Takes the outcome of a step, and reports it to the state machine of the swap."""
-        if answer is None:
-            self._report_event(Failed(f"{what} did not finish within {limit_s:g} s", reason=Reason.HANG))
+    def _report_result(
+        self, result: JobResult | None, step_name: str, limit_s: float, reason: Reason | None = None
+    ) -> None:
+        """Reports the result of a step to the state machine of the swap. None means that the step timed out."""
+        if result is None:
+            self._report_event(Failed(f"{step_name} did not finish within {limit_s:g} s", reason=Reason.HANG))
             return
-        ok, result = answer
-        if not ok:
-            self._report_event(Failed(format_error(result), format_traceback(result), reason))
+        if not result.ok:
+            self._report_event(Failed(format_error(result.value), format_traceback(result.value), reason))
             return
         swap = self._current_swap
-        if swap is not None and isinstance(result, PreparedGame):
-            swap.prepared = result
-            if result.game.code is not swap.source:
-                self._owned_code.add(result.game.code)
+        if swap is not None and isinstance(result.value, PreparedGame):
+            swap.prepared = result.value
+            new_code = result.value.game.code
+            if new_code is not swap.source:
+                self._owned_code.add(new_code)
         self._report_event(Done())
 
     def _report_event(self, event: Event) -> None:
-        """Reports an event to the state machine. Changes the running version at once if it says so, and wakes the
-        swap for other steps."""
+        """Passes an event to the state machine of the swap.
+
+        A step that changes the running version is executed immediately. Any other step is left for `_swap`.
+        """
         with self._swap_lock:
             swap = self._current_swap
             if swap is None:
                 return
             step = swap.machine.handle(event)
             if step is Step.INSTALL:
-                self._game, self._timings, swap.old_timings = swap.candidate, TickTimings(), self._timings
+                new_timings = TickTimings()
+                self._game = swap.candidate
+                swap.old_timings = self._timings
+                self._timings = new_timings
             elif step is Step.RESTORE:
-                self._game, self._timings = swap.old_game, swap.old_timings
+                self._game = swap.old_game
+                self._timings = swap.old_timings
             else:
                 self._next_step = step or self._next_step
             if self._probation_wakeup is not None:
-                self._probation_wakeup(True, None)
+                self._probation_wakeup.set(DONE)
 
     # ------------------------------------------------------------ swapping
 
@@ -454,7 +469,8 @@ class BaseHost(ABC, Generic[G]):
         try:
             while not machine.ended:
                 with self._swap_lock:
-                    step, self._next_step = self._next_step, None
+                    step = self._next_step
+                    self._next_step = None
                 if step is not None:
                     await self._run_step(swap, step)
                 else:
@@ -483,8 +499,8 @@ class BaseHost(ABC, Generic[G]):
             async with self._tick_lock:
                 swap.old_game = self._game
                 result = await self._run_job(swap.capture, limits.migrate_s)
-            if result is not None and result[0]:
-                captured = result[1]
+            if result is not None and result.ok:
+                captured = result.value
                 result = await self._run_job(lambda: swap.migrate(captured), limits.migrate_s)
             self._report_result(result, step, limits.migrate_s)
         elif step is Step.LOAD:
@@ -497,13 +513,15 @@ class BaseHost(ABC, Generic[G]):
         limit_s = self._limits.migrate_s
         async with self._save_lock, self._tick_lock:
             start_s = self._clock()
-            swap.old_game, swap.switching, swap.switched_at = self._game, True, start_s
+            swap.old_game = self._game
+            swap.switching = True
+            swap.switched_at = start_s
             swap.budget_s = self._limits.budget_s or self._timings.budget_s()
             try:
                 result = await self._run_job(swap.capture, limit_s)
-                if result is not None and result[0]:
-                    captured = result[1]
-                    migration = self._start_job(lambda: swap.migrate(captured))  # while the cluster is waited for
+                if result is not None and result.ok:
+                    captured = result.value
+                    migration = self._start_job(lambda: swap.migrate(captured))  # overlaps with the requests below
                     if await self._save_at_switch(swap, captured):
                         await self._open_guard(swap.label)
                     result = await self._wait_for_job(migration, limit_s)
@@ -517,13 +535,15 @@ class BaseHost(ABC, Generic[G]):
             try:
                 swap.lvc = await self._state_sync.save_at_switch(swap, captured.memento, self._limits.guard_s)
             except LastgoodError as error:
-                self._report_result((False, error), Step.SWITCH, 0)
+                self._report_result(JobResult(False, error), Step.SWITCH, 0)
                 return False
         return True
 
     async def _wait_for_probation(self, swap: Swap) -> None:
         """Waits until the probation has ended, and ends it when its time is up."""
-        machine, limit_s, start_s = swap.machine, self._limits.probation_s, monotonic()
+        machine = swap.machine
+        limit_s = self._limits.probation_s
+        start_s = monotonic()
         tickless_after_s = min(TICKLESS_AFTER_S, limit_s)
         while True:
             # This is set before the phase is read, so that no event is missed in between.
@@ -535,14 +555,14 @@ class BaseHost(ABC, Generic[G]):
             if (is_tickless and swap.uncounted_calls) or elapsed_s >= limit_s:
                 async with self._tick_lock:  # not in the middle of a tick
                     self._evaluate_probation(swap, elapsed_s)
-            due_s = next(
-                (one for one in (tickless_after_s, limit_s) if one > elapsed_s), PROBATION_FACTOR_MAX * limit_s
-            )
+            future_deadlines_s = (deadline_s for deadline_s in (tickless_after_s, limit_s) if deadline_s > elapsed_s)
+            due_s = next(future_deadlines_s, PROBATION_FACTOR_MAX * limit_s)
             await wakeup.wait(max(0.0, start_s + due_s - monotonic()))
 
     def _evaluate_probation(self, swap: Swap, elapsed_s: float) -> None:
         """Counts the calls of a game without ticks, and ends a probation whose time is up."""
-        machine, limit_s = swap.machine, self._limits.probation_s
+        machine = swap.machine
+        limit_s = self._limits.probation_s
         while not self._has_ticked and swap.uncounted_calls:
             swap.uncounted_calls -= 1
             self._report_event(Ticked())
@@ -552,19 +572,24 @@ class BaseHost(ABC, Generic[G]):
             self._report_event(TimeIsUp())
             return
         if swap.uncounted_calls:
-            # A guard of the program's own rolls back what these calls have written elsewhere.
-            can_keep = not swap.migrated and (self._guard_factory is None or self._state_sync is not None)
-            if can_keep and (old := swap.copy_to_old_version(swap.candidate)) is not None:
-                swap.old_game = old if self._state_sync is None else self._state_sync.adopt(old)
-            elif elapsed_s < (limit_s := PROBATION_FACTOR_MAX * limit_s):
-                return
+            # The swap fails as unused, but the old version should keep the effects of the other calls. That is
+            # impossible under a guard that the program supplied, which rolls back what they have written elsewhere.
+            has_custom_guard = self._guard_factory is not None and self._state_sync is None
+            can_keep_effects = not swap.migrated and not has_custom_guard
+            if can_keep_effects and (old_game := swap.copy_to_old_version(swap.candidate)) is not None:
+                swap.old_game = old_game if self._state_sync is None else self._state_sync.adopt(old_game)
             else:
+                limit_s = PROBATION_FACTOR_MAX * limit_s
+                if elapsed_s < limit_s:
+                    return
                 swap.warnings.append(f"the effects of {swap.uncounted_calls} calls are lost")
         self._report_event(Failed(f"0 ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
 
     async def _end_swap(self, swap: Swap) -> Outcome:
         """Rolls back the guard after a failure, unloads the unused version, and frees the host for the next swap."""
-        machine, old_code, new_code = swap.machine, swap.old_game.code, swap.loaded_game and swap.loaded_game.code
+        machine = swap.machine
+        old_code = swap.old_game.code
+        new_code = swap.loaded_game and swap.loaded_game.code
         is_live = machine.phase is Phase.LIVE
         if not is_live:
             # Ticks wait for the rollback for at most `guard_s`. The swap itself waits without a limit.
@@ -580,7 +605,7 @@ class BaseHost(ABC, Generic[G]):
         if self._job_thread is not None:
             self._job_thread.close()
         self._job_thread = self._current_swap = None
-        swap.ended(True, None)
+        swap.ended.set(DONE)
         return Outcome(
             version=swap.label,
             previous=old_code.version,
@@ -604,12 +629,13 @@ class BaseHost(ABC, Generic[G]):
         limit_s = self._limits.guard_s
         context = self._guard_factory(label)
         guard = self._wrap_guard(context)
-        result: Answered = None
+        result: JobResult | None = None
         try:
             result = await guard.enter().wait(limit_s)
         finally:
-            if result is not None and result[0]:
-                self._active_guard, self._guard_context = guard, context
+            if result is not None and result.ok:
+                self._active_guard = guard
+                self._guard_context = context
                 if self._state_sync is not None:
                     self._state_sync.update_id = self._guard_context.id
             else:  # The guard may still open. Nothing was changed under it, so it is then confirmed, not rolled back.
@@ -618,34 +644,41 @@ class BaseHost(ABC, Generic[G]):
             self._report_result(result, "opening the guard", limit_s)
 
     async def _confirm(self, swap: Swap) -> bool:
-        """Confirms the guard, which decides which version stays, and with a room which state. Returns False if the
-        cluster is away: the new version goes on meanwhile."""
-        state_sync, memento = self._state_sync, None
-        said: Answered = True, None
+        """Confirms the guard. Its outcome decides which version stays and, with a room, which state.
+
+        Returns False if the cluster is unavailable. The new version then keeps running, and the caller must retry.
+        """
+        state_sync = self._state_sync
+        confirmed_memento = None
+        result = DONE
         async with self._save_lock:
             try:
                 if state_sync is None:
                     await self._confirm_guard()
                 else:
-                    memento = await self._confirm_room(swap, state_sync)
+                    confirmed_memento = await self._confirm_room(swap, state_sync)
             except Exception as error:  # the new version's invariant or codec may raise anything
-                said = False, error
+                result = JobResult(False, error)
             async with self._tick_lock:
-                if state_sync is not None and memento is None:
+                if state_sync is not None and confirmed_memento is None:
                     state_sync.on_confirm_failed()
-                    if said is not None and is_transient(said[1]) and not self._closed:
-                        state_sync.record_save_error(said[1])
+                    if is_transient(result.value) and not self._closed:
+                        state_sync.record_save_error(result.value)
                         return False
-                self._report_result(said, Step.CONFIRM, 0)
-                if state_sync is not None and memento is not None:
-                    state_sync.on_confirmed(swap, memento, self._guard_context.update)
+                self._report_result(result, Step.CONFIRM, 0)
+                if state_sync is not None and confirmed_memento is not None:
+                    state_sync.on_confirmed(swap, confirmed_memento, self._guard_context.update)
                     self._budget_s = swap.budget_s
         return True
 
     async def _confirm_guard(self) -> None:
-        guard, self._active_guard = self._active_guard, None
-        if guard is not None and (said := await guard.leave().wait(None)) is not None and not said[0]:
-            raise said[1]
+        guard = self._active_guard
+        self._active_guard = None
+        if guard is None:
+            return
+        result = await guard.leave().wait(None)
+        if result is not None and not result.ok:
+            raise result.value
 
     async def _confirm_room(self, swap: Swap, state_sync: StateSync) -> Any:
         """Saves the new version's state and confirms it. Returns its memento."""
@@ -653,18 +686,17 @@ class BaseHost(ABC, Generic[G]):
         if not state_sync.has_timed_out(update_handle.known):
             try:
                 memento = await state_sync.save_candidate()
-                await (
-                    state_sync.call_cluster(update_handle.confirm)
-                    if self._active_guard is None
-                    else self._confirm_guard()
-                )
+                if self._active_guard is None:  # an earlier attempt has already left the guard
+                    await state_sync.call_cluster(update_handle.confirm)
+                else:
+                    await self._confirm_guard()
                 return memento
             except (StaleEpoch, UpdateRolledBack) as error:
-                if not state_sync.has_timed_out(
-                    await state_sync.call_cluster(partial(update_handle.abort, format_error(error)))
-                ):
+                ended_update = await state_sync.call_cluster(partial(update_handle.abort, format_error(error)))
+                if not state_sync.has_timed_out(ended_update):
                     raise
-        # The cluster has gone back only because it did not hear of this process. One save then decides as well.
+        # The cluster rolled back only because it did not hear from this process in time. The new version is good, so a
+        # save of its state takes the place of the confirmation.
         state_sync.on_swap_rolled_back(update_handle.known)
         memento = await state_sync.save_candidate()
         swap.lvc = update_handle.known.rollback.lvc
@@ -675,14 +707,18 @@ class BaseHost(ABC, Generic[G]):
         return memento
 
     async def _roll_back_guard(self, limit_s: float | None) -> None:
-        """Rolls back the guard after a failed swap. Ticks wait for that, but not longer than `guard_s`."""
+        """Starts the rollback of the guard if it is still open, and waits up to `limit_s` for that rollback."""
         with self._swap_lock:
-            guard, self._active_guard, swap = self._active_guard, None, self._current_swap
+            guard = self._active_guard
+            self._active_guard = None
+            swap = self._current_swap
             if guard is not None:
                 self._guard_rollback = guard.leave(RolledBack((swap and swap.machine.message) or ""))
-        said = None if self._guard_rollback is None else await self._guard_rollback.wait(limit_s)
-        if swap is not None and said is not None and not said[0] and not isinstance(said[1], RolledBack):
-            swap.guard_error = format_error(said[1])
+        result = None if self._guard_rollback is None else await self._guard_rollback.wait(limit_s)
+        if swap is None or result is None or result.ok:
+            return
+        if not isinstance(result.value, RolledBack):
+            swap.guard_error = format_error(result.value)
 
     def _room_guard(self, version: str) -> Any:
         limits = self._limits

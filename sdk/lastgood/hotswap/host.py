@@ -10,9 +10,12 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
-from lastgood.hotswap.core import Answered, Failed, Outcome, Reason, Running
+from lastgood.hotswap.core import Outcome, Reason
+from lastgood.hotswap.game import Running
+from lastgood.hotswap.job_thread import JobResult
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
+from lastgood.hotswap.swap_machine import Failed
 
 T = TypeVar("T")
 CLOSE_TIMEOUT_S: Final = 5.0
@@ -24,17 +27,17 @@ class _LoopFuture:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._future: asyncio.Future[Answered] = self._loop.create_future()
+        self._future: asyncio.Future[JobResult] = self._loop.create_future()
 
-    def __call__(self, ok: bool, result: Any) -> None:
-        with suppress(RuntimeError):  # the loop is closed, nobody waits
-            self._loop.call_soon_threadsafe(self._set_on_loop, (ok, result))
+    def set(self, result: JobResult) -> None:
+        with suppress(RuntimeError):  # the loop is closed, so there is no waiter
+            self._loop.call_soon_threadsafe(self._set_on_loop, result)
 
-    def _set_on_loop(self, outcome: Answered) -> None:
+    def _set_on_loop(self, result: JobResult) -> None:
         if not self._future.done():
-            self._future.set_result(outcome)
+            self._future.set_result(result)
 
-    async def wait(self, limit_s: float | None) -> Answered:
+    async def wait(self, limit_s: float | None) -> JobResult | None:
         done, _ = await asyncio.wait({self._future}, timeout=limit_s)
         return self._future.result() if done else None
 
@@ -54,7 +57,7 @@ class _TaskGuard:
     def leave(self, error: RolledBack | None = None) -> _LoopFuture:
         async def exit_guard() -> None:
             enter_result = None if self._enter_future is None else await self._enter_future.wait(None)
-            if enter_result is not None and enter_result[0]:
+            if enter_result is not None and enter_result.ok:
                 await self._guard.__aexit__(type(error) if error else None, error, None)
 
         return self._start_request(exit_guard)
@@ -104,7 +107,8 @@ class Host(BaseHost[Guard]):
     _save_lock: asyncio.Lock
 
     def _create_locks(self) -> None:
-        self._tick_lock, self._save_lock = asyncio.Lock(), asyncio.Lock()
+        self._tick_lock = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Host:
@@ -183,9 +187,9 @@ class Host(BaseHost[Guard]):
 
         async def run() -> None:
             try:
-                future(True, await call())
+                future.set(JobResult(True, await call()))
             except BaseException as error:
-                future(False, error)
+                future.set(JobResult(False, error))
 
         task = asyncio.ensure_future(run())
         self._tasks.add(task)

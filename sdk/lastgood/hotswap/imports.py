@@ -77,25 +77,28 @@ _ignored_modules: Final[set[str]] = set()
 _lock: Final = threading.Lock()
 
 
-def plan_imports(rules_path: Path, name: str) -> Imports:
-    """Looks at the rules at `place`, which are about to be loaded as `name`."""
+def plan_imports(rules_path: Path, rules_name: str) -> Imports:
+    """Determines the sources and module copies for rules that are about to be loaded."""
     with _lock:
         _track_loaded_modules(rules_path.parent)
-        texts, sources = _scan_imports(rules_path, name)
-        changed = {one for one, source in sources.items() if source.text != _tracked_modules[one].source.text}
-        free = sources.keys() - _shared_with_program(sources) if changed else set()
+        texts, sources = _scan_imports(rules_path, rules_name)
+        changed_names = {name for name, source in sources.items() if source.text != _tracked_modules[name].source.text}
+        reloadable_names = sources.keys() - _shared_with_program(sources) if changed_names else set()
+        reloadable_sources = {name: sources[name] for name in reloadable_names}
         copies = {}
-        for one in free:
-            below = sorted(_reachable_modules([one], {each: sources[each] for each in free}))
-            if changed.intersection(below):  # versions share a copy as long as nothing below it changes
-                digest = blake2b(repr([sources[each] for each in below]).encode(), digest_size=6).hexdigest()
-                copies[f"{ALIAS_PREFIX}{one.replace('.', '_')}_{digest}"], _tracked_modules[one].has_copy = (
-                    sources[one],
-                    True,
-                )
-        stale = sorted(sources[one].path for one in changed - free)
-        texts += [(sources[one] if one in free else _tracked_modules[one].source).text for one in sorted(sources)]
-        return Imports(copies, stale, tuple(texts), _read_rule_files(rules_path), frozenset(sources))
+        for name in reloadable_names:
+            dependencies = sorted(_reachable_modules([name], reloadable_sources))
+            if changed_names.intersection(dependencies):
+                # The digest lets versions share a copy as long as none of its dependencies changes.
+                dependency_sources = [sources[dependency] for dependency in dependencies]
+                digest = blake2b(repr(dependency_sources).encode(), digest_size=6).hexdigest()
+                copies[f"{ALIAS_PREFIX}{name.replace('.', '_')}_{digest}"] = sources[name]
+                _tracked_modules[name].has_copy = True
+        stale_paths = sorted(sources[name].path for name in changed_names - reloadable_names)
+        for name in sorted(sources):
+            effective_source = sources[name] if name in reloadable_names else _tracked_modules[name].source
+            texts.append(effective_source.text)
+        return Imports(copies, stale_paths, tuple(texts), _read_rule_files(rules_path), frozenset(sources))
 
 
 def _read_rule_files(rules_path: Path) -> dict[Path, bytes]:
@@ -150,30 +153,33 @@ def _track_loaded_modules(rules_directory: Path) -> None:
             _ignored_modules.add(name)
 
 
-def _scan_imports(rules_path: Path, name: str) -> tuple[list[bytes], dict[str, Source]]:
-    """Returns the texts of the rules, and all modules that they import, directly or not."""
+def _scan_imports(rules_path: Path, rules_name: str) -> tuple[list[bytes], dict[str, Source]]:
+    """Returns the source code of the rules, and the program's modules that they import directly or indirectly."""
     files = sorted(rules_path.rglob("*.py")) if rules_path.is_dir() else [rules_path]
     texts = [path.read_bytes() for path in files if path.is_file()]
-    pending_names = [
-        one for text in texts for one in _imported_names(text, "")[0] if not f"{one}.".startswith(f"{name}.")
-    ]
-    rules_directory, seen, sources = rules_path.parent, set[str](), {}
+    pending_names = []
+    for text in texts:
+        all_names, _ = _imported_names(text, "")
+        pending_names += [name for name in all_names if not f"{name}.".startswith(f"{rules_name}.")]
+
+    rules_directory = rules_path.parent
+    visited_names = set[str]()
+    sources = {}
     while pending_names:
-        if (one := pending_names.pop()) in seen or one in _ignored_modules:
+        name = pending_names.pop()
+        if name in visited_names or name in _ignored_modules:
             continue
-        seen.add(one)
-        tracked, is_next_to_rules = _tracked_modules.get(one), _find_file([rules_directory], one)
-        source = _read_source(
-            one,
-            is_next_to_rules if is_next_to_rules and tracked and tracked.is_next_to_rules else _resolve_file(one),
-            rules_directory,
-        )
+        visited_names.add(name)
+        tracked = _tracked_modules.get(name)
+        sibling_path = _find_file([rules_directory], name)
+        prefers_sibling = sibling_path and tracked and tracked.is_next_to_rules
+        source = _read_source(name, sibling_path if prefers_sibling else _resolve_file(name), rules_directory)
         if source is None:
             continue
         if tracked is None or (tracked.module is None and tracked.source.path != source.path):
-            tracked = _tracked_modules[one] = _TrackedModule(source, belongs_to_rules=True)
-        tracked.is_next_to_rules |= source.path == is_next_to_rules
-        sources[one] = source
+            tracked = _tracked_modules[name] = _TrackedModule(source, belongs_to_rules=True)
+        tracked.is_next_to_rules |= source.path == sibling_path
+        sources[name] = source
         pending_names += _dependencies(source)
     return texts, sources
 
@@ -193,7 +199,8 @@ def _shared_with_program(sources: dict[str, Source]) -> set[str]:
 
 def _reachable_modules(names: Iterable[str], sources: dict[str, Source]) -> set[str]:
     """Returns these modules and their transitive dependencies, limited to those in `sources`."""
-    pending_names, reachable_names = list(names), set[str]()
+    pending_names = list(names)
+    reachable_names = set[str]()
     while pending_names:
         if (name := pending_names.pop()) in sources and name not in reachable_names:
             reachable_names.add(name)
@@ -202,13 +209,15 @@ def _reachable_modules(names: Iterable[str], sources: dict[str, Source]) -> set[
 
 
 def _dependencies(source: Source) -> list[str]:
-    return [*_imported_names(source.text, source.package)[0], *_with_parent_packages([source.name])]
+    all_names, _ = _imported_names(source.text, source.package)
+    return [*all_names, *_with_parent_packages([source.name])]
 
 
 @lru_cache(maxsize=512)
 def _imported_names(text: bytes, package: str) -> tuple[frozenset[str], frozenset[str]]:
     """Returns all imported names that may be modules, and the subset that is imported with `IMPORT_FUNCTIONS`."""
-    static_names, dynamic_names = list[str](), list[str]()
+    static_names = list[str]()
+    dynamic_names = list[str]()
     for node in ast.walk(parse_source(text)):
         if isinstance(node, ast.Import):
             static_names += [alias.name for alias in node.names]
@@ -251,9 +260,13 @@ def _loaded_file(module: object) -> Path | None:
     return None
 
 
-def _find_file(folders: Iterable[str | Path], name: str) -> Path | None:
-    places = [Path(rules_directory, *name.split(".")).absolute() for rules_directory in folders]
-    return next((file for one in places for file in (one / "__init__.py", Path(f"{one}.py")) if file.is_file()), None)
+def _find_file(directories: Iterable[str | Path], name: str) -> Path | None:
+    stems = [Path(directory, *name.split(".")).absolute() for directory in directories]
+    for stem in stems:
+        for file in (stem / "__init__.py", Path(f"{stem}.py")):
+            if file.is_file():
+                return file
+    return None
 
 
 def _read_source(name: str, path: Path | None, rules_directory: Path) -> Source | None:

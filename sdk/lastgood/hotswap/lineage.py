@@ -111,16 +111,21 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(self)
 
     def position_of(self, identity: VersionIdentity) -> int | None:
-        """Returns where a version is among those that have had the state, None if it is new."""
-        for at, (name, mark) in enumerate(self.met):
-            is_named = name == digest(identity.name)
-            if (mark == identity.mark and (is_named or not identity.is_named_by_caller)) or (is_named and not mark):
-                return at
+        """Returns the position of a version in `met`, or None if it has never run the state."""
+        for position, (name_digest, mark) in enumerate(self.met):
+            has_same_name = name_digest == digest(identity.name)
+            matches_by_mark = mark == identity.mark and (has_same_name or not identity.is_named_by_caller)
+            matches_by_name = has_same_name and not mark  # a version that saved without a lineage has no mark
+            if matches_by_mark or matches_by_name:
+                return position
         return None
 
     def was_last_run_by(self, identity: VersionIdentity) -> bool:
-        """Returns whether a version of that name has the state now."""
-        return bool(identity.name and self.met) and self.met[self.at][0] == digest(identity.name)
+        """Returns whether the version that last ran the state has this name."""
+        if not identity.name or not self.met:
+            return False
+        name_digest, _ = self.met[self.at]
+        return name_digest == digest(identity.name)
 
 
 def identify_version(
@@ -140,31 +145,44 @@ def identify_version(
 
 @lru_cache(maxsize=16)  # many rooms load the same files
 def _analyze_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
-    """Returns the syntax of `migrate` and its strings. Comments, docstrings, annotations, layout and the version of
-    Python don't matter."""
-    definitions: dict[str, list[ast.stmt]] = {}
-    for statement in (one for text in texts for one in parse_source(text).body):
-        # A class is left to the codec, apart from what is used by its name, as in `Game.from_old`.
-        owner, body = (
-            (f"{statement.name}.", statement.body) if isinstance(statement, ast.ClassDef) else ("", [statement])
-        )
-        for inner in body:
-            for name in _names_defined_by(inner):
-                definitions.setdefault(owner + name, []).append(inner)
-    todo, seen, words, strings = ["migrate"], set[str](), set[str](), set[str]()
-    while todo:
-        if (name := todo.pop()) in seen:
+    """Returns the normalized syntax and the string literals of `migrate` and of everything that it uses.
+
+    Comments, docstrings, annotations, layout and the version of Python do not affect the result.
+    """
+    definitions = _index_definitions(texts)
+    pending_names = ["migrate"]
+    visited_names = set[str]()
+    syntax = set[str]()
+    strings = set[str]()
+    while pending_names:
+        if (name := pending_names.pop()) in visited_names:
             continue
-        seen.add(name)
+        visited_names.add(name)
         for statement in definitions.get(name, ()):
             if isinstance(statement, ast.Import | ast.ImportFrom):
-                todo += [one.name for one in statement.names if one.asname == name]
+                pending_names += [alias.name for alias in statement.names if alias.asname == name]
                 continue
             nodes = list(ast.walk(_AnnotationStripper().visit(statement)))
-            words.add(repr([(type(node).__name__, _scalar_fields(node)) for node in nodes]))
+            syntax.add(repr([(type(node).__name__, _scalar_fields(node)) for node in nodes]))
             strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-            todo += _names_used_by(statement, nodes, definitions)
-    return repr(sorted(words)), frozenset(strings)
+            pending_names += _names_used_by(statement, nodes, definitions)
+    return repr(sorted(syntax)), frozenset(strings)
+
+
+def _index_definitions(texts: tuple[bytes, ...]) -> dict[str, list[ast.stmt]]:
+    """Maps each top-level name to the statements that define or modify it."""
+    definitions: dict[str, list[ast.stmt]] = {}
+    for text in texts:
+        for statement in parse_source(text).body:
+            if isinstance(statement, ast.ClassDef):
+                # Changes to a class are the codec's concern. Only members used by name count, as in `Game.from_old`.
+                for member in statement.body:
+                    for name in _names_defined_by(member):
+                        definitions.setdefault(f"{statement.name}.{name}", []).append(member)
+            else:
+                for name in _names_defined_by(statement):
+                    definitions.setdefault(name, []).append(statement)
+    return definitions
 
 
 class _AnnotationStripper(ast.NodeTransformer):

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, VersionIdentity, digest
 
-NUMBERED_NAME: Final = re.compile(r"(\D*)(\d{1,18}(?:[._-]\d{1,18})*)")
+NUMBERED_NAME: Final = re.compile(r"(?P<prefix>\D*)(?P<numbers>\d{1,18}(?:[._-]\d{1,18})*)")
 REPLACES_MAX: Final = 32
 REPLACES_DIGEST_BYTES: Final = 4
 
@@ -120,11 +120,8 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
 
     def attempt_keeping_shape(origin: Origin | None) -> Attempt:
         new_lineage = _record_older_version(saved, incoming, position)
-        return Attempt(
-            origin,
-            replace(new_lineage, is_mixed=new_lineage.is_mixed or is_behind is None),
-            replace(new_lineage, is_mixed=True),
-        )
+        may_be_mixed = new_lineage.is_mixed or is_behind is None
+        return Attempt(origin, replace(new_lineage, is_mixed=may_be_mixed), replace(new_lineage, is_mixed=True))
 
     def attempt_migration(origin: Origin) -> Attempt:
         new_lineage = _record_migration(saved, incoming, position)
@@ -145,7 +142,8 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
             return [attempt_keeping_shape(from_shape)]
         return [attempt_migration(origin) for origin in dict.fromkeys([from_shape, from_last_run])]
     # The version has run this state before. Only a `migrate` that names a newer version can convert back from it.
-    if position != saved.at and (is_behind or position < saved.at) and from_shape.from_version in mentioned_names:
+    is_downgrade = position != saved.at and (is_behind or position < saved.at)
+    if is_downgrade and from_shape.from_version in mentioned_names:
         return [attempt_migration(from_shape)]
     if position < saved.at and saved.by in mentioned_names:
         return [attempt_migration(from_last_run)]
@@ -174,7 +172,8 @@ def _fill_missing_fields(saved: Lineage) -> Lineage:
     last_position = len(saved.met) - 1
     if saved.at < last_position:
         return replace(saved, migrated_at=last_position, is_mixed=True)
-    name = saved.by if saved.met[last_position][0] == digest(saved.by) else ""
+    name_digest, _ = saved.met[last_position]
+    name = saved.by if name_digest == digest(saved.by) else ""
     return replace(saved, shape=saved.by, migrated_at=last_position, migrated_by=name)
 
 
@@ -194,19 +193,23 @@ def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
     if _migrated_at(saved) < 0 and not saved.migrated_by:
         return False
     name = incoming.identity.name
-    if incoming.has_older_codec or (name != saved.migrated_by and _short_digest(name) in saved.replaces):
+    is_mentioned_by_migration = name != saved.migrated_by and _short_digest(name) in saved.replaces
+    if incoming.has_older_codec or is_mentioned_by_migration:
         return True
-    own, other = NUMBERED_NAME.fullmatch(name), NUMBERED_NAME.fullmatch(saved.migrated_by)
-    if own and other and own[1] == other[1]:
-        return _version_numbers(own[2]) < _version_numbers(other[2])
+    incoming_match = NUMBERED_NAME.fullmatch(name)
+    migrator_match = NUMBERED_NAME.fullmatch(saved.migrated_by)
+    if incoming_match and migrator_match and incoming_match["prefix"] == migrator_match["prefix"]:
+        return _version_numbers(incoming_match["numbers"]) < _version_numbers(migrator_match["numbers"])
     return None
 
 
 def _is_unordered(saved: Lineage, incoming: IncomingVersion) -> bool:
     """Returns whether the host can only guess that a version is newer than the last migration of the state."""
     migrated_at = _migrated_at(saved)
-    if 0 <= migrated_at < len(saved.met) and not saved.met[migrated_at][1]:  # no `migrate` is known to have run
-        return False
+    if 0 <= migrated_at < len(saved.met):
+        _, mark = saved.met[migrated_at]
+        if not mark:  # no `migrate` is known to have run
+            return False
     knows_migration = bool(saved.migrated_by) and saved.migrated_by in {
         incoming.identity.name,
         *incoming.identity.strings,
@@ -226,14 +229,12 @@ def _record_older_version(saved: Lineage, incoming: IncomingVersion, position: i
 def _record_matching_version(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records a version that expects the shape that the state has."""
     if position is None:
-        position, saved = len(saved.met), replace(saved, met=(*saved.met, _lineage_entry(incoming)))
+        position = len(saved.met)
+        saved = replace(saved, met=(*saved.met, _lineage_entry(incoming)))
         if incoming.has_migrate:
-            # Numbered versions are ordered by their numbers, which saves the space for the digests.
-            strings = (
-                ()
-                if NUMBERED_NAME.fullmatch(incoming.identity.name)
-                else sorted(incoming.identity.strings - {""}, key=_by_length)
-            )
+            # Numbered versions are ordered by their numbers, so no digests need to be stored for them.
+            is_numbered = NUMBERED_NAME.fullmatch(incoming.identity.name)
+            strings = () if is_numbered else sorted(incoming.identity.strings - {""}, key=_by_length)
             replaces = tuple(map(_short_digest, strings[:REPLACES_MAX]))
             name = incoming.identity.name[:NAME_CHARS_MAX]
             saved = replace(saved, migrated_at=position, migrated_by=name, replaces=replaces)
@@ -242,20 +243,27 @@ def _record_matching_version(saved: Lineage, incoming: IncomingVersion, position
 
 def _record_migration(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records a migration. If it leads back to an earlier shape, the migrations after that shape are due again."""
-    named = (
-        at for at, (name, _) in enumerate(saved.met) if incoming.identity.name and name == _lineage_entry(incoming)[0]
+    name = incoming.identity.name
+    same_name_positions = (
+        index for index, (name_digest, _) in enumerate(saved.met) if name and name_digest == digest(name)
     )
-    return _record_matching_version(replace(saved, met=saved.met[: next(named, position)]), incoming, None)
+    earlier_versions = saved.met[: next(same_name_positions, position)]
+    return _record_matching_version(replace(saved, met=earlier_versions), incoming, None)
 
 
 def _record_last_run(lineage: Lineage, incoming: IncomingVersion, position: int) -> Lineage:
     """Records that the version at `position` now runs the state, and evicts the oldest one if the list is too long."""
-    versions, migrated_at = lineage.met, _migrated_at(lineage)
+    versions = lineage.met
+    migrated_at = _migrated_at(lineage)
     if len(versions) > VERSIONS_MAX:
-        oldest = int(position == 0)  # the running version must stay in the list
-        versions = versions[:oldest] + versions[oldest + 1 :]
-        position, migrated_at = position - (position > oldest), migrated_at - (migrated_at > oldest)
-    name, sources = incoming.version[:NAME_CHARS_MAX], incoming.identity.sources
+        evicted_position = 1 if position == 0 else 0  # the running version must stay in the list
+        versions = versions[:evicted_position] + versions[evicted_position + 1 :]
+        if position > evicted_position:
+            position -= 1
+        if migrated_at > evicted_position:
+            migrated_at -= 1
+    name = incoming.version[:NAME_CHARS_MAX]
+    sources = incoming.identity.sources
     return replace(lineage, by=name, at=position, met=versions, sources=sources, migrated_at=migrated_at)
 
 

@@ -12,9 +12,12 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
-from lastgood.hotswap.core import Answered, Failed, JobThread, Outcome, Reason, Running
+from lastgood.hotswap.core import Outcome, Reason
+from lastgood.hotswap.game import Running
+from lastgood.hotswap.job_thread import JobResult, JobThread
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
+from lastgood.hotswap.swap_machine import Failed
 
 T = TypeVar("T")
 Guard = AbstractContextManager[Any]
@@ -65,13 +68,13 @@ class _ThreadFuture:
 
     def __init__(self) -> None:
         self._ready = threading.Event()
-        self.result: Answered = None
+        self.result: JobResult | None = None
 
-    def __call__(self, ok: bool, result: Any) -> None:
-        self.result = ok, result
+    def set(self, result: JobResult) -> None:
+        self.result = result
         self._ready.set()
 
-    async def wait(self, limit_s: float | None) -> Answered:
+    async def wait(self, limit_s: float | None) -> JobResult | None:
         self._ready.wait(limit_s)
         return self.result
 
@@ -85,18 +88,19 @@ class _ThreadGuard:
         self._enter_future = _ThreadFuture()
 
     def enter(self) -> _ThreadFuture:
-        self._job_thread.start(self._guard.__enter__, self._enter_future)
+        self._job_thread.start(self._guard.__enter__, self._enter_future.set)
         return self._enter_future
 
     def leave(self, error: RolledBack | None = None) -> _ThreadFuture:
-        def end() -> None:  # runs after `enter`
-            if self._enter_future.result is not None and self._enter_future.result[0]:
+        def exit_guard() -> None:
+            enter_result = self._enter_future.result  # jobs run in order, so `enter` has finished
+            if enter_result is not None and enter_result.ok:
                 self._guard.__exit__(type(error) if error else None, error, None)
 
-        ended = _ThreadFuture()
-        self._job_thread.start(end, ended)
+        exit_future = _ThreadFuture()
+        self._job_thread.start(exit_guard, exit_future.set)
         self._job_thread.close()
-        return ended
+        return exit_future
 
 
 class ThreadHost(BaseHost[Guard]):
@@ -118,7 +122,8 @@ class ThreadHost(BaseHost[Guard]):
     _save_lock: _FairLock
 
     def _create_locks(self) -> None:
-        self._tick_lock, self._save_lock = _FairLock(), _FairLock()
+        self._tick_lock = _FairLock()
+        self._save_lock = _FairLock()
 
     def __enter__(self) -> ThreadHost:
         """Loads the state from the room. See `Host.__aenter__`."""
@@ -170,21 +175,22 @@ class ThreadHost(BaseHost[Guard]):
     def _start_request(self, call: Callable[[], Awaitable[Any]]) -> _ThreadFuture:
         future = _ThreadFuture()
 
-        def deliver(done: Future[Any]) -> None:
-            error = done.exception()
-            future(error is None, done.result() if error is None else error)
+        def deliver(request: Future[Any]) -> None:
+            error = request.exception()
+            future.set(JobResult(True, request.result()) if error is None else JobResult(False, error))
 
         self._room._worker.start(call).add_done_callback(deliver)
         return future
 
     def _start_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         thread = JobThread("lastgood-saving")
-        thread.start(lambda: _run_blocking(work()), _ThreadFuture())
+        thread.start(lambda: _run_blocking(work()), _ThreadFuture().set)
         thread.close()
 
     async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        thread, future = JobThread("lastgood-swap"), _ThreadFuture()
-        thread.start(lambda: _run_blocking(work), future)
+        thread = JobThread("lastgood-swap")
+        future = _ThreadFuture()
+        thread.start(lambda: _run_blocking(work), future.set)
         thread.close()
         try:
             await future.wait(None)
@@ -193,11 +199,11 @@ class ThreadHost(BaseHost[Guard]):
                 with suppress(BaseException):
                     await future.wait(None)
             raise
-        said: Any = future.result
-        if not said[0]:
-            raise said[1]
-        result: T = said[1]
-        return result
+        result: Any = future.result
+        if not result.ok:
+            raise result.value
+        value: T = result.value
+        return value
 
 
 def _run_blocking(work: Coroutine[Any, Any, T]) -> T:

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood.hotswap.core import TRANSITIONS, Done, Event, Failed, Phase, Reason, Step, SwapMachine, Ticked
+from lastgood.hotswap.core import Phase, Reason
+from lastgood.hotswap.swap_machine import TRANSITIONS, Done, Event, Failed, Step, SwapMachine, Ticked
 
 BOOM = Failed("boom", "trace")
 HUNG = Failed("slow", reason=Reason.HANG)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood.hotswap.core import BUDGET_S_MIN, JUDGED_TICKS_MIN, RECORDED_TICKS_MAX, TickTimings
+from lastgood.hotswap.tick_timings import BUDGET_S_MIN, JUDGED_TICKS_MIN, RECORDED_TICKS_MAX, TickTimings
 
 
 def paced(took_s: list[float], every_s: float = 0.0) -> TickTimings:
