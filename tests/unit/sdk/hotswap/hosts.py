@@ -1,4 +1,4 @@
-"""Hosts on an event loop, their limits, and a swap of their code."""
+"""Helpers that create asyncio hosts and swap their code."""
 
 from __future__ import annotations
 

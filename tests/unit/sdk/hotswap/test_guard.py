@@ -1,4 +1,4 @@
-"""A swap and the cluster: the guard is opened between the same two ticks, and ended as the swap ends."""
+"""A swap opens its guard at the switch, and confirms it or rolls it back according to the outcome."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def guarded(log: list[str], **fate: Any) -> Callable[[str], Guard]:
     return lambda label: Guard(log, label=label, **fate)
 
 
-async def test_confirmed_with_the_swap(tmp_path: Path) -> None:
+async def test_successful_swap_confirms_the_guard(tmp_path: Path) -> None:
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log)) as host:
         outcome, _ = await swap(host, plugins.good(tmp_path))
     assert outcome.live and log == ["opened v2", "confirmed"]
 
 
-async def test_rolled_back_before_the_old_code_ticks_again(tmp_path: Path) -> None:
+async def test_guard_is_rolled_back_before_the_old_version_ticks_again(tmp_path: Path) -> None:
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log)) as host:
         swapping = asyncio.ensure_future(
@@ -74,7 +74,7 @@ async def test_rolled_back_before_the_old_code_ticks_again(tmp_path: Path) -> No
     assert all(one.endswith("of v1") for one in log[:opened] + log[opened + 2 :]) and len(log) > opened + 2
 
 
-async def test_not_opened_for_what_is_bad_before(tmp_path: Path) -> None:
+async def test_failure_before_the_switch_opens_no_guard(tmp_path: Path) -> None:
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log)) as host:
         await swap(host, plugins.write(tmp_path, "bad.py", "1 / 0"))
@@ -82,7 +82,7 @@ async def test_not_opened_for_what_is_bad_before(tmp_path: Path) -> None:
     assert log == []
 
 
-async def test_the_switch_fails_after_it_was_opened(tmp_path: Path) -> None:
+async def test_failed_switch_rolls_back_the_open_guard(tmp_path: Path) -> None:
     """The state has changed since the rehearsal, and now it can't be migrated."""
     log: list[str] = []
     more = """
@@ -100,7 +100,7 @@ def migrate(state, version):
     assert log == ["opened v2", "rolled back: RuntimeError: not that one"]
 
 
-async def test_it_can_not_be_opened(tmp_path: Path) -> None:
+async def test_swap_fails_if_the_guard_cannot_be_opened(tmp_path: Path) -> None:
     log: list[str] = []
     refused = lastgood.UpdateInProgress("an update is open")
     async with made(tmp_path, guard=guarded(log, enter=refused)) as host:
@@ -109,7 +109,7 @@ async def test_it_can_not_be_opened(tmp_path: Path) -> None:
     assert log == ["opened v2"]
 
 
-async def test_opened_too_late_it_is_confirmed(tmp_path: Path) -> None:
+async def test_guard_that_opens_too_late_is_confirmed(tmp_path: Path) -> None:
     """Ticks did not wait for it, and what they wrote meanwhile must not be rolled back."""
     log: list[str] = []
     opening = asyncio.Event()
@@ -121,7 +121,7 @@ async def test_opened_too_late_it_is_confirmed(tmp_path: Path) -> None:
     assert log == ["opened v2", "confirmed"]
 
 
-async def test_a_confirmation_that_fails_puts_back(tmp_path: Path) -> None:
+async def test_failed_confirmation_restores_the_old_version(tmp_path: Path) -> None:
     """The deadline has passed: the cluster has gone back by itself."""
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log, exit=lastgood.Conflict("the deadline has passed"))) as host:
@@ -131,7 +131,7 @@ async def test_a_confirmation_that_fails_puts_back(tmp_path: Path) -> None:
     assert log == ["opened v2", "confirmed"]
 
 
-async def test_a_rollback_that_fails_is_told(tmp_path: Path) -> None:
+async def test_failed_guard_rollback_is_reported(tmp_path: Path) -> None:
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log, exit=lastgood.UnknownOutcome("no answer"))) as host:
         outcome, _ = await swap(host, plugins.write(tmp_path, "bad.py", "VERSION='v2'\n" + plugins.BAD_TICK_3))
@@ -139,7 +139,7 @@ async def test_a_rollback_that_fails_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("steady_clock")
-async def test_ticks_wait_for_a_slow_rollback_only_so_long(tmp_path: Path) -> None:
+async def test_ticks_wait_at_most_guard_s_for_a_rollback(tmp_path: Path) -> None:
     log: list[str] = []
     ending = asyncio.Event()
     options: Any = {"guard": guarded(log, exit_gate=ending), "limits": limits(guard_s=SHORT_S)}
@@ -157,7 +157,7 @@ async def test_ticks_wait_for_a_slow_rollback_only_so_long(tmp_path: Path) -> No
     assert log == ["opened v2", "rolled back: invariant returned False"]
 
 
-async def test_cancelled_while_the_guard_is_opened(tmp_path: Path) -> None:
+async def test_cancellation_while_the_guard_opens_confirms_it(tmp_path: Path) -> None:
     log: list[str] = []
     opening = asyncio.Event()
     async with made(tmp_path, guard=guarded(log, enter_gate=opening)) as host:
@@ -176,7 +176,9 @@ ENDS: Any = [({}, "v2"), ({"exit": lastgood.Conflict("the deadline has passed")}
 
 
 @pytest.mark.parametrize(("fate", "stays"), ENDS)
-async def test_cancelled_while_it_is_confirmed(tmp_path: Path, fate: dict[str, Any], stays: str) -> None:
+async def test_cancellation_during_confirmation_waits_for_its_outcome(
+    tmp_path: Path, fate: dict[str, Any], stays: str
+) -> None:
     """The cluster's answer decides which code stays; only then does the cancellation go on."""
     log: list[str] = []
     ending = asyncio.Event()
@@ -194,7 +196,7 @@ async def test_cancelled_while_it_is_confirmed(tmp_path: Path, fate: dict[str, A
     assert log == ["opened v2", "confirmed"]
 
 
-async def test_cancelled_before_it_is_confirmed(tmp_path: Path) -> None:
+async def test_cancellation_before_confirmation_rolls_back(tmp_path: Path) -> None:
     """The last tick of the probation was made, and nobody was asked to confirm yet: all goes back."""
     log: list[str] = []
     async with made(tmp_path, guard=guarded(log)) as host:
@@ -247,7 +249,7 @@ BAD = "VERSION='v2'\n" + plugins.CORRUPTS
         ),
     ],
 )
-def test_the_same_with_threads(
+def test_thread_host_ends_the_guard_with_the_swap(
     tmp_path: Path, source: str, fate: dict[str, Any], reason: Reason | None, wanted: list[str]
 ) -> None:
     log: list[str] = []
@@ -256,7 +258,7 @@ def test_the_same_with_threads(
     assert (outcome.guard_error is not None) == ("exit" in fate and source is BAD)
 
 
-def test_opened_too_late_with_threads(tmp_path: Path) -> None:
+def test_thread_host_confirms_a_guard_that_opens_too_late(tmp_path: Path) -> None:
     log: list[str] = []
     opening = threading.Event()
     told = threading.Event()
@@ -297,7 +299,7 @@ def interrupt() -> Iterator[Callable[[], None]]:
 
 
 @pytest.mark.parametrize(("fate", "stays"), ENDS)
-def test_interrupted_while_it_is_confirmed(
+def test_interrupt_during_confirmation_waits_for_its_outcome(
     tmp_path: Path, interrupt: Callable[[], None], fate: dict[str, Any], stays: str
 ) -> None:
     """Ctrl-C in the thread that swaps, while the guard's end is under way in another one."""
@@ -315,7 +317,7 @@ def test_interrupted_while_it_is_confirmed(
     assert log == ["opened v2", "confirmed"]
 
 
-def test_interrupted_while_the_guard_is_opened(tmp_path: Path, interrupt: Callable[[], None]) -> None:
+def test_interrupt_while_the_guard_opens_confirms_it(tmp_path: Path, interrupt: Callable[[], None]) -> None:
     """Left open, its deadline would take back what the old code writes from now on."""
     log: list[str] = []
     told = threading.Event()

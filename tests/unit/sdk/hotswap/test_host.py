@@ -1,4 +1,4 @@
-"""Swaps inside a running asyncio service: whatever a new version does wrong, the last good code and state are back."""
+"""Swaps in an asyncio service restore the last good code and state after any failure of the new version."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ CHECKS = plugins.GOOD + "\ndef health_check(state):\n"
         (CHECKS + "    return False", Reason.HEALTH, "health_check returned False"),
     ],
 )
-async def test_bad_before_the_switch(host: Host, tmp_path: Path, source: str, reason: Reason, error: str) -> None:
+async def test_failure_before_the_switch_does_not_affect_the_game(
+    host: Host, tmp_path: Path, source: str, reason: Reason, error: str
+) -> None:
     """The old code goes on as if nothing had been; every turn is made once, on the state as it was."""
     outcome, said = await swap(host, plugins.write(tmp_path, "bad.py", source))
     assert not outcome.live and outcome.reason is reason
@@ -85,7 +87,7 @@ async def test_bad_before_the_switch(host: Host, tmp_path: Path, source: str, re
         ("def tick(state): return tick(state)", Reason.TICK, 0, "RecursionError"),
     ],
 )
-async def test_bad_in_probation(
+async def test_failure_in_probation_restores_code_and_state(
     host: Host, tmp_path: Path, source: str, reason: Reason, ticks: int, error: str
 ) -> None:
     """Code and state of the switch are back, and whoever ticked sees a turn of the old code instead of an error."""
@@ -103,7 +105,7 @@ async def test_bad_in_probation(
 
 
 @pytest.mark.parametrize("source", [plugins.SPINS, plugins.WAITS])
-async def test_a_tick_that_hangs(tmp_path: Path, gate: Gate, source: str) -> None:
+async def test_hanging_tick_is_rolled_back_while_the_loop_runs(tmp_path: Path, gate: Gate, source: str) -> None:
     """The loop goes on meanwhile; the hung thread has only the state that was thrown away."""
     beats = 0
 
@@ -131,7 +133,7 @@ async def test_a_tick_that_hangs(tmp_path: Path, gate: Gate, source: str) -> Non
         (plugins.GOOD + HANGS.format("def health_check(state): "), "check_s", Phase.CHECKING),
     ],
 )
-async def test_anything_that_hangs(tmp_path: Path, gate: Gate, source: str, limit: str, phase: Phase) -> None:
+async def test_hanging_step_fails_the_swap(tmp_path: Path, gate: Gate, source: str, limit: str, phase: Phase) -> None:
     async with made(tmp_path, limits=limits(**{limit: SHORT_S})) as host:
         outcome, said = await swap(host, plugins.write(tmp_path, "bad.py", source))
         assert (outcome.live, outcome.reason, outcome.phase) == (False, Reason.HANG, phase)
@@ -180,7 +182,7 @@ async def test_threads_that_hang_are_bounded(tmp_path: Path, gate: Gate, monkeyp
         assert outcome.reason is Reason.IMPORT
 
 
-async def test_a_thread_that_the_new_version_started_is_named(host: Host, tmp_path: Path, gate: Gate) -> None:
+async def test_threads_of_a_failed_version_are_reported(host: Host, tmp_path: Path, gate: Gate) -> None:
     source = """
 import builtins, threading
 
@@ -194,7 +196,7 @@ VERSION = "v2"
     assert outcome.reason is Reason.TICK and outcome.threads == ("its-server",)
 
 
-async def test_one_swap_at_a_time(host: Host, tmp_path: Path) -> None:
+async def test_concurrent_swap_is_rejected(host: Host, tmp_path: Path) -> None:
     path = plugins.good(tmp_path)
     first = asyncio.ensure_future(host.swap(path))
     while host.phase is not Phase.PROBATION:
@@ -214,7 +216,7 @@ async def test_a_probation_without_ticks_ends(tmp_path: Path) -> None:
         assert host.state == {"turn": 1, "by": "v1"} and host.version == "v1"
 
 
-async def test_a_cancelled_swap_puts_back(host: Host, tmp_path: Path) -> None:
+async def test_cancelled_swap_restores_the_old_version(host: Host, tmp_path: Path) -> None:
     swapping = asyncio.ensure_future(host.swap(plugins.good(tmp_path)))
     while host.phase is not Phase.PROBATION:
         await asyncio.sleep(0)
@@ -227,7 +229,7 @@ async def test_a_cancelled_swap_puts_back(host: Host, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.LOADING, Phase.CHECKING])
-async def test_cancelled_while_it_hangs(tmp_path: Path, gate: Gate, phase: Phase) -> None:
+async def test_hanging_swap_can_be_cancelled(tmp_path: Path, gate: Gate, phase: Phase) -> None:
     before = HANGS.format("") if phase is Phase.LOADING else HANGS.format("def health_check(state): ")
     async with made(tmp_path) as host:
         swapping = asyncio.ensure_future(host.swap(plugins.write(tmp_path, "bad.py", plugins.GOOD + before)))
@@ -240,7 +242,7 @@ async def test_cancelled_while_it_hangs(tmp_path: Path, gate: Gate, phase: Phase
         assert (await host.tick()) == "1 of v1"
 
 
-async def test_a_cancelled_tick_puts_back(host: Host, tmp_path: Path, gate: Gate) -> None:
+async def test_cancelled_tick_restores_the_old_version(host: Host, tmp_path: Path, gate: Gate) -> None:
     swapping = asyncio.ensure_future(host.swap(plugins.write(tmp_path, "bad.py", plugins.WAITS)))
     while host.phase is not Phase.PROBATION:
         await asyncio.sleep(0)
@@ -254,7 +256,7 @@ async def test_a_cancelled_tick_puts_back(host: Host, tmp_path: Path, gate: Gate
     assert (await host.tick()) == "1 of v1"
 
 
-async def test_a_closed_host(host: Host, tmp_path: Path) -> None:
+async def test_close_cancels_the_swap_and_rejects_new_ones(host: Host, tmp_path: Path) -> None:
     swapping = asyncio.ensure_future(host.swap(plugins.good(tmp_path)))
     while host.phase is not Phase.PROBATION:
         await asyncio.sleep(0)
@@ -325,7 +327,7 @@ def tick(game):
         assert outcome.live and host.state.gold == 1 and not hasattr(host.state, "mana")
 
 
-async def test_a_version_in_a_file_of_its_own_may_import_the_one_before(
+async def test_version_in_another_file_can_import_its_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A name that nobody gave is that of each file, and not handed on: `import old_rules` would mean the new one."""
@@ -369,7 +371,7 @@ def late_package(folder: Path, version: str) -> Path:
     return root
 
 
-async def test_given_code_works_again(tmp_path: Path) -> None:
+async def test_previously_run_code_can_be_swapped_in_again(tmp_path: Path) -> None:
     """Back to code that was in charge before, the owner's or one that the host loaded; and to that in charge."""
     first = hotswap.load(late_package(tmp_path, "v1"))
     async with Host(first, plugins.start(), codec=plugins.COUNTER, limits=PATIENT) as host:
@@ -384,14 +386,14 @@ async def test_given_code_works_again(tmp_path: Path) -> None:
     first.unload()
 
 
-async def test_a_refused_version_that_was_given_stays_loaded(host: Host, tmp_path: Path) -> None:
+async def test_rejected_code_that_the_caller_loaded_stays_loaded(host: Host, tmp_path: Path) -> None:
     code = hotswap.load(plugins.write(tmp_path, "bad.py", "VERSION = 'v2'"))
     assert (await swap(host, code))[0].reason is Reason.IMPORT
     assert sys.modules[code.alias] is code.module
     code.unload()
 
 
-async def test_versions_of_code_without_a_codec(tmp_path: Path) -> None:
+async def test_host_requires_loaded_code_and_a_codec(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="not loaded code"):
         Host("rules.py", {})  # type: ignore[arg-type]
     code = hotswap.load(plugins.good(tmp_path))

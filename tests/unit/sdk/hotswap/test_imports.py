@@ -1,4 +1,4 @@
-"""Modules that the rules import: a changed one comes and goes with them, unless the program has it too."""
+"""A changed module is swapped together with the rules that import it, unless the program imports it too."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def made(path: Path) -> Host:
         ("from little_game import HIT, arms\ndef tick(state): return HIT", "little_game__INIT"),
     ],
 )
-async def test_a_changed_module_comes_and_goes_with_the_rules(folder: Path, rules: str, changes: str) -> None:
+async def test_changed_module_is_swapped_and_restored_with_the_rules(folder: Path, rules: str, changes: str) -> None:
     write(folder, weaponry="from fighting import HIT", little_game__INIT="", little_game__arms="from . import hits")
     write(folder, little_game__hits="", rules=rules)
     write(folder, **{changes: "HIT = 1"})
@@ -73,7 +73,7 @@ async def test_a_changed_module_comes_and_goes_with_the_rules(folder: Path, rule
     assert [name for name in sys.modules if name.startswith(("_lastgood_fighting", "_lastgood_little"))] == []
 
 
-async def test_other_rooms_and_unchanged_modules_stay(folder: Path) -> None:
+async def test_swap_does_not_affect_other_hosts_or_unchanged_modules(folder: Path) -> None:
     rules = "import counting, fighting\ndef tick(state): return fighting, counting"
     write(folder, fighting="HIT = 1", counting="", rules=rules)
     async with made(folder / "rules.py") as one, made(folder / "rules.py") as two:
@@ -88,7 +88,7 @@ async def test_other_rooms_and_unchanged_modules_stay(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("when", ["before", "after", "by the rules with importlib"])
-async def test_a_module_of_the_program_stays_and_is_named(folder: Path, when: str) -> None:
+async def test_module_shared_with_the_program_is_reported_instead_of_reloaded(folder: Path, when: str) -> None:
     asks = "import importlib\nimportlib.import_module('fighting')\n" * ("importlib" in when)
     write(folder, fighting="HIT = 1", its_server="from fighting import HIT", weaponry=asks)
     write(folder, rules="import fighting, weaponry\ndef tick(state): return fighting.HIT")
@@ -105,7 +105,7 @@ async def test_a_module_of_the_program_stays_and_is_named(folder: Path, when: st
         assert warning.startswith(f"{folder / 'fighting.py'} has changed")
 
 
-async def test_rules_in_another_folder_get_the_module_beside_them(folder: Path) -> None:
+async def test_rules_in_another_directory_import_their_sibling_module(folder: Path) -> None:
     rules = "from fighting import HIT\ndef tick(state): return HIT"
     write(folder, fighting="HIT = 1", rules=rules, next__fighting="HIT = 2", next__rules=rules)
     async with made(folder / "rules.py") as host:
@@ -113,7 +113,7 @@ async def test_rules_in_another_folder_get_the_module_beside_them(folder: Path) 
         assert await host.tick() == 2
 
 
-async def test_a_package_of_rules(folder: Path) -> None:
+async def test_rules_package_gets_changed_modules(folder: Path) -> None:
     write(folder, fighting="HIT = 1", rules__INIT="from .ticks import tick")
     write(folder, rules__ticks="import fighting\ndef tick(state): return fighting.HIT")
     async with made(folder / "rules") as host:
@@ -134,13 +134,13 @@ async def test_a_migration_that_needs_a_restart_does_not_run_its_old_code_again(
         assert (len(outcome.warnings), host.state) == (1, {"gold": 1700})
 
 
-def test_a_package_that_is_open_in_an_editor(folder: Path) -> None:
+def test_dangling_editor_lock_file_is_ignored(folder: Path) -> None:
     write(folder, rules__INIT="VERSION = 7")
     (folder / "rules" / ".#__init__.py").symlink_to("ann@laptop.4711")  # the lock of Emacs
     assert hotswap.load(folder / "rules").version == "v7"
 
 
-async def test_a_package_with_a_changed_module_is_still_that_package(folder: Path) -> None:
+async def test_package_with_a_changed_module_keeps_its_shared_attributes(folder: Path) -> None:
     rules = """
 import importlib.resources, little_game.hits
 def tick(state):

@@ -1,4 +1,4 @@
-"""Versions beside each other: each has its own modules, and what is bad leaves nothing behind."""
+"""Versions are loaded side by side with separate modules, and a failed import leaves no modules behind."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_versions_of_a_package_do_not_mix(tmp_path: Path) -> None:
     one.unload()
 
 
-def test_the_program_has_a_module_of_that_name(tmp_path: Path) -> None:
+def test_loading_does_not_replace_a_module_of_the_same_name(tmp_path: Path) -> None:
     """Whoever imported the public name before still has that one."""
     path = plugins.write(tmp_path, "json.py", "import json\nVERSION = 'v1'\nmine = json\n")
     code = load(path)
@@ -88,14 +88,14 @@ def test_source_is_read_every_time(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("\0", SyntaxError if sys.version_info >= (3, 11, 4) else ValueError),
     ],
 )
-def test_what_can_not_be_loaded(tmp_path: Path, source: str, error: type[BaseException]) -> None:
+def test_load_raises_the_error_of_the_import(tmp_path: Path, source: str, error: type[BaseException]) -> None:
     path = tmp_path / "rules.py"
     path.write_text(source)
     with pytest.raises(error):
         load(path)
 
 
-def test_a_circle_of_imports(tmp_path: Path) -> None:
+def test_circular_import_raises(tmp_path: Path) -> None:
     for name, other in (("a", "b"), ("b", "a")):
         path = tmp_path / "game" / f"{name}.py"
         path.parent.mkdir(exist_ok=True)
@@ -105,7 +105,7 @@ def test_a_circle_of_imports(tmp_path: Path) -> None:
         load(tmp_path / "game")
 
 
-def test_a_half_loaded_package_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_package_import_leaves_no_modules(tmp_path: Path) -> None:
     root = package(tmp_path, 1)
     (root / "__init__.py").write_text("from . import rules\n1 / 0\n")
     with pytest.raises(ZeroDivisionError):
@@ -113,7 +113,7 @@ def test_a_half_loaded_package_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["nothing.py", "empty", "rules.txt"])
-def test_what_is_no_module(tmp_path: Path, name: str) -> None:
+def test_path_that_is_not_a_module_is_rejected(tmp_path: Path, name: str) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "rules.txt").write_text("")
     with pytest.raises(FileNotFoundError, match=r"neither a .py file nor a directory"):
@@ -158,7 +158,7 @@ def test_version_and_name_can_be_given(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("head", "version"), [("", r"v\d+"), ("VERSION = 2", "v2"), ("VERSION = '2.1'", r"2\.1")])
-def test_a_version_can_be_a_label(tmp_path: Path, head: str, version: str) -> None:
+def test_numeric_version_gets_a_prefix(tmp_path: Path, head: str, version: str) -> None:
     """The cluster refuses labels of digits alone, so a guard could never be opened for them."""
     code = load(plugins.write(tmp_path, "rules.py", head))
     assert re.fullmatch(version, code.version)

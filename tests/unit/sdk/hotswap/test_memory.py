@@ -1,4 +1,4 @@
-"""A host whose state is an arena: memory, local files and the cluster are one state, whatever a new version does."""
+"""A host with an arena keeps its memory, its local files and the cluster consistent, even if a swap fails."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def made(folder: Path, arena: Any, source: str = RULES, version: str = "v1", **o
     return Host(code, room=arena, **{"limits": PATIENT, "save_every_s": NEVER_S, **options})
 
 
-async def test_a_killed_game_goes_on_from_its_last_tick(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_killed_game_resumes_from_its_last_tick(tmp_path: Path, room: lastgood.Space) -> None:
     with arena_of(room, tmp_path) as arena:
         host = made(tmp_path, arena)
         await host.__aenter__()
@@ -79,7 +79,7 @@ async def test_a_killed_game_goes_on_from_its_last_tick(tmp_path: Path, room: la
             assert await again.tick() == "6 of v1"
 
 
-async def test_a_failed_tick_is_taken_back(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_failed_tick_is_rolled_back(tmp_path: Path, room: lastgood.Space) -> None:
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
             await host.tick()
@@ -91,7 +91,7 @@ async def test_a_failed_tick_is_taken_back(tmp_path: Path, room: lastgood.Space)
             assert await host.tick() == "2 of v1"
 
 
-async def test_a_failed_version_leaves_nothing(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_failed_version_does_not_change_the_arena(tmp_path: Path, room: lastgood.Space) -> None:
     bad = plugins.write(tmp_path, "bad.py", BAD)
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
@@ -105,7 +105,7 @@ async def test_a_failed_version_leaves_nothing(tmp_path: Path, room: lastgood.Sp
                 assert await room.read() == bytes(arena.memory) and said[-1] == f"{arena.memory[0]} of v1"
 
 
-async def test_a_good_version_goes_on_in_the_arena(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_confirmed_version_continues_in_the_arena(tmp_path: Path, room: lastgood.Space) -> None:
     good = plugins.write(tmp_path, "good.py", RULES)
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
@@ -119,7 +119,7 @@ async def test_a_good_version_goes_on_in_the_arena(tmp_path: Path, room: lastgoo
 
 
 @pytest.mark.parametrize("why", ["invariant", "cluster"])
-async def test_a_version_that_is_not_confirmed_leaves_nothing(
+async def test_unconfirmed_version_does_not_change_the_arena(
     why: str, tmp_path: Path, room: lastgood.Space, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = plugins.write(tmp_path, "good.py", RULES)
@@ -148,7 +148,7 @@ async def test_a_version_that_is_not_confirmed_leaves_nothing(
             assert (await room.read())[0] == left
 
 
-async def test_killed_before_a_version_is_confirmed(
+async def test_kill_before_confirmation_restores_the_old_state(
     tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = plugins.write(tmp_path, "good.py", RULES)
@@ -177,7 +177,7 @@ async def test_killed_before_a_version_is_confirmed(
             assert bytes(arena.memory) == played
 
 
-async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_arena_follows_a_rollback_by_another_client(tmp_path: Path, room: lastgood.Space) -> None:
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
             await host.tick()
@@ -201,7 +201,7 @@ async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: las
             assert arena.memory[1] == 5
 
 
-async def test_a_game_that_stands_still_follows_a_write(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_idle_game_loads_a_write_by_another_client(tmp_path: Path, room: lastgood.Space) -> None:
     """Otherwise it would notice the write by its next move, and lose that move."""
     with arena_of(room, tmp_path) as arena:
         async with made(tmp_path, arena) as host:
@@ -221,7 +221,7 @@ async def test_a_restart_does_not_save_over_a_state_that_was_refused(tmp_path: P
             assert await host.tick() == "33 of v3"
 
 
-async def test_a_second_try_to_follow_a_rollback_returns_to_the_version_before(
+async def test_retried_reload_after_a_rollback_restores_the_previous_version(
     tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with arena_of(room, tmp_path) as arena:
@@ -243,7 +243,7 @@ async def test_a_second_try_to_follow_a_rollback_returns_to_the_version_before(
             assert await host.tick() == "1 of v1"
 
 
-async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_unlinked_arena_and_invalid_states_are_rejected(tmp_path: Path, room: lastgood.Space) -> None:
     with lastgood.Arena(None, SIZE) as arena, pytest.raises(TypeError, match="not linked to a space"):
         made(tmp_path, arena)
     with arena_of(room, tmp_path) as arena:
@@ -253,7 +253,7 @@ async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -
                     pass
 
 
-def test_in_threads(tmp_path: Path, url: str) -> None:
+def test_thread_host_swaps_code_on_an_arena(tmp_path: Path, url: str) -> None:
     bad, good = plugins.write(tmp_path, "bad.py", BAD), plugins.write(tmp_path, "good.py", RULES)
     code = hotswap.load(plugins.write(tmp_path, "v1.py", RULES, "v1"), name="rules")
     with lastgood.sync.connect(url) as store, ThreadPoolExecutor(1) as pool:

@@ -1,4 +1,4 @@
-"""Probations: which calls count, and that a good version loses no play."""
+"""Which calls count towards a probation or fail it, and that a good version loses no progress."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def ticked(host: Host, swapping: asyncio.Future[Outcome], *args: Any) -> O
     return await swapping
 
 
-async def test_calls_do_not_count_beside_ticks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_do_not_count_in_a_game_with_ticks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "TICKLESS_AFTER_S", 0)
     async with made(tmp_path) as host:
         await host.tick()
@@ -71,7 +71,7 @@ async def test_calls_count_in_a_game_without_ticks(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("more", ["", MIGRATES, "def sell(state): raise TooPoor"])
-async def test_a_refusal_is_no_failure(tmp_path: Path, more: str) -> None:
+async def test_refusal_does_not_fail_the_probation(tmp_path: Path, more: str) -> None:
     async with made(tmp_path) as host:
         swapping = await on_probation(host, tmp_path, SHOP + more)
         await host.call("buy", 80)
@@ -87,7 +87,7 @@ async def test_a_refusal_is_no_failure(tmp_path: Path, more: str) -> None:
 @pytest.mark.parametrize(
     "buy", ["raise ValueError('only 100 gold')", "raise TooPoor('no shop')", "state['gold'] = -1; raise TooPoor"]
 )
-async def test_another_error_is_one(tmp_path: Path, buy: str) -> None:
+async def test_error_that_differs_from_the_old_version_fails_the_probation(tmp_path: Path, buy: str) -> None:
     async with made(tmp_path) as host:
         swapping = await on_probation(host, tmp_path, f"{SHOP}def buy(state, price): {buy}")
         with pytest.raises(Exception, match="only 100 gold"):
@@ -105,7 +105,9 @@ def buy(state, price):
 
 @pytest.mark.parametrize("more", ["", MIGRATES])
 @pytest.mark.parametrize("in_arena", [False, True])
-async def test_a_refusal_after_damage_is_one(tmp_path: Path, room: lastgood.Space, in_arena: bool, more: str) -> None:
+async def test_refusal_after_changing_the_state_fails_the_probation(
+    tmp_path: Path, room: lastgood.Space, in_arena: bool, more: str
+) -> None:
     source, gold = (ARENA, 0) if in_arena else (SHOP, "gold")
     with lastgood.Arena(room, 4096, tracking="compare") as arena:
         async with made(tmp_path, source, arena if in_arena else room) as host:
@@ -120,7 +122,9 @@ async def test_a_refusal_after_damage_is_one(tmp_path: Path, room: lastgood.Spac
 
 
 @pytest.mark.parametrize("why", ["both change it", "no time to pack"])
-async def test_a_refusal_in_doubt_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+async def test_refusal_that_may_have_changed_the_state_causes_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
     source = SHOP.replace("    if price", "    state['gold'] -= 1\n    if price") if why == "both change it" else SHOP
     if why == "no time to pack":
         monkeypatch.setattr("lastgood.hotswap.swap.PACKING_ALLOWANCE_S", -1e12)
@@ -132,7 +136,7 @@ async def test_a_refusal_in_doubt_is_told(tmp_path: Path, monkeypatch: pytest.Mo
         assert outcome.live and outcome.warnings == ("a refused call of buy may have changed the state",)
 
 
-async def test_a_call_that_was_forgotten_in_a_migration_is_a_failure(tmp_path: Path) -> None:
+async def test_call_that_uses_a_removed_field_fails_the_probation(tmp_path: Path) -> None:
     """The old version would stumble over the migrated state in the same way."""
     source = SHOP.replace("def invariant", "def unused")
     async with made(tmp_path, source) as host:
@@ -141,7 +145,7 @@ async def test_a_call_that_was_forgotten_in_a_migration_is_a_failure(tmp_path: P
         assert (await swapping).error == "KeyError: 'gold'" and host.state == {"gold": 99}
 
 
-def test_a_refusal_in_threads(tmp_path: Path) -> None:
+def test_refusal_does_not_fail_the_probation_of_a_thread_host(tmp_path: Path) -> None:
     code = hotswap.load(plugins.write(tmp_path, "one.py", SHOP))
     with hotswap.ThreadHost(code, codec=plugins.COUNTER, limits=limits()) as host, ThreadPoolExecutor(1) as pool:
         swapping = pool.submit(host.swap, tmp_path / "one.py")
@@ -182,7 +186,7 @@ async def test_calls_are_kept_if_no_tick_comes(tmp_path: Path, room: lastgood.Sp
 
 
 @pytest.mark.parametrize("comes", [False, True])
-async def test_migrated_calls_wait_for_a_tick(tmp_path: Path, comes: bool) -> None:
+async def test_calls_on_a_migrated_state_extend_the_probation(tmp_path: Path, comes: bool) -> None:
     async with made(tmp_path) as host:
         await host.tick()
         swapping = await on_probation(host, tmp_path, SHOP + MIGRATES)
@@ -218,7 +222,7 @@ class Outage:
 
 @pytest.mark.parametrize("in_arena", [False, True])
 @pytest.mark.parametrize("end", ["waits", "expires", "is aborted", "is cancelled"])
-async def test_the_cluster_is_away(
+async def test_host_and_room_agree_after_an_outage_during_confirmation(
     tmp_path: Path,
     room: lastgood.Space,
     cluster: FakeCluster,
@@ -270,7 +274,9 @@ def tick(state, inbox, woken):
 
 
 @pytest.mark.parametrize("debug", [False, True])
-async def test_a_tick_has_the_loop_to_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, debug: bool) -> None:
+async def test_other_tasks_do_not_run_during_a_tick(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, debug: bool
+) -> None:
     monkeypatch.setattr(base, "BLOCK_LOOP_S", NEVER_S)  # the machine may be busy
     asyncio.get_running_loop().set_debug(debug)
     sent: list[int] = []
@@ -296,7 +302,9 @@ async def test_a_tick_has_the_loop_to_itself(tmp_path: Path, monkeypatch: pytest
             await asyncio.sleep(0)
 
 
-async def test_a_tick_beside_other_tasks_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gate: Any) -> None:
+async def test_tick_that_overlaps_other_tasks_causes_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gate: Any
+) -> None:
     monkeypatch.setattr(base, "BLOCK_LOOP_S", 0.001)
     async with made(tmp_path) as host:
         swapping = await on_probation(host, tmp_path, plugins.WAITS)

@@ -1,4 +1,4 @@
-"""A host with a room: what it has in memory and what the cluster has are one state, whatever a new version does."""
+"""A host with a room keeps its state in memory consistent with the cluster, even if a swap fails."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def made(folder: Path, room: lastgood.Space, source: str = RULES, version: str =
     return Host(code, room=room, **{"limits": PATIENT, "save_every_s": NEVER_S, **options})
 
 
-async def test_a_game_goes_on_where_it_was(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_restarted_game_resumes_from_the_saved_state(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         assert await room.load() == {"turn": 0, "by": ""}
         assert [await host.tick() for _ in range(3)][-1] == "3 of v1"
@@ -43,7 +43,7 @@ async def test_a_game_goes_on_where_it_was(tmp_path: Path, room: lastgood.Space)
         assert await host.tick() == "4 of v1"
 
 
-async def test_saved_between_ticks(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_state_is_saved_periodically_only_if_it_changed(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room, save_every_s=0.001) as host:
         turn = 0
         while turn < 3:
@@ -87,7 +87,7 @@ async def test_a_good_version_is_confirmed_with_its_state(tmp_path: Path, room: 
         assert (update.state, update.label) == ("confirmed", "v2")
 
 
-async def test_a_state_that_the_room_refuses_keeps_the_old_version(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_conflict_at_the_switch_keeps_the_old_version(tmp_path: Path, room: lastgood.Space) -> None:
     """Somebody else has saved meanwhile: the switch is refused, and the host takes over what is there."""
     async with made(tmp_path, room) as host:
         other = await room.store.space(room.name)
@@ -98,7 +98,7 @@ async def test_a_state_that_the_room_refuses_keeps_the_old_version(tmp_path: Pat
         assert host.state == {"turn": 500, "by": "hand"} and await host.tick() == "501 of v1"
 
 
-async def test_a_state_that_can_not_be_saved_any_more_is_not_confirmed(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_version_with_an_unsavable_state_is_not_confirmed(tmp_path: Path, room: lastgood.Space) -> None:
     more = "\nmade = tick\n\ndef tick(state):\n    state['lock'] = object()\n    return made(state)\n"
     async with made(tmp_path, room) as host:
         outcome, _ = await swap(host, plugins.good(tmp_path, more=more))
@@ -128,7 +128,7 @@ VERSION = "v2"
 """
 
 
-async def test_after_the_probation_a_tick_may_fail(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_failed_tick_after_probation_is_counted_and_returns_none(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room, LATE) as host:
         assert [await host.tick(what) for what in ("work", "raise", "work")] == [1, None, 3]
         assert (host.health.failures, host.health.error) == (1, "RuntimeError: boom")
@@ -151,7 +151,7 @@ async def test_after_the_probation_a_tick_may_fail(tmp_path: Path, room: lastgoo
         await host.__aenter__()
 
 
-async def test_back_to_the_version_before(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_take_back_restores_the_previous_version_and_state(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         with pytest.raises(hotswap.HotswapError, match="no version to roll back to"):
             await host.take_back()
@@ -172,7 +172,7 @@ async def test_back_to_the_version_before(tmp_path: Path, room: lastgood.Space) 
         assert (await swap(host, plugins.good(tmp_path)))[0].live
 
 
-async def test_back_over_several_versions(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_take_back_can_be_repeated_over_several_versions(tmp_path: Path, room: lastgood.Space) -> None:
     """A bad one may be noticed when good ones have followed it."""
     async with made(tmp_path, room) as host:
         for version in ("bad", "v3", "v4"):
@@ -183,7 +183,7 @@ async def test_back_over_several_versions(tmp_path: Path, room: lastgood.Space) 
         assert host.way_back is None and (await host.tick()).endswith("of v1")
 
 
-async def test_no_way_back_during_a_probation(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_take_back_is_rejected_during_probation(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         await swap(host, plugins.good(tmp_path))
         swapping = asyncio.ensure_future(host.swap(plugins.good(tmp_path, "third.py", "v3")))
@@ -196,7 +196,7 @@ async def test_no_way_back_during_a_probation(tmp_path: Path, room: lastgood.Spa
     assert (await room.load())["by"] == host.version == "v2"
 
 
-async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_host_follows_a_rollback_by_another_client(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         good = await room.snapshot("good")
         await host.tick()
@@ -208,7 +208,7 @@ async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: las
     assert await room.load() == {"turn": 1, "by": "v1"}
 
 
-async def test_a_game_that_stands_still_follows_too(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_idle_game_follows_a_rollback(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         good = await room.snapshot("good")
         await host.tick()
@@ -219,7 +219,7 @@ async def test_a_game_that_stands_still_follows_too(tmp_path: Path, room: lastgo
         assert host.state == {"turn": 0, "by": ""}
 
 
-async def test_what_the_game_can_not_go_on_with_is_not_written_over(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_rejected_state_of_another_client_is_not_overwritten(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
         other = await room.store.space(room.name)
         await other.load()
@@ -234,7 +234,7 @@ async def test_what_the_game_can_not_go_on_with_is_not_written_over(tmp_path: Pa
         assert host.state["turn"] == 5
 
 
-async def test_a_cluster_that_does_not_take_it(
+async def test_ticks_continue_while_saves_fail(
     tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ticks go on, and the next save that succeeds says that all is well."""
@@ -255,7 +255,7 @@ async def test_a_cluster_that_does_not_take_it(
             await host.tick()
 
 
-async def test_a_new_version_may_be_started_with(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_new_version_migrates_the_saved_state_at_startup(tmp_path: Path, room: lastgood.Space) -> None:
     """Its `migrate` is given the saved state, and the version that saved it."""
     async with made(tmp_path, room) as host:
         await host.tick()
@@ -266,7 +266,7 @@ async def test_a_new_version_may_be_started_with(tmp_path: Path, room: lastgood.
             await host._room_sync.save()
 
 
-async def test_a_typed_state(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_typed_state_is_saved_only_if_its_codec_can_decode_it(tmp_path: Path, room: lastgood.Space) -> None:
     source = """
 import dataclasses, lastgood
 VERSION = "v2"
@@ -297,7 +297,7 @@ new_state = Game
 SLOW = "\nimport time\nmade = tick\n\ndef tick(state):\n    time.sleep(0.02)\n    return made(state)\n"
 
 
-async def test_a_slow_version(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_slow_version_is_rolled_back(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room, limits=limits(probation_ticks=20, budget_s=0.01)) as host:
         outcome, said = await swap(host, plugins.good(tmp_path, more=SLOW))
         assert (outcome.reason, outcome.phase, host.version) == (Reason.SLOW, Phase.PROBATION, "v1")
@@ -305,7 +305,7 @@ async def test_a_slow_version(tmp_path: Path, room: lastgood.Space) -> None:
         assert said[-1] == f"{host.state['turn']} of v1"
 
 
-async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_invalid_host_arguments_are_rejected(tmp_path: Path, room: lastgood.Space) -> None:
     with pytest.raises(TypeError, match="either room or guard"):
         made(tmp_path, room, guard=lambda version: room.guard(version, 5))
     with pytest.raises(ValueError, match="save_every_s is 0"):
@@ -322,7 +322,7 @@ async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -
         _ = Host(code, {}, codec=plugins.COUNTER).health
 
 
-async def test_a_game_that_stands_still_follows_a_save(tmp_path: Path, room: lastgood.Space) -> None:
+async def test_idle_game_loads_a_save_by_another_client(tmp_path: Path, room: lastgood.Space) -> None:
     """Otherwise it would notice the save by its next move, and lose that move."""
     async with made(tmp_path, room) as host:
         await (await room.store.space(room.name)).save({"turn": 500, "by": "hand"})
@@ -331,7 +331,7 @@ async def test_a_game_that_stands_still_follows_a_save(tmp_path: Path, room: las
     assert await room.load() == {"turn": 501, "by": "v1"}
 
 
-async def test_a_rollback_stays_if_the_cluster_fails_while_it_is_followed(
+async def test_failed_reload_does_not_overwrite_a_rollback(
     tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_: Any) -> None:
@@ -349,7 +349,7 @@ async def test_a_rollback_stays_if_the_cluster_fails_while_it_is_followed(
         assert host.state == await room.load() == {"turn": 0, "by": ""}
 
 
-async def test_a_second_try_to_follow_a_save_does_not_take_it_for_an_old_rollback(
+async def test_retried_reload_does_not_mistake_a_save_for_an_old_rollback(
     tmp_path: Path, room: lastgood.Space, cluster: FakeCluster
 ) -> None:
     async with made(tmp_path, room) as host:

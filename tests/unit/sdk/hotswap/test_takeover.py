@@ -1,4 +1,4 @@
-"""The decision whether `migrate` runs and what it is told, for sequences of versions."""
+"""Whether `migrate` runs, and with which origin, for various sequences of versions."""
 
 from __future__ import annotations
 
@@ -86,7 +86,9 @@ def last_attempt(sequence: str) -> Attempt:
 
 
 @pytest.mark.parametrize(("sequence", "expected"), SEQUENCES.values(), ids=SEQUENCES)
-def test_takeover(sequence: str, expected: tuple[str, str | None] | None) -> None:
+def test_version_sequence_yields_the_expected_origin_and_warning(
+    sequence: str, expected: tuple[str, str | None] | None
+) -> None:
     attempt = last_attempt(sequence)
     assert (attempt.origin and (attempt.origin.from_version, attempt.origin.newest)) == expected
     is_uncertain = expected is not None and expected[0] != expected[1]

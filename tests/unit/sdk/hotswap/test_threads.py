@@ -1,4 +1,4 @@
-"""The same swaps in a service of threads."""
+"""Swaps with `ThreadHost`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.sdk.hotswap.plugins import Gate
 from tests.unit.sdk.hotswap.thread_hosts import made, swap
 
 
-def test_a_good_version(tmp_path: Path) -> None:
+def test_good_version_goes_live_without_losing_ticks(tmp_path: Path) -> None:
     with made(tmp_path) as host, ThreadPoolExecutor(1) as pool:
         outcome, said = swap(host, pool, plugins.good(tmp_path))
         assert outcome.live and outcome.ticks == 5 and host.version == "v2"
@@ -37,7 +37,7 @@ def test_a_good_version(tmp_path: Path) -> None:
         ("VERSION = 'v2'\n" + plugins.CORRUPTS, Reason.INVARIANT, Phase.PROBATION),
     ],
 )
-def test_a_bad_version(tmp_path: Path, source: str, reason: Reason, phase: Phase) -> None:
+def test_bad_version_is_rolled_back(tmp_path: Path, source: str, reason: Reason, phase: Phase) -> None:
     with made(tmp_path) as host, ThreadPoolExecutor(1) as pool:
         outcome, said = swap(host, pool, plugins.write(tmp_path, "bad.py", source))
         assert (outcome.live, outcome.reason, outcome.phase) == (False, reason, phase)
@@ -56,14 +56,14 @@ def test_a_bad_version(tmp_path: Path, source: str, reason: Reason, phase: Phase
         (HANGS.format(""), "load_s"),
     ],
 )
-def test_what_hangs(tmp_path: Path, gate: Gate, source: str, limit: str) -> None:
+def test_hanging_version_is_rolled_back(tmp_path: Path, gate: Gate, source: str, limit: str) -> None:
     with made(tmp_path, limits=limits(**{limit: SHORT_S})) as host, ThreadPoolExecutor(1) as pool:
         outcome, said = swap(host, pool, plugins.write(tmp_path, "bad.py", source))
         assert outcome.reason is Reason.HANG and turns(said) == list(range(1, len(said) + 1))
         assert host.state == {"turn": len(said), "by": "v1"}
 
 
-def test_one_swap_at_a_time_and_close(tmp_path: Path) -> None:
+def test_swap_is_rejected_during_another_swap_and_after_close(tmp_path: Path) -> None:
     with made(tmp_path) as host, ThreadPoolExecutor(1) as pool:
         swapping = pool.submit(host.swap, plugins.good(tmp_path))
         while host.phase is not Phase.PROBATION:
@@ -76,12 +76,12 @@ def test_one_swap_at_a_time_and_close(tmp_path: Path) -> None:
             host.swap(plugins.good(tmp_path))
 
 
-def test_a_probation_without_ticks(tmp_path: Path) -> None:
+def test_probation_without_ticks_fails_as_unused(tmp_path: Path) -> None:
     with made(tmp_path, limits=limits(probation_s=SHORT_S)) as host:
         assert host.swap(plugins.good(tmp_path)).reason is Reason.UNUSED and host.version == "v1"
 
 
-def test_many_threads_tick(tmp_path: Path) -> None:
+def test_ticks_from_many_threads_each_run_once(tmp_path: Path) -> None:
     """Every turn is made once, whoever makes it."""
     with made(tmp_path) as host, ThreadPoolExecutor(5) as pool:
         swapping = pool.submit(host.swap, plugins.good(tmp_path))
@@ -96,7 +96,7 @@ def test_many_threads_tick(tmp_path: Path) -> None:
         assert swapping.result().live and sorted(turns(said)) == list(range(1, len(said) + 1))
 
 
-def test_the_turn_is_given_in_order() -> None:
+def test_lock_is_granted_in_order_of_arrival() -> None:
     lock = _FairLock()
     order: list[int] = []
 
@@ -116,7 +116,7 @@ def test_the_turn_is_given_in_order() -> None:
     assert order == [0, 1, 2, 3, 4]
 
 
-def test_a_room(tmp_path: Path, url: str) -> None:
+def test_thread_host_saves_and_loads_its_room(tmp_path: Path, url: str) -> None:
     """What test_room.py shows of the other host, once through."""
     source = plugins.GOOD + "\ndef new_state(): return {'turn': 0}\ndef invariant(state): return state['turn'] >= 0\n"
     code = hotswap.load(plugins.write(tmp_path, "v1.py", source, "v1"), name="rules")

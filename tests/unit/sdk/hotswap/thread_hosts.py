@@ -1,4 +1,4 @@
-"""Hosts in threads, and a swap of their code."""
+"""Helpers that create thread hosts and swap their code."""
 
 from __future__ import annotations
 

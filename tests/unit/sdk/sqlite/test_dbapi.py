@@ -1,4 +1,4 @@
-"""SQLite on a space as PEP 249 has it, and beside Python's `sqlite3`: the same calls give the same."""
+"""The DB-API driver follows PEP 249 and behaves like Python's `sqlite3`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def store(url: str) -> Iterator[lastgood.sync.Store]:
         yield store
 
 
-def test_pep_249(store: lastgood.sync.Store) -> None:
+def test_basic_operations_follow_pep_249(store: lastgood.sync.Store) -> None:
     db, other = dbapi.connect(store, "a.db"), dbapi.connect(store, "a.db")
     db.execute("create table a(x unique)")
     db.commit()
@@ -56,9 +56,7 @@ def test_pep_249(store: lastgood.sync.Store) -> None:
 
 @pytest.mark.parametrize("level", ["", "IMMEDIATE"])
 @pytest.mark.parametrize("end", ["rollback", "text", "commit"])
-def test_what_was_read_before_a_rollback_is_not_written_after_it(
-    store: lastgood.sync.Store, level: str, end: str
-) -> None:
+def test_write_based_on_a_read_before_a_rollback_is_rejected(store: lastgood.sync.Store, level: str, end: str) -> None:
     """Reading begins no transaction of SQLite, but one of the program."""
     db, operator = dbapi.connect(store, "a.db", isolation_level=level), store.space("a.db")
     db.executescript("create table a(gold); insert into a values (10)")
@@ -129,7 +127,7 @@ def tables(db: dbapi.Connection) -> list[str]:
         ["drop table a", "savepoint s", "pragma user_version = 2", "release s"],
     ],
 )
-def test_a_migration_that_fails_in_a_block_leaves_nothing(store: lastgood.sync.Store, steps: list[str]) -> None:
+def test_failed_migration_in_a_with_block_has_no_effect(store: lastgood.sync.Store, steps: list[str]) -> None:
     with closing(dbapi.connect(store, "a.db")) as db:
         db.executescript("create table a(x, y); insert into a values (1, 2)")
         with pytest.raises(ZeroDivisionError), db:
@@ -150,7 +148,7 @@ def test_a_migration_that_fails_in_a_block_leaves_nothing(store: lastgood.sync.S
         ["savepoint s", "insert into a values (1)", "release s", "vacuum"],
     ],
 )
-def test_what_needs_no_transaction_commits_a_migration_first(store: lastgood.sync.Store, steps: list[str]) -> None:
+def test_non_transactional_statement_commits_a_migration_first(store: lastgood.sync.Store, steps: list[str]) -> None:
     with closing(dbapi.connect(store, "a.db")) as db, closing(dbapi.connect(store, "a.db")) as other, db:
         db.execute("create table a(x)")
         assert tables(other) == []
@@ -167,7 +165,7 @@ def test_a_backup_commits_a_migration_first(store: lastgood.sync.Store) -> None:
         assert tables(copy) == ["a"]
 
 
-def test_a_block_that_makes_sure_of_its_table_sees_what_others_write(store: lastgood.sync.Store) -> None:
+def test_redundant_create_table_in_a_with_block_does_not_hide_later_writes(store: lastgood.sync.Store) -> None:
     with closing(dbapi.connect(store, "a.db")) as db, closing(dbapi.connect(store, "a.db")) as other:
         db.execute("create table a(x)")
         with db:
@@ -191,7 +189,7 @@ def test_arguments_are_checked(url: str, store: lastgood.sync.Store) -> None:
     dbapi.connect(url, "file:a.db", 1, dbapi.PARSE_DECLTYPES, None, True, uri=True, unreachable_s=3).close()
 
 
-def test_a_connection_of_sqlite3_can_not_write_into_one_of_ours_by_mistake(store: lastgood.sync.Store) -> None:
+def test_sqlite3_cannot_use_a_space_connection_directly(store: lastgood.sync.Store) -> None:
     db = dbapi.connect(store, "a.db")
     with closing(sqlite3.connect(":memory:")) as file, pytest.raises(sqlite3.ProgrammingError):
         file.backup(db)
@@ -200,7 +198,7 @@ def test_a_connection_of_sqlite3_can_not_write_into_one_of_ours_by_mistake(store
     db.close()
 
 
-def test_errors_of_sqlite3_itself_have_the_names_of_ours(store: lastgood.sync.Store) -> None:
+def test_sqlite3_errors_are_converted_to_dbapi_classes(store: lastgood.sync.Store) -> None:
     db = dbapi.connect(store, "a.db")
     for name in BECOMES["Connection"][NAMED].split():
         assert getattr(db, name) is getattr(dbapi, name)
@@ -214,7 +212,7 @@ def test_errors_of_sqlite3_itself_have_the_names_of_ours(store: lastgood.sync.St
     db.close()
 
 
-def test_a_worker_that_makes_sure_of_its_table_sees_what_others_write(store: lastgood.sync.Store) -> None:
+def test_redundant_create_table_does_not_hide_later_writes(store: lastgood.sync.Store) -> None:
     """`create table if not exists` began a transaction that never ended."""
     worker, shop = dbapi.connect(store, "a.db"), dbapi.connect(store, "a.db")
     for _ in range(2):
@@ -228,7 +226,7 @@ def test_a_worker_that_makes_sure_of_its_table_sees_what_others_write(store: las
     shop.close()
 
 
-def test_columns_are_named_as_they_are_after_somebody_elses_migration(store: lastgood.sync.Store) -> None:
+def test_column_names_follow_schema_changes_by_other_clients(store: lastgood.sync.Store) -> None:
     """Also when it went back: rows as dictionaries had the names of before once more."""
     db, other = dbapi.connect(store, "a.db"), dbapi.connect(store, "a.db")
     db.execute("create table a(gold)")
@@ -291,7 +289,7 @@ BECOMES = {
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("owner", BECOMES)
-def test_every_public_name_is_there(owner: str, store: lastgood.sync.Store) -> None:
+def test_every_public_name_of_sqlite3_exists(owner: str, store: lastgood.sync.Store) -> None:
     theirs, ours = (sqlite3, dbapi) if owner == "sqlite3" else (getattr(sqlite3, owner), getattr(dbapi, owner))
     becomes = {name: what for what, names in BECOMES[owner].items() for name in names.split()}
     for name in dir(theirs):
@@ -303,7 +301,7 @@ def test_every_public_name_is_there(owner: str, store: lastgood.sync.Store) -> N
                 assert issubclass(getattr(ours, name), there)
 
 
-def test_what_can_not_be_says_why(store: lastgood.sync.Store) -> None:
+def test_unsupported_features_raise_with_an_explanation(store: lastgood.sync.Store) -> None:
     db = dbapi.connect(store, "a.db")
     for attempt in (lambda: dbapi.enable_shared_cache(True), lambda: db.deserialize(b""), lambda: db("select 1")):
         with pytest.raises(dbapi.NotSupportedError, match=" "):
@@ -633,7 +631,7 @@ insert into items(price) values (3), (4);
 @pytest.mark.filterwarnings("ignore:The default .* adapter is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:The default .* converter is deprecated:DeprecationWarning")
 @pytest.mark.parametrize("behaviour", BEHAVIOURS)
-def test_as_with_sqlite3(behaviour: str, store: lastgood.sync.Store, tmp_path: Path) -> None:
+def test_behaviour_matches_sqlite3(behaviour: str, store: lastgood.sync.Store, tmp_path: Path) -> None:
     found = []
     for connect in (
         lambda **options: sqlite3.connect(tmp_path / "a.db", check_same_thread=False, **options),

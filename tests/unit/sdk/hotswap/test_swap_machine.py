@@ -21,7 +21,7 @@ def at(phase: Phase, ticks: int = 3) -> SwapMachine:
     return machine
 
 
-def test_a_good_swap() -> None:
+def test_successful_swap_passes_through_all_phases() -> None:
     machine = SwapMachine(2)
     assert [machine.handle(Done()) for _ in range(4)] == [Step.MIGRATE, Step.CHECK, Step.SWITCH, Step.INSTALL]
     assert machine.phase is Phase.PROBATION and machine.handle(Done()) is None
@@ -39,7 +39,7 @@ def test_a_good_swap() -> None:
         (Phase.CONFIRMING, Reason.CONFIRM, Step.RESTORE),
     ],
 )
-def test_a_step_fails(phase: Phase, reason: Reason, step: Step | None) -> None:
+def test_failed_step_rolls_back_with_the_reason_of_its_phase(phase: Phase, reason: Reason, step: Step | None) -> None:
     machine = at(phase)
     assert machine.handle(BOOM) is step
     assert (machine.phase, machine.ended_in, machine.reason, machine.message) == (
@@ -51,7 +51,7 @@ def test_a_step_fails(phase: Phase, reason: Reason, step: Step | None) -> None:
 
 
 @pytest.mark.parametrize("phase", [*TRANSITIONS, Phase.PROBATION])
-def test_a_hang(phase: Phase) -> None:
+def test_hang_rolls_back_in_every_phase(phase: Phase) -> None:
     machine = at(phase)
     new = phase in (Phase.PROBATION, Phase.CONFIRMING)
     assert machine.handle(HUNG) is (Step.RESTORE if new else None)
@@ -59,14 +59,14 @@ def test_a_hang(phase: Phase) -> None:
 
 
 @pytest.mark.parametrize("reason", [Reason.TICK, Reason.INVARIANT])
-def test_a_tick_fails(reason: Reason) -> None:
+def test_failed_tick_restores_the_old_version(reason: Reason) -> None:
     machine = at(Phase.PROBATION)
     machine.handle(Ticked())
     assert machine.handle(Failed("boom", "trace", reason)) is Step.RESTORE
     assert (machine.reason, machine.ticks, machine.trace) == (reason, 1, "trace")
 
 
-def test_a_stop_from_outside() -> None:
+def test_cancellation_is_ignored_only_during_confirmation() -> None:
     stop = Failed("closed", reason=Reason.CANCELLED)
     assert at(Phase.CHECKING).handle(stop) is None
     assert at(Phase.PROBATION).handle(stop) is Step.RESTORE
@@ -81,7 +81,7 @@ EVENTS = st.sampled_from(
 
 @settings(derandomize=True, max_examples=300)
 @given(st.lists(EVENTS, max_size=30), st.integers(1, 4))
-def test_any_events_keep_one_version_in_charge(events: list[Event], ticks: int) -> None:
+def test_new_version_runs_only_between_install_and_restore(events: list[Event], ticks: int) -> None:
     """New code is in charge exactly between Install and PutBack; nothing happens after the end."""
     machine = SwapMachine(ticks)
     new = False

@@ -1,4 +1,4 @@
-"""SQLite on a space under SQLAlchemy, Alembic, pandas and Peewee, as their manuals have it. Django: docs/sqlite.md."""
+"""SQLAlchemy, Alembic, Django, pandas and Peewee work with a database in a space."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def address(url: str, store: lastgood.sync.Store) -> str:
 
 
 @pytest.mark.parametrize("way", ["a URL", "a function"])
-def test_workers_of_a_server_have_the_engine_of_their_parent(address: str, url: str, way: str) -> None:
+def test_forked_worker_can_use_an_inherited_engine(address: str, url: str, way: str) -> None:
     """Made before the fork, as by `gunicorn --preload`."""
     if way == "a URL":
         engine = sqlalchemy.create_engine(f"lastgood://{address}")
@@ -112,7 +112,7 @@ if child:
 """
 
 
-def test_so_it_is_with_django(url: str) -> None:
+def test_forked_django_worker_reconnects(url: str) -> None:
     pytest.importorskip("django")
     subprocess.run([sys.executable, "-c", DJANGO, url], check=True, timeout=60)
 
@@ -147,7 +147,7 @@ call_command("migrate")
 """
 
 
-def test_migrations_of_django_end_with_a_rollback(url: str, tmp_path: Path, store: lastgood.sync.Store) -> None:
+def test_django_migrations_stop_after_a_rollback(url: str, tmp_path: Path, store: lastgood.sync.Store) -> None:
     """Each is a transaction of its own: the third ran on the state before the second."""
     pytest.importorskip("django")
     folder, before = tmp_path / "shop" / "migrations", []
@@ -167,7 +167,7 @@ def test_migrations_of_django_end_with_a_rollback(url: str, tmp_path: Path, stor
         assert db.execute("select price from items").fetchall() == [(3,)]
 
 
-def test_what_a_url_means() -> None:
+def test_sqlalchemy_url_is_parsed_into_connect_arguments() -> None:
     def arguments(url: str) -> Any:
         engine = sqlalchemy.create_engine(url)
         return engine.dialect.create_connect_args(engine.url)
@@ -240,7 +240,7 @@ def test_a_savepoint_belongs_to_the_transaction(address: str) -> None:
     engine.dispose()
 
 
-def test_alembic(address: str, tmp_path: Path) -> None:
+def test_failed_alembic_migration_behaves_as_on_a_file(address: str, tmp_path: Path) -> None:
     """Half of a migration that fails is there, as on a file."""
     config = pytest.importorskip("alembic.config").Config()
     command = pytest.importorskip("alembic.command")
@@ -264,7 +264,7 @@ def test_alembic(address: str, tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_pandas(address: str, store: lastgood.sync.Store) -> None:
+def test_pandas_writes_and_reads_tables(address: str, store: lastgood.sync.Store) -> None:
     pandas = pytest.importorskip("pandas")
     engine = sqlalchemy.create_engine(f"lastgood://{address}")
     db = dbapi.connect(store, "shop.db")
@@ -277,7 +277,7 @@ def test_pandas(address: str, store: lastgood.sync.Store) -> None:
     db.close()
 
 
-def test_peewee(address: str) -> None:
+def test_peewee_models_and_transactions_work(address: str) -> None:
     peewee = pytest.importorskip("peewee")
     pytest.importorskip("lastgood.sqlite.peewee")
     db = pytest.importorskip("playhouse.db_url").connect(f"lastgood://{address}", pragmas={"foreign_keys": 1})
