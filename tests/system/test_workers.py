@@ -90,7 +90,7 @@ def test_each_event_is_counted_once(running, start, tmp_path) -> None:
 
 
 def test_no_way_to_write_leads_past_the_owner(running, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("lastgood.sqlite.vfs.TX_BYTES_MAX", 100_000)  # what is larger goes another way
+    monkeypatch.setattr("lastgood.sqlite.live.TX_BYTES_MAX", 100_000)  # what is larger goes another way
     with lastgood.sync.connect(running.endpoints) as store:
         old, new = store.space("part", create=True), store.space("part")
         (tmp_path / "large").write_bytes(b"x" * (5 << 20))

@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from lastgood.errors import LastgoodError
-from lastgood.hotswap.tick_timings import (
-    JUDGED_TICKS_MIN,
-)
+from lastgood.hotswap.tick_timings import JUDGED_TICKS_MIN
 
 
 class HotswapError(LastgoodError):

@@ -14,10 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from lastgood.hotswap.core import (
-    Phase,
-    Reason,
-)
+from lastgood.hotswap.core import Phase, Reason
 
 
 class Step(StrEnum):

@@ -116,8 +116,8 @@ class PagesFile:
     def xTruncate(self, size: int) -> None: ...  # noqa: N802
     def xSync(self, flags: int) -> None: ...  # noqa: N802
     def xClose(self) -> None: ...  # noqa: N802
-    def xLock(self, level: int) -> None: ...  # noqa: N802
-    def xUnlock(self, level: int) -> None: ...  # noqa: N802
+    def xLock(self, lock_level: int) -> None: ...  # noqa: N802
+    def xUnlock(self, lock_level: int) -> None: ...  # noqa: N802
 
     def xCheckReservedLock(self) -> bool:  # noqa: N802
         return False

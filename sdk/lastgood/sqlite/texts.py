@@ -10,13 +10,11 @@ import apsw
 
 
 class Answer(NamedTuple):
-    """The result of a statement. `columns` is empty if it cannot return rows, and the flag is true if it is
-    read-only.
-    """
+    """The result of a statement. `columns` is empty if the statement cannot return rows."""
 
     columns: list[str]
     rows: Iterator[tuple[Any, ...]]
-    reads: bool
+    is_readonly: bool
 
 
 def answer(db: apsw.Connection, sql: str, bindings: Any = None, *, errors: str = "surrogateescape") -> Answer:

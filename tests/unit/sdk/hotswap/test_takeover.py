@@ -81,7 +81,7 @@ def last_attempt(sequence: str) -> Attempt:
         attempt = plan_takeover(lineage, newcomer(word))["?" in word]
         assert attempt.origin is None or attempt.origin.last_run == lineage.by
         lineage = Lineage.from_bytes(bytes(attempt.lineage_if_altered if "!" in word else attempt.lineage))
-        assert lineage.position_of(newcomer(word).migration) == lineage.at and len(lineage.met) <= VERSIONS_MAX
+        assert lineage.position_of(newcomer(word).identity) == lineage.at and len(lineage.met) <= VERSIONS_MAX
     return attempt
 
 
