@@ -1,1 +1,1 @@
-"""Faults on purpose: real and simulated clusters under them, and the judges of what they answered."""
+"""Fault injection for real and simulated clusters, and the checkers that verify their responses."""

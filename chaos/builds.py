@@ -1,8 +1,8 @@
-"""A node of a later feature level, for tests: this build with one thing that it does otherwise from that level on.
+"""Runs a test node that supports a future feature level, and applies some entries differently from that level on.
 
     python -m lastgood_server.chaos.builds --level 2 --config FILE
 
-Where the cluster is at that level, a transaction whose id begins with `canary-` stores its bytes reversed.
+Once the cluster has reached that level, a transaction whose ID starts with `canary-` stores its bytes reversed.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ def release_of(level: int) -> str:
     return f"{level}.0-test"
 
 
-def become(level: int, patches: Patches) -> None:
-    """From now on nodes of this process are of a build that can do `level`."""
+def patch_build(level: int, patches: Patches) -> None:
+    """Patches this process so that its nodes support the feature level `level`."""
     apply = StateMachine.apply
 
-    def applied(self: StateMachine, index: int, term: int, raw: bytes | memoryview) -> Any:
+    def apply_with_canaries(self: StateMachine, index: int, term: int, raw: bytes | memoryview) -> Any:
         return apply(self, index, term, reversed_canaries(raw) if self.registry.level >= level else raw)
 
-    patches.set(StateMachine, "apply", applied)
+    patches.set(StateMachine, "apply", apply_with_canaries)
     build = Build(level, release_of(level))
     patches.set(levels, "THIS", build)
     patches.set(runtime, "real_system", lambda: replace(real_system(), build=build))
 
 
 def reversed_canaries(raw: bytes | memoryview) -> bytes | memoryview:
-    """The command as the later level applies it."""
+    """Returns the encoded command with the bytes of its canary transactions reversed."""
     if CANARY.encode() not in bytes(raw):
         return raw
     command = decode_command(raw)
@@ -55,13 +55,13 @@ def reversed_canaries(raw: bytes | memoryview) -> bytes | memoryview:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the node until it ends; its exit status."""
+    """Runs the node until it stops, and returns its exit status."""
     parser = argparse.ArgumentParser(prog="python -m lastgood_server.chaos.builds", description=__doc__)
     parser.add_argument("--level", type=int, required=True)
-    options, rest = parser.parse_known_args(arguments)
+    options, node_arguments = parser.parse_known_args(arguments)
     with Patches() as patches:
-        become(options.level, patches)
-        return run_node(rest)
+        patch_build(options.level, patches)
+        return run_node(node_arguments)
 
 
 if __name__ == "__main__":

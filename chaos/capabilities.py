@@ -1,6 +1,8 @@
-"""Which real faults can be made on this machine. Each is tried, not guessed, and what is missing has a reason.
+"""Determines which kinds of faults this machine can inject, by trying each of them.
 
-python -m lastgood_server.chaos.capabilities      one line each, as `lastgood chaos run` inside its namespaces finds it
+    python -m lastgood_server.chaos.capabilities
+
+The command prints one line per capability, as `lastgood chaos run` sees it from inside its namespaces.
 """
 
 from __future__ import annotations
@@ -15,9 +17,15 @@ from typing import Final
 
 from lastgood_server.chaos.machines import cgroups
 from lastgood_server.chaos.machines.disks import NodeDisk
-from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, inside, sh, way_in
+from lastgood_server.chaos.machines.namespaces import (
+    NamespaceError,
+    in_namespaces,
+    set_up_namespaces,
+    sh,
+    unshare_command,
+)
 from lastgood_server.chaos.machines.netns import RULES
-from lastgood_server.chaos.machines.shim import ShimError, build
+from lastgood_server.chaos.machines.shim import ShimError, build_shim
 from lastgood_server.chaos.machines.tapswitch import open_tap
 
 CAPABILITIES: Final = {
@@ -33,26 +41,31 @@ PROBE_DISK_BYTES: Final = 16 << 20
 
 
 def missing() -> dict[str, str]:
-    """Reason by capability, for those that are not there. Outside of namespaces only the way in is looked at."""
-    if not inside():
-        _, reason = way_in()
+    """Maps each unavailable capability to the reason.
+
+    Outside the namespaces, this only checks whether they can be created.
+    """
+    if not in_namespaces():
+        _, reason = unshare_command()
         return {"namespaces": reason} if reason else {}
-    found = {}
-    with tempfile.TemporaryDirectory(prefix="lastgood-probe-") as name:
-        folder = Path(name)
+    reasons = {}
+    with tempfile.TemporaryDirectory(prefix="lastgood-probe-") as temporary_path:
+        directory = Path(temporary_path)
         probes: dict[str, Callable[[], object]] = {
             "cuts": _probe_cuts,
             "switch": lambda: os.close(open_tap("t-probe")),
-            "disks": lambda: _probe_disks(folder),
-            "shim": lambda: build(folder),
+            "disks": lambda: _probe_disks(directory),
+            "shim": lambda: build_shim(directory),
         }
-        for what, probe in probes.items():
+        for capability, probe in probes.items():
             try:
                 probe()
             except (NamespaceError, ShimError, OSError) as error:
-                found[what] = str(error)
-    found |= {what: reason for what, reason in cgroups.probe(f"lastgood-probe-{os.getpid()}").items() if reason}
-    return found
+                reasons[capability] = str(error)
+    reasons |= {
+        capability: reason for capability, reason in cgroups.probe(f"lastgood-probe-{os.getpid()}").items() if reason
+    }
+    return reasons
 
 
 def _probe_cuts() -> None:
@@ -62,12 +75,12 @@ def _probe_cuts() -> None:
     sh("nft", "delete", "table", "bridge", "chaos")
 
 
-def _probe_disks(folder: Path) -> None:
+def _probe_disks(directory: Path) -> None:
     if shutil.which("mkfs.ext4") is None:
         raise NamespaceError("mkfs.ext4 (e2fsprogs) is not installed")
-    mount = folder / "mount"
+    mount = directory / "mount"
     mount.mkdir()
-    disk = NodeDisk(folder / "image", mount, size_bytes=PROBE_DISK_BYTES)
+    disk = NodeDisk(directory / "image", mount, size_bytes=PROBE_DISK_BYTES)
     try:
         disk.freeze()
         disk.thaw()
@@ -77,22 +90,22 @@ def _probe_disks(folder: Path) -> None:
         disk.detach()
 
 
-def lines(reasons: dict[str, str]) -> list[str]:
-    """The list for people."""
+def format_capabilities(reasons: dict[str, str]) -> list[str]:
+    """Returns one line per capability, with its description or the reason why it is unavailable."""
     return [
-        f"{'missing' if name in reasons else 'there  '}  {name}: {reasons.get(name, about)}"
-        for name, about in CAPABILITIES.items()
+        f"{'missing' if name in reasons else 'there  '}  {name}: {reasons.get(name, description)}"
+        for name, description in CAPABILITIES.items()
     ]
 
 
 if __name__ == "__main__":
-    if not inside():
-        from lastgood_server.chaos.machines.namespaces import enter
+    if not in_namespaces():
+        from lastgood_server.chaos.machines.namespaces import enter_namespaces
 
         try:
-            enter([sys.executable, "-m", "lastgood_server.chaos.capabilities"])
+            enter_namespaces([sys.executable, "-m", "lastgood_server.chaos.capabilities"])
         except NamespaceError as error:
             print(f"missing  namespaces: {error}")
             raise SystemExit(1) from error
-    furnish()
-    print("\n".join(lines(missing())))
+    set_up_namespaces()
+    print("\n".join(format_capabilities(missing())))

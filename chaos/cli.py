@@ -1,4 +1,4 @@
-"""`lastgood chaos …`: commands that the server's command line finds by name."""
+"""The `lastgood chaos` commands. `tools/cli/main.py` loads them by name."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 import click
 
 from lastgood_server.chaos.capabilities import CAPABILITIES
-from lastgood_server.chaos.machines.namespaces import NamespaceError, enter, inside
+from lastgood_server.chaos.machines.namespaces import NamespaceError, enter_namespaces, in_namespaces
 from lastgood_server.chaos.report.page import render
-from lastgood_server.chaos.report.reading import NoRun, read_run
+from lastgood_server.chaos.report.reading import InvalidRunDirectory, read_run
 from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
-from lastgood_server.chaos.signals import end_on_sigterm
+from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.client import json_option
 from lastgood_server.tools.cli.output import voice, wrapped
@@ -24,10 +24,10 @@ from lastgood_server.tools.cli.refs import Integer
 CHAOS_EXAMPLE = "\b\nExample:\n  lastgood chaos run partition-leader --seconds 20 --seed 7"
 REPORT_EXAMPLE = "\b\nExample:\n  lastgood chaos run nemesis --result results/a && lastgood chaos report results/a"
 EXIT_SKIPPED = 5
-HELP = {"help_option_names": ["-h", "--help"]}
+CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"]}
 
 
-@click.group("chaos", epilog=CHAOS_EXAMPLE, context_settings=HELP)
+@click.group("chaos", epilog=CHAOS_EXAMPLE, context_settings=CONTEXT_SETTINGS)
 def chaos() -> None:
     """Inject faults into a cluster and check its responses."""
 
@@ -36,32 +36,33 @@ chaos.add_command(partition)
 chaos.add_command(heal)
 
 
-@chaos.command("list", epilog="\b\nExample:\n  lastgood chaos list", context_settings=HELP)
+@chaos.command("list", epilog="\b\nExample:\n  lastgood chaos list", context_settings=CONTEXT_SETTINGS)
 @json_option
 def list_scenarios(as_json: bool) -> None:
     """List the scenarios and their requirements."""
     needs = {
-        name: [] if one.needs is None else sorted({"namespaces", *NETWORK_NEEDS, *one.needs})
-        for name, one in SCENARIOS.items()
+        name: [] if scenario.needs is None else sorted({"namespaces", *NETWORK_NEEDS, *scenario.needs})
+        for name, scenario in SCENARIOS.items()
     }
     if as_json:
-        click.echo(
-            json.dumps(
-                [{"name": one.name, "about": one.about, "needs": needs[name]} for name, one in SCENARIOS.items()]
-            )
-        )
+        rows = [
+            {"name": scenario.name, "about": scenario.description, "needs": needs[name]}
+            for name, scenario in SCENARIOS.items()
+        ]
+        click.echo(json.dumps(rows))
         return
     width = max(map(len, SCENARIOS))
-    for group in sorted(set(map(tuple, needs.values())), key=lambda group: (len(group), group)):
+    requirement_groups = set(map(tuple, needs.values()))
+    for group in sorted(requirement_groups, key=lambda group: (len(group), group)):
         click.echo(f"Needs {', '.join(group) or 'nothing'}:")
         for name in (name for name in SCENARIOS if tuple(needs[name]) == group):
-            click.echo(f"  {name:{width}}  {SCENARIOS[name].about}")
+            click.echo(f"  {name:{width}}  {SCENARIOS[name].description}")
     click.echo("\nOn most machines, these capabilities require root:")
-    for name, about in CAPABILITIES.items():
-        click.echo(f"  {name:{width}}  {about}")
+    for name, description in CAPABILITIES.items():
+        click.echo(f"  {name:{width}}  {description}")
 
 
-@chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=HELP)
+@chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=CONTEXT_SETTINGS)
 @click.argument("scenario", metavar="SCENARIO", type=click.Choice(sorted(SCENARIOS)))
 @click.option(
     "--seconds",
@@ -89,19 +90,19 @@ def run(
     Prints each fault and a verdict. Exits with 0 if all checks pass, 1 if a check fails, and 5 if this machine cannot
     run the scenario.
     """
-    chosen = SCENARIOS[scenario]
-    if chosen.needs is not None and not inside():
+    definition = SCENARIOS[scenario]
+    if definition.needs is not None and not in_namespaces():
         try:
-            enter([sys.executable, "-m", "lastgood_server.chaos.cli", *sys.argv[sys.argv.index("run") :]])
+            enter_namespaces([sys.executable, "-m", "lastgood_server.chaos.cli", *sys.argv[sys.argv.index("run") :]])
         except NamespaceError as error:
             click.echo(f"skipped: {scenario} needs separate namespaces: {error}", err=True)
             raise SystemExit(EXIT_SKIPPED) from error
-    if result is None and chosen.rolling:
+    if result is None and definition.rolling:
         result = Path("results") / f"{scenario}-{seed}"
-    end_on_sigterm()
+    exit_on_sigterm()
     report = run_scenario(
-        chosen,
-        seconds=chosen.seconds if seconds is None else seconds,
+        definition,
+        seconds=definition.seconds if seconds is None else seconds,
         seed=seed,
         nodes=nodes,
         out=voice(as_json=as_json),
@@ -112,11 +113,13 @@ def run(
         click.echo(json.dumps(report.as_document()))
     else:
         for line in verdict_lines(report):
-            click.echo(_fitted(line))
-    raise SystemExit(0 if report.holds else EXIT_SKIPPED if report.skipped else 1)
+            click.echo(_wrap_for_terminal(line))
+    if report.holds:
+        raise SystemExit(0)
+    raise SystemExit(EXIT_SKIPPED if report.skipped else 1)
 
 
-@chaos.command("report", epilog=REPORT_EXAMPLE, context_settings=HELP)
+@chaos.command("report", epilog=REPORT_EXAMPLE, context_settings=CONTEXT_SETTINGS)
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option(
     "-o",
@@ -131,17 +134,17 @@ def report(folder: Path, output: Path | None, as_json: bool) -> None:
     The page shows faults, leadership, replication lag, throughput and latency over time, with the verdict and the
     command that reproduces the run.
     """
-    target = output or folder / "report.html"
+    output_path = output or folder / "report.html"
     try:
         page = render(read_run(folder))
-    except NoRun as error:
+    except InvalidRunDirectory as error:
         click.echo(f"error: {error}", err=True)
         raise SystemExit(2) from error
-    target.write_text(page, encoding="utf-8")
-    click.echo(json.dumps({"report": str(target), "bytes": len(page.encode())}) if as_json else str(target))
+    output_path.write_text(page, encoding="utf-8")
+    click.echo(json.dumps({"report": str(output_path), "bytes": len(page.encode())}) if as_json else str(output_path))
 
 
-def _fitted(line: str) -> str:
+def _wrap_for_terminal(line: str) -> str:
     """Wraps a passed check or a note on a terminal. Failures may quote logs, whose lines must stay intact."""
     for marker in ("ok    ", "      "):
         if sys.stdout.isatty() and line.startswith(marker):
@@ -150,7 +153,7 @@ def _fitted(line: str) -> str:
 
 
 def verdict_lines(report: Report) -> list[str]:
-    """The end of a report as people read it."""
+    """Formats the findings, the notes and the verdict that are printed at the end of a run."""
     if report.skipped:
         return [f"skipped: {report.scenario} cannot run on this machine: {report.skipped}"]
     lines = [""]
@@ -161,7 +164,7 @@ def verdict_lines(report: Report) -> list[str]:
     lines += [f"      {title_of(name)}: {text}" for name, text in report.notes.items()]
     verdict = "HOLDS" if report.holds else "DOES NOT HOLD"
     lines.append(f"{verdict}: {report.scenario} --seed {report.seed}, {report.seconds:.1f} s")
-    lines += [f"skipped on this machine: {name}: {why}" for name, why in report.missing.items()]
+    lines += [f"skipped on this machine: {name}: {reason}" for name, reason in report.missing.items()]
     if report.result is not None:
         lines.append(f"history and timeline are in {report.result}")
     if report.folder is not None:
@@ -169,5 +172,5 @@ def verdict_lines(report: Report) -> list[str]:
     return lines
 
 
-if __name__ == "__main__":  # how `run` comes back to itself inside its namespaces
+if __name__ == "__main__":  # `run` executes this module again inside the new namespaces
     chaos(prog_name="lastgood chaos")

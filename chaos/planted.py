@@ -1,4 +1,4 @@
-"""One node with a planted bug, so that the judges of real clusters can show that they find it. The product has none.
+"""Runs a node with a planted (deliberately injected) bug, to prove that the checks of real clusters detect it.
 
 python -m lastgood_server.chaos.planted NAME --config FILE
 python -m lastgood_server.chaos.planted NAME COMMAND...    (runs the command line with the bug)
@@ -26,23 +26,23 @@ from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.tools.cli import backup_run
 
-DIFFERS: Final = "differs-"  # transactions of such an id are those that `state-differs` writes wrongly
+DIVERGING_TX_PREFIX: Final = "differs-"
 
 
 def state_differs(patches: Patches) -> None:
-    """This node writes other bytes than the log says, where a transaction asks for it by its id."""
+    """The node writes zeros instead of the data of transactions whose ID starts with `DIVERGING_TX_PREFIX`."""
     apply = StateMachine.apply
 
-    def differ(self: StateMachine, index: int, term: int, raw: bytes | memoryview) -> Any:
-        return apply(self, index, term, _with_other_bytes(raw))
+    def apply_zeroed(self: StateMachine, index: int, term: int, raw: bytes | memoryview) -> Any:
+        return apply(self, index, term, _zero_marked_writes(raw))
 
-    patches.set(StateMachine, "apply", differ)
+    patches.set(StateMachine, "apply", apply_zeroed)
 
 
-def _with_other_bytes(raw: bytes | memoryview) -> bytes | memoryview:
+def _zero_marked_writes(raw: bytes | memoryview) -> bytes | memoryview:
     command = decode_command(raw)
     for operation in command.operations:
-        if isinstance(operation, Tx) and (operation.tx_id or "").startswith(DIFFERS):
+        if isinstance(operation, Tx) and (operation.tx_id or "").startswith(DIVERGING_TX_PREFIX):
             operation.writes = [(offset, memoryview(bytes(len(block)))) for offset, block in operation.writes]
     return encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms)
 
@@ -51,15 +51,16 @@ def wrong_page(patches: Patches) -> None:
     """A snapshot transfer leaves a wrong last page in the filled space, with a matching checksum."""
     finish = Fetcher._finish
 
-    def corrupt(self: Fetcher, run: Any) -> None:
+    def finish_and_corrupt(self: Fetcher, run: Any) -> None:
         finish(self, run)
         space = self._machine.registry.by_name[FILL_SPACE]
-        heap, slot = space.table.heap, slot_of(space.table.leaves, space.pages - 1)
+        heap = space.table.heap
+        slot = slot_of(space.table.leaves, space.pages - 1)
         page = heap.page(slot)
         page[-1] ^= 1
         heap.digests[slot] = list(page_digest(page))
 
-    patches.set(Fetcher, "_finish", corrupt)
+    patches.set(Fetcher, "_finish", finish_and_corrupt)
 
 
 def half_a_trade(patches: Patches) -> None:

@@ -1,5 +1,6 @@
-"""One fault run from start to verdict: a cluster behind proxies or on machines of its own, clients, a scenario, the
-heal, the judgement."""
+"""Runs one scenario: starts a cluster and its clients, injects the faults, waits for recovery and checks the
+results.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,44 +19,45 @@ from pathlib import Path
 from lastgood_server.chaos import capabilities
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.sampler import Sampler
-from lastgood_server.chaos.clients.workload import MIX, Workload
+from lastgood_server.chaos.clients.workload import OPERATION_WEIGHTS, Workload
 from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill, NobodyLeads
-from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, inside
+from lastgood_server.chaos.machines.namespaces import NamespaceError, in_namespaces, set_up_namespaces
 from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.machines.shim import ShimError
 from lastgood_server.chaos.network.links import BaseFabric, FabricError
 from lastgood_server.chaos.network.proxied import Fabric, SharedFabric
 from lastgood_server.chaos.scenarios.base import Scenario
 from lastgood_server.chaos.timeline import FaultTimeline
-from lastgood_server.chaos.verdict.history import append
+from lastgood_server.chaos.verdict.history import append_to_file
 from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece, Judge
 from lastgood_server.tools.cli.output import counted
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
-PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # and the bug that the node is to have
-CALM_START_S = 1.0
-CALM_END_S = 1.0
-NETWORK_NEEDS = frozenset({"cuts"})  # of every run on machines of their own: `netns` loads its rules as it starts
-EQUAL_EVERY = 3  # windows
+PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # the next argument is the name of the bug
+WARM_UP_S = 1.0
+COOL_DOWN_S = 1.0
+# Every run in namespaces needs these capabilities, because `NamespaceFabric` loads its nftables rules when it starts.
+NETWORK_NEEDS = frozenset({"cuts"})
+WINDOWS_PER_REPLICA_COMPARISON = 3
 
 
 @dataclass
 class Report:
-    """Findings of a run. It `holds` only if every finding does. `missing`: capabilities that this machine lacks, and
-    why."""
+    """The results of a run. The field names are the keys of the `--json` output."""
 
     scenario: str
     seed: int
     findings: list[Finding] = field(default_factory=list)
     notes: dict[str, str] = field(default_factory=dict)
     seconds: float = 0.0
-    folder: Path | None = None  # kept when the run did not hold
-    missing: dict[str, str] = field(default_factory=dict)
-    skipped: str = ""  # why there was no run at all
-    result: Path | None = None
+    folder: Path | None = None  # the cluster's directory, which is retained only if the run failed
+    missing: dict[str, str] = field(default_factory=dict)  # unavailable capability -> reason
+    skipped: str = ""  # the reason why the scenario could not run
+    result: Path | None = None  # the directory with the history, timeline and logs
 
     @property
     def holds(self) -> bool:
+        """Whether there is at least one check, and all checks passed."""
         return bool(self.findings) and all(finding.holds for finding in self.findings)
 
     def as_document(self) -> dict[str, object]:
@@ -64,7 +66,9 @@ class Report:
             "seed": self.seed,
             "holds": self.holds,
             "seconds": round(self.seconds, 1),
-            "findings": [{"name": row.name, "holds": row.holds, "detail": row.detail} for row in self.findings],
+            "findings": [
+                {"name": finding.name, "holds": finding.holds, "detail": finding.detail} for finding in self.findings
+            ],
             "notes": self.notes,
             "missing": self.missing,
             "skipped": self.skipped,
@@ -74,8 +78,8 @@ class Report:
 
 
 @dataclass
-class _Stage:
-    """The parts of one run, made once and passed around."""
+class _RunContext:
+    """The objects and options that the phases of one run share."""
 
     scenario: Scenario
     cluster: LocalCluster
@@ -84,7 +88,7 @@ class _Stage:
     timeline: FaultTimeline
     seconds: float
     report: Report
-    history: Path
+    history_path: Path
     out: Callable[[str], None]
     plant: str | None
     may_end: set[str] = field(default_factory=set)  # nodes that an interrupted scenario had stopped
@@ -102,18 +106,20 @@ def run_scenario(
     result: Path | None = None,
     plant: str | None = None,
 ) -> Report:
-    """Runs a scenario on a temporary cluster. Keeps its folder, with history and logs, if a check fails.
+    """Runs a scenario on a temporary cluster. If a check fails, the cluster's directory (`folder`) is retained.
 
-    `result`: a folder for history, timeline, report and logs, regardless of the verdict. `plant`: a bug that every node
-    gets, see planted.py. Scenarios that need machines of their own must run inside `chaos.machines.namespaces`, and are
-    skipped if a capability is missing.
+    `result` is a directory that receives the history, timeline, report and logs regardless of the verdict. `plant`
+    names a bug from planted.py to inject into every node. A scenario that needs capabilities must run inside
+    `chaos.machines.namespaces`, and is skipped if one of them is missing.
     """
     report = Report(scenario.name, seed, result=result)
     if scenario.needs is not None:
-        report.missing = capabilities.missing() if inside() else {"namespaces": "not running in separate namespaces"}
-        lacking = sorted((scenario.needs | NETWORK_NEEDS) & set(report.missing))
-        if lacking:
-            report.skipped = "; ".join(f"{name}: {report.missing[name]}" for name in lacking)
+        report.missing = (
+            capabilities.missing() if in_namespaces() else {"namespaces": "not running in separate namespaces"}
+        )
+        unmet_needs = sorted((scenario.needs | NETWORK_NEEDS) & set(report.missing))
+        if unmet_needs:
+            report.skipped = "; ".join(f"{name}: {report.missing[name]}" for name in unmet_needs)
             return report
     root = Path(tempfile.mkdtemp(prefix="lastgood-chaos-")) if folder is None else folder
     command = NODE_COMMAND if plant is None else (*PLANTED_COMMAND, plant)
@@ -122,35 +128,41 @@ def run_scenario(
         result.mkdir(parents=True, exist_ok=True)
     timeline = FaultTimeline(None if result is None else result / "timeline.jsonl")
     try:
-        with _built(scenario, root, create, nodes=nodes, seed=seed, report=report) as (cluster, fabric, machines):
-            history = (cluster.folder if result is None else result) / "history.jsonl"
-            history.unlink(missing_ok=True)
-            stage = _Stage(scenario, cluster, fabric, machines, timeline, seconds, report, history, out, plant)
+        with _create_cluster(scenario, root, create, nodes=nodes, seed=seed, report=report) as (
+            cluster,
+            fabric,
+            machines,
+        ):
+            history_path = (cluster.folder if result is None else result) / "history.jsonl"
+            history_path.unlink(missing_ok=True)
+            context = _RunContext(
+                scenario, cluster, fabric, machines, timeline, seconds, report, history_path, out, plant
+            )
             out(f"{timeline.seconds():7.2f} s  starting {nodes} nodes")
             try:
                 cluster.start()
                 cluster.wait_ready()
-                asyncio.run(_run_own_clients(stage) if scenario.own_clients else _hurt_and_judge(stage))
+                asyncio.run(_run_own_clients(context) if scenario.own_clients else _run_with_workload(context))
             finally:
-                _record_logs(stage)
+                _check_exits_and_save_logs(context)
                 if machines is not None:
-                    machines.ease()
+                    machines.end_live_faults()
                 cluster.stop(grace_s=5.0)
                 if machines is not None and not report.holds:
-                    _keep_disks(cluster, machines)
+                    _save_disks(cluster, machines)
     except (LocalClusterError, FabricError, NamespaceError, ShimError, NobodyLeads, RuntimeError) as error:
         report.findings.append(Finding("the run itself", False, str(error)))
     report.seconds = timeline.seconds()
     timeline.close()
-    _finish(report, root, nodes=nodes, wanted_s=seconds)
+    _clean_up_and_write_report(report, root, nodes=nodes, requested_s=seconds)
     return report
 
 
 @contextmanager
-def _built(
+def _create_cluster(
     scenario: Scenario, root: Path, create: Callable[..., LocalCluster], *, nodes: int, seed: int, report: Report
 ) -> Iterator[tuple[LocalCluster, BaseFabric, Machines | None]]:
-    """A cluster that has not been started, on proxies or on machines."""
+    """Creates a cluster that is connected through proxies or network namespaces, but does not start its nodes."""
     settings = dict(scenario.settings)
     if scenario.needs is None:
         with SharedFabric() if scenario.own_clients else Fabric() as fabric:
@@ -158,206 +170,230 @@ def _built(
             fabric.start()
             yield cluster, fabric, None
         return
-    furnish()
+    set_up_namespaces()
     machines = Machines(root, nodes=nodes, seed=seed, missing=report.missing)
     try:
-        with machines.fabric as switched:
-            switched.start()
+        with machines.fabric as namespace_fabric:
+            namespace_fabric.start()
             cluster = create(
                 settings={**settings, "insecure": True},
-                peers_of=switched.peers_of,
-                host_of=switched.host_of,
+                peers_of=namespace_fabric.peers_of,
+                host_of=namespace_fabric.host_of,
                 launch=machines.launch,
             )
             machines.build(cluster)
-            yield cluster, switched, machines
+            yield cluster, namespace_fabric, machines
     finally:
         machines.close()
 
 
-async def _hurt_and_judge(stage: _Stage) -> None:
-    scenario, cluster, report, timeline = stage.scenario, stage.cluster, stage.report, stage.timeline
+async def _run_with_workload(context: _RunContext) -> None:
+    """Runs the scenario under the standard workload, and checks the clients' history and the replicas."""
+    scenario = context.scenario
+    cluster = context.cluster
+    report = context.report
+    timeline = context.timeline
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeClient(urls) as door:
-        workload = Workload(door, seed=report.seed, shape=scenario.shape)
+    async with JudgeClient(urls) as client:
+        workload = Workload(client, seed=report.seed, shape=scenario.shape)
         await workload.prepare()
-        judge = Judge(door, workload.spaces)
-        stage.history.unlink(missing_ok=True)
-        arena = _arena(stage, workload, door)
+        judge = Judge(client, workload.spaces)
+        context.history_path.unlink(missing_ok=True)
+        drill = _create_drill(context, workload, client)
         if scenario.rolling:
-            arena.cut_history = lambda: _cut(stage, arena, judge)
+            drill.check_history = lambda: _check_window(context, drill, judge)
         for name, reason in report.missing.items():
-            arena.say(f"unavailable on this machine: {capabilities.CAPABILITIES[name]}: {reason}")
-        clients = asyncio.create_task(workload.run())
-        sampler = asyncio.create_task(Sampler(door, workload, timeline).run())
+            drill.say(f"unavailable on this machine: {capabilities.CAPABILITIES[name]}: {reason}")
+        workload_task = asyncio.create_task(workload.run())
+        sampler_task = asyncio.create_task(Sampler(client, workload, timeline).run())
         try:
-            await asyncio.sleep(CALM_START_S)
-            began = time.monotonic()
-            await scenario.run(arena)
-            ended = time.monotonic()
-            await _recover(arena, report)
-            await asyncio.sleep(CALM_END_S)
+            await asyncio.sleep(WARM_UP_S)
+            faults_began_at = time.monotonic()
+            await scenario.run(drill)
+            faults_ended_at = time.monotonic()
+            await _recover(drill, report)
+            await asyncio.sleep(COOL_DOWN_S)
         finally:
             workload.stop()
-            await clients
-            sampler.cancel()
-            append(stage.history, workload.history.ops, origin=timeline.started)
-        with suppress(LocalClusterError):  # a node that is not ready is reported below, when it does not answer
+            await workload_task
+            sampler_task.cancel()
+            append_to_file(context.history_path, workload.history.ops, origin=timeline.started)
+        with suppress(LocalClusterError):  # a node that is not ready is reported below, when it fails to respond
             await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
-        silent = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
-        report.findings.append(_come_back(silent, urls))
-        arena.say("clients stopped; checking the history")
-        await judge.cut(workload.history.ops)
-        _progress(scenario, arena, report, judge)
+        unresponsive_nodes = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
+        report.findings.append(_responsiveness_finding(unresponsive_nodes, urls))
+        drill.say("clients stopped; checking the history")
+        await judge.check_piece(workload.history.ops)
+        _add_workload_summary(scenario, drill, report, judge)
         if scenario.gap_s_max is not None:
-            gap = workload.history.longest_gap(began, ended)
-            detail = f"longest time without an acknowledged write {gap:.2f} s, at most {scenario.gap_s_max:g}"
-            report.findings.append(Finding("goes on under faults", gap <= scenario.gap_s_max, detail))
+            gap_s = workload.history.longest_gap(faults_began_at, faults_ended_at)
+            detail = f"longest time without an acknowledged write {gap_s:.2f} s, at most {scenario.gap_s_max:g}"
+            report.findings.append(Finding("goes on under faults", gap_s <= scenario.gap_s_max, detail))
         report.findings += await judge.findings()
-        report.notes |= await _transfers(arena)
-        _add_findings(arena, report)
+        report.notes |= await _transfer_notes(drill)
+        _add_findings(drill, report)
 
 
-async def _run_own_clients(stage: _Stage) -> None:
-    """The scenario's clients record their operations in the workload, which itself stays idle."""
-    cluster = stage.cluster
-    async with JudgeClient({node.id: node.http for node in cluster.nodes}, trust=cluster.trust()) as door:
-        workload = Workload(door, seed=stage.report.seed)
-        arena = _arena(stage, workload, door)
-        if stage.plant is not None:
-            arena.cli_command = (*PLANTED_COMMAND, stage.plant)
-        sampler = asyncio.create_task(Sampler(door, workload, stage.timeline).run())
+async def _run_own_clients(context: _RunContext) -> None:
+    """Runs a scenario that has its own clients. They record their operations in the workload, which stays idle."""
+    cluster = context.cluster
+    async with JudgeClient({node.id: node.http for node in cluster.nodes}, trust=cluster.trust()) as client:
+        workload = Workload(client, seed=context.report.seed)
+        drill = _create_drill(context, workload, client)
+        if context.plant is not None:
+            drill.cli_command = (*PLANTED_COMMAND, context.plant)
+        sampler_task = asyncio.create_task(Sampler(client, workload, context.timeline).run())
         try:
-            await stage.scenario.run(arena)
+            await context.scenario.run(drill)
         finally:
-            sampler.cancel()
-            stage.may_end = arena.may_end
-            append(stage.history, workload.history.ops, origin=stage.timeline.started)
-            _add_findings(arena, stage.report)
+            sampler_task.cancel()
+            context.may_end = drill.may_end
+            append_to_file(context.history_path, workload.history.ops, origin=context.timeline.started)
+            _add_findings(drill, context.report)
 
 
-def _arena(stage: _Stage, workload: Workload, door: JudgeClient) -> ArenaDrill:
-    report = stage.report
-    arena = ArenaDrill(
-        stage.cluster,
-        stage.fabric,
+def _create_drill(context: _RunContext, workload: Workload, client: JudgeClient) -> ArenaDrill:
+    report = context.report
+    drill = ArenaDrill(
+        context.cluster,
+        context.fabric,
         workload,
-        door=door,
-        seconds=stage.seconds,
+        client=client,
+        seconds=context.seconds,
         seed=report.seed,
-        out=stage.out,
-        machines=stage.machines,
-        timeline=stage.timeline,
+        out=context.out,
+        machines=context.machines,
+        timeline=context.timeline,
         missing=report.missing,
         result=report.result,
     )
-    arena.say(f"{stage.scenario.name}: {stage.scenario.about}; seed {report.seed}, {len(door.urls)} nodes")
-    return arena
+    drill.say(f"{context.scenario.name}: {context.scenario.description}; seed {report.seed}, {len(client.urls)} nodes")
+    return drill
 
 
-def _add_findings(arena: ArenaDrill, report: Report) -> None:
-    report.notes |= arena.notes
-    report.findings += arena.findings
-    report.findings += [Finding("the scenario's own checks", False, text) for text in arena.failures]
+def _add_findings(drill: ArenaDrill, report: Report) -> None:
+    report.notes |= drill.notes
+    report.findings += drill.findings
+    report.findings += [Finding("the scenario's own checks", False, text) for text in drill.failures]
 
 
-async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:
-    """At a quiet point: every node is read, and the piece of the history since the last one is judged."""
-    workload = arena.workload
+async def _check_window(context: _RunContext, drill: ArenaDrill, judge: Judge) -> HistoryPiece:
+    """Pauses the clients, reads from every node, and checks the operations since the previous window."""
+    workload = drill.workload
     await workload.pause()
-    silent = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
+    unresponsive_nodes = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
     ops = workload.history.take()
-    append(stage.history, ops, origin=stage.timeline.started)
-    piece = await judge.cut(ops)
-    if silent:
-        piece.broken.append(_come_back(silent, arena.ids))
-    for node_id in arena.ended():
-        detail = f"{node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}"
-        piece.broken.append(Finding("nodes stay up", False, detail))
-    if not piece.broken and len(judge.pieces) % EQUAL_EVERY == 0:
-        equal = await judge.equal_nodes()
-        if not equal.holds:
-            piece.broken.append(equal)
-    workload.go_on()
+    append_to_file(context.history_path, ops, origin=context.timeline.started)
+    piece = await judge.check_piece(ops)
+    if unresponsive_nodes:
+        piece.failures.append(_responsiveness_finding(unresponsive_nodes, drill.ids))
+    for node_id in drill.ended():
+        detail = f"{node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}"
+        piece.failures.append(Finding("nodes stay up", False, detail))
+    if not piece.failures and len(judge.pieces) % WINDOWS_PER_REPLICA_COMPARISON == 0:
+        comparison = await judge.compare_replicas()
+        if not comparison.holds:
+            piece.failures.append(comparison)
+    workload.resume()
     return piece
 
 
-def _come_back(silent: list[str], every: object) -> Finding:
-    count = len(list(every))  # type: ignore[call-overload]
-    detail = f"no response from {', '.join(silent)}" if silent else f"{count} of {count} serve linearizable reads"
-    return Finding("every node comes back", not silent, detail)
+def _responsiveness_finding(unresponsive_nodes: list[str], all_nodes: Collection[str]) -> Finding:
+    if unresponsive_nodes:
+        detail = f"no response from {', '.join(unresponsive_nodes)}"
+    else:
+        detail = f"{len(all_nodes)} of {len(all_nodes)} serve linearizable reads"
+    return Finding("every node comes back", not unresponsive_nodes, detail)
 
 
-async def _recover(arena: ArenaDrill, report: Report) -> None:
+async def _recover(drill: ArenaDrill, report: Report) -> None:
     """Ends the faults and measures how long it takes until writes are acknowledged again."""
-    healed = time.monotonic()
-    await arena.make_whole()
-    wait = await arena.next_write()
-    took = time.monotonic() - healed
-    arena.say(f"all faults ended; writes acknowledged {'after ' + format(took, '.2f') + ' s' if wait else 'NEVER'}")
-    detail = f"a write was acknowledged {took:.2f} s after the last heal"
-    report.findings.append(Finding("recovers by itself", wait is not None, detail if wait else "no write acknowledged"))
-    if wait is not None:
-        await arena.workload.each_kind_succeeds(within_s=RECOVERY_S_MAX)
+    healed_at = time.monotonic()
+    await drill.end_all_faults()
+    wait_s = await drill.next_write()
+    recovery_s = time.monotonic() - healed_at
+    outcome = f"after {recovery_s:.2f} s" if wait_s else "NEVER"
+    drill.say(f"all faults ended; writes acknowledged {outcome}")
+    detail = f"a write was acknowledged {recovery_s:.2f} s after the last heal"
+    report.findings.append(
+        Finding("recovers by itself", wait_s is not None, detail if wait_s else "no write acknowledged")
+    )
+    if wait_s is not None:
+        await drill.workload.wait_for_each_kind(within_s=RECOVERY_S_MAX)
 
 
-def _progress(scenario: Scenario, arena: ArenaDrill, report: Report, judge: Judge) -> None:
-    """Counts of what happened in the run, which show that something did."""
-    counts, kinds = judge.counts, list(MIX)
-    told = ", ".join(f"{counts[kind, 'ok']} {kind.replace('snapread', 'snapshot read')}s" for kind in kinds)
-    unclear = ", ".join(
+def _add_workload_summary(scenario: Scenario, drill: ArenaDrill, report: Report, judge: Judge) -> None:
+    """Reports the operation counts, and fails a run that lacked faults or a successful operation of each kind."""
+    counts = judge.counts
+    kinds = list(OPERATION_WEIGHTS)
+    successes = ", ".join(f"{counts[kind, 'ok']} {kind.replace('snapread', 'snapshot read')}s" for kind in kinds)
+    other_outcomes = ", ".join(
         f"{sum(counts[kind, outcome] for kind in kinds)} {text}"
         for outcome, text in (("fail", "refused"), ("info", "of unknown outcome"))
     )
-    enough = (arena.faults > 0 or not scenario.hurts) and all(counts[kind, "ok"] for kind in kinds)
+    has_expected_faults = drill.faults > 0 or not scenario.injects_faults
+    has_coverage = has_expected_faults and all(counts[kind, "ok"] for kind in kinds)
     report.findings.append(
-        Finding("something happened", enough, f"{counted(arena.faults, 'fault')}; {told}; {unclear}")
+        Finding("something happened", has_coverage, f"{counted(drill.faults, 'fault')}; {successes}; {other_outcomes}")
     )
     report.notes["refused with"] = ", ".join(
         f"{code or 'nothing'} {count}" for code, count in judge.refusals.most_common()
     )
-    slowest = max(piece.seconds for piece in judge.pieces)
-    report.notes["judging"] = f"{sum(piece.seconds for piece in judge.pieces):.1f} s (longest: {slowest:.1f} s)"
+    slowest_s = max(piece.seconds for piece in judge.pieces)
+    report.notes["judging"] = f"{sum(piece.seconds for piece in judge.pieces):.1f} s (longest: {slowest_s:.1f} s)"
 
 
-async def _transfers(arena: ArenaDrill) -> dict[str, str]:
-    rows = [row for node_id in arena.ids for row in await arena.transfers(node_id) if row["direction"] == "in"]
-    if not rows:
+async def _transfer_notes(drill: ArenaDrill) -> dict[str, str]:
+    transfers = [
+        transfer
+        for node_id in drill.ids
+        for transfer in await drill.transfers(node_id)
+        if transfer["direction"] == "in"
+    ]
+    if not transfers:
         return {}
-    total, resumes = sum(row["total_bytes"] for row in rows), sum(row["resumes"] for row in rows)
-    return {"transfers since the nodes' last start": f"{len(rows)}, {total:,} bytes, {counted(resumes, 'resume')}"}
+    total_bytes = sum(transfer["total_bytes"] for transfer in transfers)
+    resumes = sum(transfer["resumes"] for transfer in transfers)
+    summary = f"{len(transfers)}, {total_bytes:,} bytes, {counted(resumes, 'resume')}"
+    return {"transfers since the nodes' last start": summary}
 
 
-# ---------------------------------------------------------------------- the end
-
-
-def _record_logs(stage: _Stage) -> None:
-    """A node that ended by itself is a failure, whatever the clients saw."""
-    cluster, result = stage.cluster, stage.report.result
+def _check_exits_and_save_logs(context: _RunContext) -> None:
+    """Fails the run if a node exited unexpectedly, even if no client noticed, and saves the logs of the nodes."""
+    cluster = context.cluster
+    result_directory = context.report.result
     for node_id in cluster.ids:
-        if cluster.pid_of(node_id) is None and node_id not in stage.may_end:
-            stage.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
-            stage.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
-    if result is not None:
+        if cluster.pid_of(node_id) is None and node_id not in context.may_end:
+            context.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
+            context.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
+    if result_directory is not None:
         for log_path in cluster.folder.glob("*/node.log"):  # includes the nodes that were replaced
             with suppress(OSError):
-                shutil.copyfile(log_path, result / f"{log_path.parent.name}.log")
+                shutil.copyfile(log_path, result_directory / f"{log_path.parent.name}.log")
 
 
-def _keep_disks(cluster: LocalCluster, machines: Machines) -> None:
+def _save_disks(cluster: LocalCluster, machines: Machines) -> None:
     """Copies the contents of the disks for debugging, because the disks themselves are removed."""
     for node_id in cluster.ids:
         with suppress(OSError, NamespaceError):
             machines.save_disk(node_id, cluster.folder / node_id / "data-kept")
 
 
-def _finish(report: Report, root: Path, *, nodes: int, wanted_s: float) -> None:
+def _clean_up_and_write_report(report: Report, root: Path, *, nodes: int, requested_s: float) -> None:
     if report.holds:
         shutil.rmtree(root, ignore_errors=True)
     else:
         report.folder = root
     if report.result is not None:
-        again = f"lastgood chaos run {report.scenario} --seconds {wanted_s:g} --seed {report.seed} --nodes {nodes}"
-        document = {**report.as_document(), "format": 1, "nodes": nodes, "wanted_seconds": wanted_s, "again": again}
+        reproduce_command = (
+            f"lastgood chaos run {report.scenario} --seconds {requested_s:g} --seed {report.seed} --nodes {nodes}"
+        )
+        document = {
+            **report.as_document(),
+            "format": 1,
+            "nodes": nodes,
+            "wanted_seconds": requested_s,
+            "again": reproduce_command,
+        }
         document["python"] = sys.version.split()[0]
         (report.result / "run.json").write_text(json.dumps(document, indent=1) + "\n", encoding="utf-8")

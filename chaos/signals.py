@@ -1,14 +1,14 @@
-"""How commands that start nodes end when they are told to."""
+"""Signal handling for commands that start nodes."""
 
 from __future__ import annotations
 
 import signal
 
 
-def end_on_sigterm() -> None:
+def exit_on_sigterm() -> None:
     """Turns SIGTERM into an exception, so that a stopped run does not leave its nodes behind."""
 
-    def leave(number: int, _frame: object) -> None:
-        raise SystemExit(128 + number)
+    def raise_exit(signal_number: int, _frame: object) -> None:
+        raise SystemExit(128 + signal_number)
 
-    signal.signal(signal.SIGTERM, leave)
+    signal.signal(signal.SIGTERM, raise_exit)

@@ -15,43 +15,43 @@ SERVICE: Final = "service"  # the target of events that affect the clients' data
 
 
 class FaultTimeline:
-    """Writes to `path`, or nowhere if that is None. For one thread. Flushes each line, so a crash leaves a readable
-    file."""
+    """Records events in the file `path`, or discards them if it is None. It is not thread-safe.
+
+    Each line is flushed immediately, so that a crash leaves a readable file.
+    """
 
     def __init__(self, path: Path | None = None, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self.started = clock()
         self._file: TextIO | None = open(path, "w", encoding="utf-8") if path is not None else None  # noqa: SIM115
-        self._open: dict[tuple[str, str], tuple[int, str]] = {}  # (name, node or link) -> number, node or link
-        self._numbers = 0
+        self._active_faults: dict[tuple[str, str], int] = {}  # (name, target) -> fault number
+        self._last_fault_number = 0
 
     def seconds(self) -> float:
-        """Since the start."""
+        """Returns the time since the start of the run."""
         return self._clock() - self.started
 
-    def add(self, kind: str, **facts: Any) -> None:
+    def add(self, kind: str, **fields: Any) -> None:
         if self._file is not None:
-            row = {"at": round(self.seconds(), 3), "kind": kind, **facts}
+            row = {"at": round(self.seconds(), 3), "kind": kind, **fields}
             self._file.write(json.dumps(row, sort_keys=True) + "\n")
             self._file.flush()
 
-    # ------------------------------------------------------------------ faults
-
     def begin(self, name: str, targets: Sequence[str], detail: str = "") -> None:
-        """A fault starts on these nodes (or links, `n1>n2`). One that is open already goes on."""
+        """Records the start of a fault on these nodes or links (`n1>n2`), unless it is already active there."""
         for target in targets:
-            if (name, target) in self._open:
+            if (name, target) in self._active_faults:
                 continue
-            self._numbers += 1
-            self._open[name, target] = (self._numbers, target)
-            self.add("fault", phase="start", number=self._numbers, name=name, target=target, detail=detail)
+            self._last_fault_number += 1
+            self._active_faults[name, target] = self._last_fault_number
+            self.add("fault", phase="start", number=self._last_fault_number, name=name, target=target, detail=detail)
 
     def end(self, name: str | None = None, targets: Sequence[str] | None = None) -> None:
-        """Ends this fault, or all; on these targets, or all."""
-        for key in list(self._open):
-            if name in (None, key[0]) and (targets is None or key[1] in targets):
-                number, target = self._open.pop(key)
-                self.add("fault", phase="stop", number=number, name=key[0], target=target)
+        """Records the end of the matching faults. An omitted argument matches everything."""
+        for fault_name, target in list(self._active_faults):
+            if name in (None, fault_name) and (targets is None or target in targets):
+                number = self._active_faults.pop((fault_name, target))
+                self.add("fault", phase="stop", number=number, name=fault_name, target=target)
 
     def close(self) -> None:
         self.end()

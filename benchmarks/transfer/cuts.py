@@ -38,7 +38,7 @@ async def _cases(results: Results, cluster: LocalCluster, fabric: Fabric, size_m
             for turn in range(results.runs):
                 seed = number * 100 + turn
                 workload = Workload(door, seed=seed)
-                arena = ArenaDrill(cluster, fabric, workload, door=door, seconds=0, seed=seed, out=lambda text: None)
+                arena = ArenaDrill(cluster, fabric, workload, client=door, seconds=0, seed=seed, out=lambda text: None)
                 lag = Lag(arena, store, (await arena.followers())[0], seed=seed)
                 try:
                     outcomes.append(await run_case(case, lag, size_mib * MIB, rate=link_rate))

@@ -1,1 +1,1 @@
-"""The load that runs during faults, and the record of what it was told."""
+"""Clients that generate load during faults and record the responses."""

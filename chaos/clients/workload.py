@@ -1,8 +1,11 @@
-"""Clients that write unique values, write under conditions, read, snapshot and roll back, and record their results.
+"""Clients that write unique values, read, take snapshots and roll back, and record each result for the checker.
 
-Each client has a home node, and tries others only if it gets no answer. So a node that is cut off, paused or deposed
-still gets requests, which exposes stale reads. Half of the changes are retried under one Idempotency-Key until their
-outcome is known.
+Each client has a home node, and uses other nodes only for retries and snapshot reads. A node that is isolated, paused
+or deposed therefore still receives requests, which exposes stale reads. By default, half of the changes carry an
+idempotency key, so that they can be retried after an unknown outcome.
+
+The workload is running, paused (no operation is in flight) or stopping. A client records its operations under a process
+ID, and takes a new one after an unknown outcome, because that operation may still take effect.
 """
 
 from __future__ import annotations
@@ -21,13 +24,16 @@ from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.verdict.history import Kind, Op, OperationHistory
 from lastgood_server.chaos.verdict.model import PAGE, decode, encode, length_of, offset_of
 
-MIX: dict[Kind, int] = {"write": 46, "read": 34, "snapshot": 6, "snapread": 8, "rollback": 6}
+OPERATION_WEIGHTS: dict[Kind, int] = {"write": 46, "read": 34, "snapshot": 6, "snapread": 8, "rollback": 6}
 ATTEMPTS_MAX = 8
-OUTCOMES = {"ok": "ok", "refused": "fail", "unknown": "info"}
+HISTORY_OUTCOMES = {"ok": "ok", "refused": "fail", "unknown": "info"}  # outcome of a response -> outcome of an `Op`
+
+# The arguments to record in the history, the path below the space (empty if there is nothing to send), and the body.
+ChangeRequest = tuple[dict[str, Any], str, dict[str, Any]]
 
 
 @dataclass(slots=True)
-class SpaceSeen:
+class SpaceView:
     """The clients' last view of one space, which may be outdated."""
 
     name: str
@@ -43,26 +49,26 @@ class SpaceSeen:
 
 @dataclass(frozen=True)
 class Shape:
-    """How much is done. Times in seconds."""
+    """The size and intensity of a workload."""
 
     clients: int = 20
-    readers: int = 1  # clients a node that only read, from that node and no other
+    readers: int = 1  # read-only clients per node, which never use another node
     spaces: int = 10
-    registers: int = 4
-    think_s: float = 0.03
+    registers: int = 4  # per space; see verdict/model.py
+    think_s: float = 0.03  # the mean pause between the operations of a client
     op_deadline_s: float = 4.0
-    hot: float = 0.5  # share of operations that go to the first two spaces
-    keyed: float = 0.5  # share of changes that are repeated under one Idempotency-Key until their outcome is known
-    pad_bytes: int = 0  # more bytes a write, so that logs grow
-    big_bytes: int = 0  # the same for one write in a hundred, so large that it travels in parts
+    hot_fraction: float = 0.5  # the fraction of operations that are restricted to the first two spaces
+    idempotent_fraction: float = 0.5  # the fraction of changes that carry an idempotency key
+    pad_bytes: int = 0  # padding in each write, to make the logs grow
+    big_bytes: int = 0  # padding in 1% of the writes, large enough that they are replicated in parts
 
 
 class Workload:
-    """`prepare`, then `run` until told to stop; `history` and `spaces` are for the judges."""
+    """Runs the clients. Call `prepare` before `run`, and pass `history` and `spaces` to a `Judge`."""
 
     def __init__(
         self,
-        door: JudgeClient,
+        client: JudgeClient,
         *,
         seed: int,
         shape: Shape | None = None,
@@ -71,197 +77,222 @@ class Workload:
     ) -> None:
         self.history = OperationHistory()
         self.shape = shape or Shape()
-        self.spaces = [SpaceSeen(f"{prefix}-{n}", self.shape.registers) for n in range(self.shape.spaces)]
-        self._door = door
+        self.spaces = [SpaceView(f"{prefix}-{number}", self.shape.registers) for number in range(self.shape.spaces)]
+        self._http = client
         self._seed = seed
         self._clock = clock
-        self._nodes = list(door.urls)
-        self._processes = 0
-        self._values = 0
-        self._keys = 0
+        self._nodes = list(client.urls)
+        self._last_process_id = 0
+        self._last_value = 0
+        self._last_key_number = 0
         self._stopping = False
-        self._busy = 0
-        self._succeeded: set[Kind] = set()
-        self._gate = asyncio.Event()
-        self._gate.set()
-        self.acknowledged_at = clock()  # of the newest acknowledged write
-        self.acknowledged = 0  # writes
-        self.finished: list[tuple[str, str, float]] = []  # (kind, outcome, seconds); the reader removes them
+        self._ops_in_flight = 0
+        self._succeeded_kinds: set[Kind] = set()
+        self._unpaused = asyncio.Event()
+        self._unpaused.set()
+        self.acknowledged_at = clock()  # the time of the latest acknowledged write
+        self.acknowledged = 0  # the number of acknowledged writes
+        self.finished: list[tuple[str, str, float]] = []  # (kind, outcome, latency in seconds), drained by `Sampler`
 
     async def prepare(self) -> None:
-        """Makes the spaces and reads what they start from. Raises RuntimeError when a healthy cluster refuses that."""
+        """Creates the spaces and reads their initial states. Raises RuntimeError if that fails."""
         for space in self.spaces:
-            await self._must(partial(self._create, space=space))
-            seen = await self._must(partial(self._read_bytes, space=space))
-            space.start_values = decode(seen.raw, space.registers)
-            space.start_lvc = space.lvc = seen.header_int("X-Lastgood-LVC")
-            space.start_epoch = space.epoch = seen.header_int("X-Lastgood-Epoch")
+            await self._require_success(partial(self._create, space=space))
+            response = await self._require_success(partial(self._read_bytes, space=space))
+            space.start_values = decode(response.raw, space.registers)
+            space.start_lvc = space.lvc = response.header_int("X-Lastgood-LVC")
+            space.start_epoch = space.epoch = response.header_int("X-Lastgood-Epoch")
 
     async def run(self) -> None:
-        """All clients until `stop`, each finishing the operation that it is in."""
+        """Runs all clients until `stop` is called and they have finished their current operations."""
         self._stopping = False
-        readers = [self._reader(node, n) for node in self._nodes for n in range(self.shape.readers)]
-        await asyncio.gather(*(self._client(n) for n in range(self.shape.clients)), *readers)
+        readers = [self._run_reader(node, number) for node in self._nodes for number in range(self.shape.readers)]
+        await asyncio.gather(*(self._run_client(number) for number in range(self.shape.clients)), *readers)
 
     def stop(self) -> None:
         self._stopping = True
-        self._gate.set()
+        self._unpaused.set()
 
     async def pause(self) -> None:
-        """Returns when every client has finished the operation that it was in; none begins another before `go_on`."""
-        self._gate.clear()
-        while self._busy:
+        """Waits until no operation is in flight. No client starts another one until `resume` is called."""
+        self._unpaused.clear()
+        while self._ops_in_flight:
             await asyncio.sleep(0.005)
 
-    def go_on(self) -> None:
-        self._gate.set()
+    def resume(self) -> None:
+        self._unpaused.set()
 
-    async def each_kind_succeeds(self, *, within_s: float) -> None:
+    async def wait_for_each_kind(self, *, within_s: float) -> None:
         """Waits until each kind of operation has succeeded once. In a short run on a busy machine, some have not."""
         deadline = self._clock() + within_s
-        while len(self._succeeded) < len(MIX) and self._clock() < deadline:
+        while len(self._succeeded_kinds) < len(OPERATION_WEIGHTS) and self._clock() < deadline:
             await asyncio.sleep(0.05)
 
     async def read_everywhere(self, *, within_s: float) -> list[str]:
-        """One linearizable read of every space through every node, as part of the history; patient with nodes that
-        still install. Returns the ids of nodes that did not answer all of them in time."""
+        """Adds a linearizable read of every space through every node to the history.
+
+        Reads are retried, because a node may still be receiving a snapshot transfer. Returns the nodes that did not
+        serve all reads in time.
+        """
         deadline = self._clock() + within_s
-        silent = []
+        unresponsive_nodes = []
         for node in self._nodes:
             for space in self.spaces:
-                while (seen := await self._read(self._process(), node, space)) is None and self._clock() < deadline:
+                op = await self._read(self._new_process_id(), node, space)
+                while op is None and self._clock() < deadline:
                     await asyncio.sleep(0.05)
-                if seen is None:
-                    silent.append(node)
+                    op = await self._read(self._new_process_id(), node, space)
+                if op is None:
+                    unresponsive_nodes.append(node)
                     break
-        return silent
+        return unresponsive_nodes
 
     # ------------------------------------------------------------------ clients
 
-    async def _client(self, number: int) -> None:
+    async def _run_client(self, number: int) -> None:
         rng = random.Random(f"{self._seed}/{number}")
-        process, home = self._process(), self._nodes[number % len(self._nodes)]
-        kinds, weights = list(MIX), list(MIX.values())
+        process = self._new_process_id()
+        home_node = self._nodes[number % len(self._nodes)]
+        kinds = list(OPERATION_WEIGHTS)
+        weights = list(OPERATION_WEIGHTS.values())
         while not self._stopping:
             await asyncio.sleep(rng.random() * 2 * self.shape.think_s)
-            await self._gate.wait()
-            space = rng.choice(self.spaces[:2] if rng.random() < self.shape.hot else self.spaces)
+            await self._unpaused.wait()
+            space = rng.choice(self.spaces[:2] if rng.random() < self.shape.hot_fraction else self.spaces)
             kind = rng.choices(kinds, weights)[0]
-            with self._at_work():
+            with self._track_in_flight():
                 if kind == "read":
-                    op = await self._read(process, home, space)
+                    op = await self._read(process, home_node, space)
                 elif kind == "snapread":
-                    op = await self._snapread(process, rng.choice(self._nodes), space, rng)
+                    op = await self._read_snapshot(process, rng.choice(self._nodes), space, rng)
                 else:
-                    op = await self._change(process, home, space, kind, rng)
+                    op = await self._change(process, home_node, space, kind, rng)
             if op is not None and op.outcome == "info":
-                process = self._process()
+                process = self._new_process_id()
             elif op is not None and op.outcome == "ok":
-                self._succeeded.add(kind)
+                self._succeeded_kinds.add(kind)
 
-    async def _reader(self, node: str, number: int) -> None:
-        """Reads from one node all the time. Clients that write are soon stuck at a leader that is cut off; these are
-        not, and they are who sees it serve reads that it may no longer serve."""
+    async def _run_reader(self, node: str, number: int) -> None:
+        """Reads continuously from one node.
+
+        Writers soon block on an isolated leader. Readers keep sending requests, so they detect its stale reads.
+        """
         rng = random.Random(f"{self._seed}/reader/{node}/{number}")
-        process = self._process()
+        process = self._new_process_id()
         while not self._stopping:
             await asyncio.sleep(rng.random() * self.shape.think_s)
-            await self._gate.wait()
-            with self._at_work():
+            await self._unpaused.wait()
+            with self._track_in_flight():
                 await self._read(process, node, rng.choice(self.spaces[:2]), timeout_s=0.25)
 
     @contextmanager
-    def _at_work(self) -> Iterator[None]:
-        self._busy += 1
+    def _track_in_flight(self) -> Iterator[None]:
+        self._ops_in_flight += 1
         try:
             yield
         finally:
-            self._busy -= 1
+            self._ops_in_flight -= 1
 
-    async def _read(self, process: int, node: str, space: SpaceSeen, timeout_s: float | None = None) -> Op | None:
-        called = self._clock()
-        reply = await self._read_bytes(node, space, timeout_s)
-        if reply.outcome != "ok":
+    async def _read(self, process: int, node: str, space: SpaceView, timeout_s: float | None = None) -> Op | None:
+        called_at = self._clock()
+        response = await self._read_bytes(node, space, timeout_s)
+        if response.outcome != "ok":
             return None
-        lvc, epoch = reply.header_int("X-Lastgood-LVC"), reply.header_int("X-Lastgood-Epoch")
-        space.lvc, space.epoch = lvc, epoch
-        result = {"values": decode(reply.raw, space.registers), "lvc": lvc, "epoch": epoch}
-        return self._done(Op(process, "read", space.name, {}, called, self._clock(), "ok", result, node))
+        lvc = response.header_int("X-Lastgood-LVC")
+        epoch = response.header_int("X-Lastgood-Epoch")
+        space.lvc = lvc
+        space.epoch = epoch
+        result = {"values": decode(response.raw, space.registers), "lvc": lvc, "epoch": epoch}
+        return self._record_finished(Op(process, "read", space.name, {}, called_at, self._clock(), "ok", result, node))
 
-    async def _snapread(self, process: int, node: str, space: SpaceSeen, rng: random.Random) -> Op | None:
+    async def _read_snapshot(self, process: int, node: str, space: SpaceView, rng: random.Random) -> Op | None:
         if not space.snapshots:
             return None
-        number, called = rng.choice(space.snapshots), self._clock()
-        reply = await self._door.get(
+        snapshot_id = rng.choice(space.snapshots)
+        called_at = self._clock()
+        response = await self._http.get(
             node,
-            f"/v1/spaces/{space.name}/snapshots/{number}/data",
+            f"/v1/spaces/{space.name}/snapshots/{snapshot_id}/data",
             params={"offset": "0", "length": str(length_of(space.registers)), "consistency": "stale"},
         )
-        if reply.outcome != "ok":
+        if response.outcome != "ok":
             return None
-        result = {"values": decode(reply.raw, space.registers)}
-        return self._done(
-            Op(process, "snapread", space.name, {"id": number}, called, self._clock(), "ok", result, node)
+        result = {"values": decode(response.raw, space.registers)}
+        return self._record_finished(
+            Op(process, "snapread", space.name, {"id": snapshot_id}, called_at, self._clock(), "ok", result, node)
         )
 
-    def _done(self, op: Op) -> Op:
-        """An operation that was finished before it is written down."""
+    def _record_finished(self, op: Op) -> Op:
+        """Records an operation that has already returned. Changes, in contrast, are recorded before they are sent."""
         self.finished.append((op.kind, op.outcome, (op.returned or op.called) - op.called))
         return self.history.add(op)
 
-    async def _change(self, process: int, home: str, space: SpaceSeen, kind: Kind, rng: random.Random) -> Op | None:
-        args, path, body = getattr(self, f"_{kind}_request")(space, rng)
+    async def _change(
+        self, process: int, home_node: str, space: SpaceView, kind: Kind, rng: random.Random
+    ) -> Op | None:
+        """Sends a write, snapshot or rollback, and records its outcome."""
+        build_request = {
+            "write": self._write_request,
+            "snapshot": self._snapshot_request,
+            "rollback": self._rollback_request,
+        }[kind]
+        args, path, body = build_request(space, rng)
         if not path:
             return None
-        self._keys += 1
-        key = f"{self._seed}-{self._keys}" if rng.random() < self.shape.keyed else None
-        op = self.history.add(Op(process, kind, space.name, args, self._clock(), node=home))
-        reply = await self._until_known(op, home, f"/v1/spaces/{space.name}/{path}", body, key, rng)
-        self.finished.append((kind, OUTCOMES[reply.outcome], self._clock() - op.called))
-        if reply.outcome == "unknown":
-            op.result = {"why": reply.code}
+        self._last_key_number += 1
+        key = f"{self._seed}-{self._last_key_number}" if rng.random() < self.shape.idempotent_fraction else None
+        op = self.history.add(Op(process, kind, space.name, args, self._clock(), node=home_node))
+        response = await self._send_with_retries(op, home_node, f"/v1/spaces/{space.name}/{path}", body, key, rng)
+        self.finished.append((kind, HISTORY_OUTCOMES[response.outcome], self._clock() - op.called))
+        if response.outcome == "unknown":
+            op.result = {"why": response.code}
             return op
         op.returned = self._clock()
-        if reply.outcome == "refused":
-            op.outcome, op.result = "fail", {"code": reply.code}
+        if response.outcome == "refused":
+            op.outcome = "fail"
+            op.result = {"code": response.code}
             return op
         op.outcome = "ok"
-        self._note(op, space, reply)
+        self._record_success(op, space, response)
         return op
 
-    async def _until_known(
-        self, op: Op, home: str, path: str, body: dict[str, Any], key: str | None, rng: random.Random
+    async def _send_with_retries(
+        self, op: Op, home_node: str, path: str, body: dict[str, Any], key: str | None, rng: random.Random
     ) -> JudgeReply:
-        """Attempts until the outcome is known or the time is over. Without a key, the first unknown one is the last."""
-        node, deadline, doubt = home, op.called + self.shape.op_deadline_s, None
+        """Retries a change until its outcome is final, or until the time or the attempts run out."""
+        node = home_node
+        deadline = op.called + self.shape.op_deadline_s
+        unknown_response = None
         for attempt in range(1, ATTEMPTS_MAX + 1):
             op.attempts = attempt
-            reply = await self._door.post(node, path, body, key=key)
-            if reply.outcome == "unknown":
-                doubt = reply
-            # A key makes the log's first decision come back; an answer that the log did not decide leaves the doubt.
-            if reply.outcome == "ok" or not reply.retryable:
-                return reply
-            if self._clock() > deadline or self._stopping or (doubt is not None and key is None):
+            response = await self._http.post(node, path, body, key=key)
+            if response.outcome == "unknown":
+                unknown_response = response
+            # A retry with a key returns the result that the log decided first. A retryable error was not decided by
+            # the log, so it does not resolve an earlier unknown outcome.
+            if response.outcome == "ok" or not response.retryable:
+                return response
+            could_apply_twice = unknown_response is not None and key is None
+            if self._clock() > deadline or self._stopping or could_apply_twice:
                 break
             await asyncio.sleep(rng.random() * 0.1)
             node = rng.choice(self._nodes)
-        return doubt or reply
+        return unknown_response or response
 
     # ------------------------------------------------------------------ requests
 
-    def _write_request(self, space: SpaceSeen, rng: random.Random) -> tuple[dict[str, Any], str, dict[str, Any]]:
+    def _write_request(self, space: SpaceView, rng: random.Random) -> ChangeRequest:
         values = {}
         for register in rng.sample(range(space.registers), 2 if rng.random() < 0.25 else 1):
-            self._values += 1
-            values[register] = self._values
-        tx_id = f"c{self._seed}-{self._values}"
+            self._last_value += 1
+            values[register] = self._last_value
+        tx_id = f"c{self._seed}-{self._last_value}"
         args: dict[str, Any] = {"values": values, "tx_id": tx_id}
-        rows = [(offset_of(register), encode(value)) for register, value in values.items()]
-        big = self.shape.big_bytes if rng.random() < 0.01 else 0
-        if big or self.shape.pad_bytes:
-            rows.append((PAGE * 64, rng.randbytes(big or self.shape.pad_bytes)))
-        writes = [{"offset": offset, "data": raw} for offset, raw in rows]
+        ranges = [(offset_of(register), encode(value)) for register, value in values.items()]
+        big_bytes = self.shape.big_bytes if rng.random() < 0.01 else 0
+        if big_bytes or self.shape.pad_bytes:
+            ranges.append((PAGE * 64, rng.randbytes(big_bytes or self.shape.pad_bytes)))
+        writes = [{"offset": offset, "data": raw} for offset, raw in ranges]
         body: dict[str, Any] = {"writes": writes, "tx_id": tx_id}
         condition = {}
         if rng.random() < 0.3:
@@ -272,12 +303,12 @@ class Workload:
             body["if"] = condition
         return args, "tx", body
 
-    def _snapshot_request(self, space: SpaceSeen, rng: random.Random) -> tuple[dict[str, Any], str, dict[str, Any]]:
+    def _snapshot_request(self, space: SpaceView, rng: random.Random) -> ChangeRequest:
         pin = len(space.pinned) < 3
         kind = rng.choice(("auto", "incremental", "full"))
         return {"pin": pin}, "snapshots", {"kind": kind, "pin": pin, "label": f"chaos-{self._seed}"}
 
-    def _rollback_request(self, space: SpaceSeen, rng: random.Random) -> tuple[dict[str, Any], str, dict[str, Any]]:
+    def _rollback_request(self, space: SpaceView, rng: random.Random) -> ChangeRequest:
         args: dict[str, Any]
         if space.snapshots and rng.random() < 0.6:
             args = {"to": rng.choice(space.snapshots)}
@@ -291,16 +322,17 @@ class Workload:
             body["if"] = {"epoch": space.epoch}
         return args, "rollback", body
 
-    # ------------------------------------------------------------------ small things
+    # ------------------------------------------------------------------ helpers
 
-    def _note(self, op: Op, space: SpaceSeen, reply: JudgeReply) -> None:
-        names = {
+    def _record_success(self, op: Op, space: SpaceView, response: JudgeReply) -> None:
+        result_fields = {
             "write": ("lvc", "epoch"),
             "snapshot": ("id", "lvc", "epoch", "root"),
             "rollback": ("lvc", "epoch", "from_lvc", "to_lvc"),
         }[op.kind]
-        op.result = {name: reply.body[name] for name in names}
-        space.lvc, space.epoch = op.result["lvc"], op.result["epoch"]
+        op.result = {name: response.body[name] for name in result_fields}
+        space.lvc = op.result["lvc"]
+        space.epoch = op.result["epoch"]
         if op.kind == "snapshot":
             space.snapshots.append(op.result["id"])
             if op.args["pin"]:
@@ -309,24 +341,24 @@ class Workload:
             self.acknowledged_at = op.returned
             self.acknowledged += 1
 
-    def _process(self) -> int:
-        self._processes += 1
-        return self._processes
+    def _new_process_id(self) -> int:
+        self._last_process_id += 1
+        return self._last_process_id
 
-    async def _create(self, node: str, space: SpaceSeen) -> JudgeReply:
-        return await self._door.put(node, f"/v1/spaces/{space.name}", {})
+    async def _create(self, node: str, space: SpaceView) -> JudgeReply:
+        return await self._http.put(node, f"/v1/spaces/{space.name}", {})
 
-    async def _read_bytes(self, node: str, space: SpaceSeen, timeout_s: float | None = None) -> JudgeReply:
+    async def _read_bytes(self, node: str, space: SpaceView, timeout_s: float | None = None) -> JudgeReply:
         params = {"offset": "0", "length": str(length_of(space.registers))}
-        return await self._door.get(node, f"/v1/spaces/{space.name}/data", params=params, timeout_s=timeout_s)
+        return await self._http.get(node, f"/v1/spaces/{space.name}/data", params=params, timeout_s=timeout_s)
 
-    async def _must(self, attempt: Callable[[str], Awaitable[JudgeReply]]) -> JudgeReply:
-        reply = JudgeReply("unknown")
+    async def _require_success(self, attempt: Callable[[str], Awaitable[JudgeReply]]) -> JudgeReply:
+        response = JudgeReply("unknown")
         for number in range(50):
-            reply = await attempt(self._nodes[number % len(self._nodes)])
-            if reply.outcome == "ok":
-                return reply
-            if not reply.retryable:
+            response = await attempt(self._nodes[number % len(self._nodes)])
+            if response.outcome == "ok":
+                return response
+            if not response.retryable:
                 break
             await asyncio.sleep(0.1)
-        raise RuntimeError(f"a healthy cluster answered {reply.status} {reply.code} {reply.body}")
+        raise RuntimeError(f"a healthy cluster answered {response.status} {response.code} {response.body}")

@@ -1,4 +1,8 @@
-"""Kinds of damage to a file while its node is down, and the files of a data folder."""
+"""Lists the files of a data directory, and damages them while the node is down.
+
+Each function in `KINDS` takes the file to damage, an older copy of it, and the corresponding file of another node. It
+returns a description of the damage.
+"""
 
 from __future__ import annotations
 
@@ -8,114 +12,117 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-ROLES: Final = {"first": (1, 0), "middle": (3, 0), "last": (1, -1)}  # of a segment: least segments, which one
-SKIPPED: Final = ("damaged", "void", "transfer")  # what the node itself put there, and what is made for its cases
-LEFTOVER: Final = "transfer/transfer-in"  # of an install that was killed half-way
-PLANTED: Final = "transfer/planted"  # the same file, put into a folder that no install left it in
+SEGMENTS_MIN: Final = {"first": 1, "middle": 3, "last": 1}  # position in a log -> segments that the log must have
+# The node itself sets files aside in the first two. The files in `transfer` are created for the two cases below.
+SKIPPED_DIRECTORIES: Final = ("damaged", "void", "transfer")
+LEFTOVER: Final = "transfer/transfer-in"  # remains after a node is killed during a snapshot transfer
+PLANTED: Final = "transfer/planted"  # an alias of that file, for a node that had no interrupted transfer
 
 
-class NotPossible(Exception):
-    """This kind of damage can't be done to this file here (no older copy, say); the text says why."""
+class DamageNotApplicable(Exception):
+    """This kind of damage cannot be applied to the file, for example because there is no older copy."""
 
 
-def files_of(folder: Path) -> list[str]:
-    """All files of a data folder, relative to it; segments, which come and go, by their role: `journal/first.seg`."""
-    found = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
-    found = [name for name in found if name.split("/")[0] not in SKIPPED and not name.endswith(".seg")]
-    return sorted(found + [f"{log}/{role}.seg" for log in ("journal", "undo") for role in ROLES] + [LEFTOVER, PLANTED])
+def files_of(directory: Path) -> list[str]:
+    """Returns the relative paths of the files to damage.
+
+    Log segments are continually created and deleted, so they are named by position, as in `journal/first.seg`.
+    """
+    names = sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
+    names = [name for name in names if name.split("/")[0] not in SKIPPED_DIRECTORIES and not name.endswith(".seg")]
+    segments = [f"{log}/{position}.seg" for log in ("journal", "undo") for position in SEGMENTS_MIN]
+    return sorted([*names, *segments, LEFTOVER, PLANTED])
 
 
-def resolve(folder: Path, file: str) -> str:
-    """The file that a name of `files_of` means now. Raises NotPossible."""
+def resolve(directory: Path, file: str) -> str:
+    """Returns the path to which a name from `files_of` currently refers. Raises DamageNotApplicable."""
     if file == PLANTED:
         return LEFTOVER
-    place, _, name = file.rpartition("/")
-    role = name.removesuffix(".seg")
-    if name.endswith(".seg") and role in ROLES:
-        segments = sorted(path.name for path in (folder / place).glob("*.seg"))
-        if len(segments) < ROLES[role][0]:
-            raise NotPossible(f"{len(segments)} segments")
-        file = f"{place}/{segments[ROLES[role][1] if role != 'middle' else len(segments) // 2]}"
-    if not (folder / file).exists():
-        raise NotPossible("the file is not there")
+    log_directory, _, name = file.rpartition("/")
+    position = name.removesuffix(".seg")
+    if name.endswith(".seg") and position in SEGMENTS_MIN:
+        segments = sorted(path.name for path in (directory / log_directory).glob("*.seg"))
+        if len(segments) < SEGMENTS_MIN[position]:
+            raise DamageNotApplicable(f"{len(segments)} segments")
+        index = {"first": 0, "middle": len(segments) // 2, "last": -1}[position]
+        file = f"{log_directory}/{segments[index]}"
+    if not (directory / file).exists():
+        raise DamageNotApplicable("the file is not there")
     return file
 
 
 def flip(rng: random.Random, path: Path, older: Path, other: Path) -> str:
-    """One to eight bits at random places; where the file is mostly zeros, in what is not."""
+    """Flips one to eight random bits, avoiding the 512-byte blocks that contain only zeros."""
     content = bytearray(path.read_bytes())
     if not content:
-        raise NotPossible("an empty file has no bits")
-    blocks = [at for at in range(0, len(content), 512) if any(content[at : at + 512])] or [0]
-    places = []
+        raise DamageNotApplicable("an empty file has no bits")
+    nonzero_blocks = [offset for offset in range(0, len(content), 512) if any(content[offset : offset + 512])] or [0]
+    flipped_offsets = []
     for _ in range(rng.randint(1, 8)):
-        start = rng.choice(blocks)
-        at = rng.randrange(start, min(start + 512, len(content)))
-        content[at] ^= 1 << rng.randrange(8)
-        places.append(at)
+        start = rng.choice(nonzero_blocks)
+        offset = rng.randrange(start, min(start + 512, len(content)))
+        content[offset] ^= 1 << rng.randrange(8)
+        flipped_offsets.append(offset)
     path.write_bytes(content)
-    return f"bits flipped at {sorted(places)}"
+    return f"bits flipped at {sorted(flipped_offsets)}"
 
 
 def truncate(rng: random.Random, path: Path, older: Path, other: Path) -> str:
-    """Cut off somewhere."""
+    """Truncates the file to a random, non-zero length."""
     size = path.stat().st_size
     if size < 2:
-        raise NotPossible(f"{size} bytes")
-    left = rng.randrange(1, size)
+        raise DamageNotApplicable(f"{size} bytes")
+    new_size = rng.randrange(1, size)
     with open(path, "r+b") as file:
-        file.truncate(left)
-    return f"cut to {left} of {size} bytes"
+        file.truncate(new_size)
+    return f"cut to {new_size} of {size} bytes"
 
 
 def empty(rng: random.Random, path: Path, older: Path, other: Path) -> str:
-    """Zero bytes long."""
     with open(path, "r+b") as file:
         file.truncate(0)
     return "emptied"
 
 
-def missing(rng: random.Random, path: Path, older: Path, other: Path) -> str:
+def remove(rng: random.Random, path: Path, older: Path, other: Path) -> str:
     path.unlink()
     return "removed"
 
 
-def outdated(rng: random.Random, path: Path, older: Path, other: Path) -> str:
-    """As it was some writes ago."""
+def replace_with_older(rng: random.Random, path: Path, older: Path, other: Path) -> str:
     return _replace(path, older, "an older copy")
 
 
-def swapped(rng: random.Random, path: Path, older: Path, other: Path) -> str:
-    """That of another node."""
+def replace_with_foreign(rng: random.Random, path: Path, older: Path, other: Path) -> str:
     return _replace(path, other, "another node's")
 
 
-def _replace(path: Path, by: Path, what: str) -> str:
-    if not by.exists():
-        raise NotPossible(f"{what} does not exist")
-    shutil.copyfile(by, path)
-    return f"replaced by {what}"
+def _replace(path: Path, replacement: Path, description: str) -> str:
+    if not replacement.exists():
+        raise DamageNotApplicable(f"{description} does not exist")
+    shutil.copyfile(replacement, path)
+    return f"replaced by {description}"
 
 
-def damage(kind: str, rng: random.Random, folders: tuple[Path, Path, Path], file: str) -> str:
-    """Damages `file` of the first folder, with an older copy of it in the second, another node's in the third."""
-    folder, older, other = folders
-    name = resolve(folder, file)
+def damage(kind: str, rng: random.Random, directories: tuple[Path, Path, Path], file: str) -> str:
+    """Damages `file`. `directories` are the node's data directory, an older copy of it, and that of another node."""
+    directory, older, other = directories
+    name = resolve(directory, file)
     if file == PLANTED and kind not in ("older", "swapped"):
-        raise NotPossible("a missing file cannot be damaged")
+        raise DamageNotApplicable("a missing file cannot be damaged")
     try:
-        theirs = resolve(other, file)
-    except NotPossible:
-        theirs = name
-    return f"{name}: {KINDS[kind](rng, folder / name, older / name, other / theirs)}"
+        other_name = resolve(other, file)
+    except DamageNotApplicable:
+        other_name = name
+    return f"{name}: {KINDS[kind](rng, directory / name, older / name, other / other_name)}"
 
 
-Kind = Callable[[random.Random, Path, Path, Path], str]
-KINDS: Final[dict[str, Kind]] = {
+DamageFunction = Callable[[random.Random, Path, Path, Path], str]
+KINDS: Final[dict[str, DamageFunction]] = {
     "flip": flip,
     "truncate": truncate,
     "empty": empty,
-    "missing": missing,
-    "older": outdated,
-    "swapped": swapped,
+    "missing": remove,
+    "older": replace_with_older,
+    "swapped": replace_with_foreign,
 }

@@ -1,1 +1,1 @@
-"""`lastgood demo`: a game room on a real cluster, its updates and its accidents, with every claim checked."""
+"""`lastgood demo`: takes a game room on a real cluster through updates and failures, and checks each result."""

@@ -1,4 +1,4 @@
-"""`lastgood demo`. It speaks before it loads what it needs, which takes a second."""
+"""The `lastgood demo` command. It prints its introduction before importing the demo, which takes a second."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from lastgood_server.chaos.signals import end_on_sigterm
+from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.tools.cli.output import voice
 
 EXAMPLE: Final = "\b\nExample:\n  lastgood demo\n  lastgood demo --input save.db --keep"
@@ -34,9 +34,9 @@ def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     The demo runs a good update, a bad update with its rollback, a repair, a node crash and a network partition, and
     checks the result of each step. It takes up to 90 seconds.
     """
-    end_on_sigterm()
+    exit_on_sigterm()
     say = voice(as_json=as_json)
     say(WELCOME)
-    from lastgood_server.chaos.demo.story import tell
+    from lastgood_server.chaos.demo.story import run_demo
 
-    raise SystemExit(0 if tell(source, keep=keep, as_json=as_json, say=say) else 1)
+    raise SystemExit(0 if run_demo(source, keep=keep, as_json=as_json, say=say) else 1)

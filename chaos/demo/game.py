@@ -6,12 +6,12 @@ import random
 from typing import Any, Final
 
 PLAYERS: Final = 200
-PRICE: Final = 25  # of a potion
-SEED: Final = 11_945  # three rounds of v3 show the bug
+PRICE: Final = 25
+SEED: Final = 11_945  # chosen so that three rounds of v3 trigger the bug
 
 
 class Game:
-    """The memory of a game server. It saves only `state`."""
+    """A game server's data in memory. Only `state` is saved."""
 
     def __init__(self) -> None:
         self._rng = random.Random(SEED)
@@ -20,22 +20,22 @@ class Game:
 
     @property
     def worth(self) -> int:
-        """Gold of all players, and what they paid for their potions. Trading and shopping leave it as it is."""
+        """The total value of all gold and potions. Trading and shopping do not change it."""
         return sum(player["gold"] + PRICE * player.get("potions", 0) for player in self.state["players"])
 
     def update(self, version: str) -> None:
-        """`v2` opens a shop, so everybody gets a bag for potions. `v3` forgets to look into the purse."""
+        """Deploys a version. `v2` adds a potion shop, and `v3` no longer checks whether the buyer can pay."""
         self.state["version"] = version
         for player in self.state["players"]:
             player.setdefault("potions", 0)
 
     def round(self) -> None:
-        """One player gives another some gold; from `v2` on one goes shopping instead."""
-        giver, taker = self._rng.sample(self.state["players"], 2)
+        """Plays one round. In `v1`, a player gives gold to another; in later versions, a player buys a potion."""
+        payer, recipient = self._rng.sample(self.state["players"], 2)
         if self.state["version"] == "v1":
-            amount = self._rng.randint(0, min(9, giver["gold"]))
-            giver["gold"] -= amount
-            taker["gold"] += amount
-        elif self.state["version"] == "v3" or giver["gold"] >= PRICE:
-            giver["gold"] -= PRICE
-            giver["potions"] += 1
+            amount = self._rng.randint(0, min(9, payer["gold"]))
+            payer["gold"] -= amount
+            recipient["gold"] += amount
+        elif self.state["version"] == "v3" or payer["gold"] >= PRICE:
+            payer["gold"] -= PRICE
+            payer["potions"] += 1

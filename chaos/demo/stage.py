@@ -1,4 +1,4 @@
-"""Where the demo plays: the cluster behind its proxies, a client, the game, and what has been shown so far."""
+"""The environment in which the steps of the demo run, and the printing of their results."""
 
 from __future__ import annotations
 
@@ -22,120 +22,123 @@ from lastgood_server.tools.probe import ask
 
 ROOM: Final = "room-17"
 COMMAND: Final = (sys.executable, "-m", "lastgood_server.tools.cli.main")
-ANSWER_S_MAX: Final = 60.0  # of one node, which may just have been killed
+RESPONSE_S_MAX: Final = 60.0  # generous, because the node may have just been killed
 
 
 @dataclass
-class Shown:
+class StepResult:
     """One step of the demo: its description, measurements and checks."""
 
     title: str
-    said: str = ""
+    summary: str = ""
     seconds: float = 0.0
     checks: list[tuple[str, bool]] = field(default_factory=list)
 
-    def claim(self, text: str, holds: bool) -> None:
+    def add_check(self, text: str, holds: bool) -> None:
         self.checks.append((text, holds))
 
     @property
     def holds(self) -> bool:
-        return bool(self.checks) and all(held for _, held in self.checks)
+        return bool(self.checks) and all(passed for _, passed in self.checks)
 
 
 class DemoDrill(ArenaDrill):
-    """Tells what it does as lines of a step: without the time."""
+    """Prints the drill's messages as indented sentences of the current step, without timestamps."""
 
     def say(self, text: str) -> None:
-        self._out(f"   {text[:1].upper()}{text[1:]}.")
+        self._print_line(f"   {text[:1].upper()}{text[1:]}.")
 
 
 @dataclass
 class DemoStage:
-    """Shared by the steps. `good` is the state of the room before the bad update."""
+    """The cluster, client and game that all steps share. `good_state` is the room's state before the bad update."""
 
-    folder: Path
+    directory: Path
     fabric: Fabric
     cluster: LocalCluster
     store: lastgood.Store
-    arena: ArenaDrill
+    drill: ArenaDrill
     say: Callable[[str], None]
-    steps: list[Shown] = field(default_factory=list)
+    steps: list[StepResult] = field(default_factory=list)
     game: Game = field(default_factory=Game)
     room_or_none: lastgood.Space | None = None
-    good: Any = None
+    good_state: Any = None
 
     @property
     def room(self) -> lastgood.Space:
-        """Raises RuntimeError before the step that opens it."""
+        """The game room. Raises RuntimeError before the step that opens it."""
         if self.room_or_none is None:
             raise RuntimeError("the room is not open yet")
         return self.room_or_none
 
-    async def step(self, title: str, act: Callable[[DemoStage, Shown], Awaitable[None]]) -> Shown:
-        """Announces a step, plays it, and prints its result. An exception fails the step and makes it the last one."""
-        shown = Shown(title)
-        self.steps.append(shown)
+    async def step(self, title: str, action: Callable[[DemoStage, StepResult], Awaitable[None]]) -> StepResult:
+        """Announces a step, runs it, and prints its result. An exception is recorded as a failed check."""
+        step = StepResult(title)
+        self.steps.append(step)
         self.say("")
-        self._paragraph(f"{len(self.steps)}. ", title)
+        self._print_paragraph(f"{len(self.steps)}. ", title)
         started = time.monotonic()
         try:
-            await act(self, shown)
+            await action(self, step)
         except Exception as error:
-            # After any error, tell the viewer and clean the cluster up.
-            shown.claim(f"{type(error).__name__}: {error}", False)
-        shown.seconds = time.monotonic() - started
-        if shown.said:
-            self.note(shown.said)
-        for text, held in shown.checks:
-            self._paragraph("   ok   " if held else "   FAIL ", text)
-        return shown
+            # The error is reported like any failed check, so that the demo still ends and cleans up normally.
+            step.add_check(f"{type(error).__name__}: {error}", False)
+        step.seconds = time.monotonic() - started
+        if step.summary:
+            self.note(step.summary)
+        for text, passed in step.checks:
+            self._print_paragraph("   ok   " if passed else "   FAIL ", text)
+        return step
 
     def note(self, text: str) -> None:
-        """A line of the step that is being played."""
-        if text.startswith(("$", " ")):  # commands, their output and code keep their lines
+        """Prints an indented line as part of the current step."""
+        if text.startswith(("$", " ")):  # commands, their output and code are not wrapped
             self.say(f"   {text}")
         else:
-            self._paragraph("   ", text)
+            self._print_paragraph("   ", text)
 
-    def _paragraph(self, marker: str, text: str) -> None:
+    def _print_paragraph(self, marker: str, text: str) -> None:
         lines = wrapped(text, " " * len(marker)) if sys.stdout.isatty() else [text]
         self.say(marker + "\n".join(lines).lstrip())
 
     @property
     def holds(self) -> bool:
-        return bool(self.steps) and all(shown.holds for shown in self.steps)
+        return bool(self.steps) and all(step.holds for step in self.steps)
 
-    async def command(self, *words: str) -> str:
+    async def command(self, *arguments: str) -> str:
         """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
-        self.note(f"$ lastgood {shlex.join(words)}")
-        path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])  # for a script in Python
+        self.note(f"$ lastgood {shlex.join(arguments)}")
+        # The repair step starts this Python interpreter by name.
+        path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
         process = await asyncio.create_subprocess_exec(
             *COMMAND,
-            *words,
+            *arguments,
             env={**os.environ, "LASTGOOD_ENDPOINTS": ",".join(self.cluster.endpoints), "PATH": path},
-            cwd=self.folder,
+            cwd=self.directory,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-        out, errors = await process.communicate()
+        stdout, stderr = await process.communicate()
         if process.returncode != 0:
             raise RuntimeError(
-                f"the command exited with status {process.returncode}: {errors.decode(errors='replace').strip()}"
+                f"the command exited with status {process.returncode}: {stderr.decode(errors='replace').strip()}"
             )
-        return out.decode()
+        return stdout.decode()
 
     async def get(self, node_id: str, path: str) -> Any:
-        """JSON that exactly this node answers. Raises RuntimeError when it does not."""
-        deadline = time.monotonic() + ANSWER_S_MAX
+        """Returns this node's JSON response to a GET request, with retries. Raises RuntimeError on timeout."""
+        deadline = time.monotonic() + RESPONSE_S_MAX
         while True:
-            answer = await asyncio.to_thread(ask, self.cluster.node(node_id).http, path, timeout_s=10.0)
-            if answer is not None and answer[0] == 200:
-                return answer[1]
+            response = await asyncio.to_thread(ask, self.cluster.node(node_id).http, path, timeout_s=10.0)
+            if response is not None:
+                status, body = response
+                if status == 200:
+                    return body
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{node_id} answered {answer} to GET {path}")
+                raise RuntimeError(f"{node_id} answered {response} to GET {path}")
             await asyncio.sleep(0.1)
 
     async def states(self) -> list[Any]:
-        """The state of the room as each node returns it."""
+        """Reads the state of the room through each node."""
         return await asyncio.gather(*(self.get(node_id, f"/v1/spaces/{ROOM}/state") for node_id in self.cluster.ids))

@@ -1,4 +1,4 @@
-"""The order of the demo, its cluster, and its end."""
+"""Creates the demo's cluster, runs the steps in order, and prints the summary."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ import lastgood
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.demo import faults, steps
-from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, Shown
+from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, StepResult
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 
-# So small that checkpoints, compaction and an install happen while one watches.
+# The limits are small enough that checkpoints, compaction and a snapshot transfer happen during the demo.
 SETTINGS: Final[dict[str, Any]] = {
     "journal_bytes_max": 8 << 20,
     "checkpoint_bytes": 2 << 20,
@@ -33,7 +33,7 @@ SETTINGS: Final[dict[str, Any]] = {
 }
 SEED: Final = 20
 
-TRY: Final = f"""\
+SUGGESTED_COMMANDS: Final = f"""\
 lastgood up --detach
 lastgood space create {ROOM}
 echo '{{"ann": {{"gold": 20}}}}' | lastgood state set {ROOM} -
@@ -45,100 +45,103 @@ lastgood state show {ROOM}
 lastgood down"""
 
 
-def tell(original: Path | None, *, keep: bool, as_json: bool, say: Callable[[str], None]) -> bool:
-    """Plays the demo; True when every check held. The temporary folder goes, unless `keep` or something failed.
+def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable[[str], None]) -> bool:
+    """Runs the demo, printing through `say`, and returns whether every check passed.
 
-    `say` takes lines for people.
+    The temporary directory is deleted unless `keep` is set or something failed.
     """
-    folder = Path(tempfile.mkdtemp(prefix="lastgood-demo-"))
+    directory = Path(tempfile.mkdtemp(prefix="lastgood-demo-"))
     started = time.monotonic()
     fabric = Fabric()
-    cluster = fabric.cluster(folder / "cluster", settings=SETTINGS)
-    played: list[Shown] = []
-    holds = kept = False
+    cluster = fabric.cluster(directory / "cluster", settings=SETTINGS)
+    step_results: list[StepResult] = []
+    holds = False
+    left_running = False
     try:
-        holds = asyncio.run(_play(folder, fabric, cluster, original, say, played))
+        holds = asyncio.run(_run_steps(directory, fabric, cluster, user_file, say, step_results))
         if keep:
             say("\nRestarting the nodes without the fault proxies.")
             fabric.close()
             _leave_running(cluster)
-            kept = True
+            left_running = True
     except LocalClusterError as error:
         say(f"FAIL  {error}")
     finally:
-        if not kept:
+        if not left_running:
             cluster.stop(grace_s=5.0)
         fabric.close()
-        if holds and not kept:
-            shutil.rmtree(folder, ignore_errors=True)
-    _end(say, played, holds, kept, folder, cluster, time.monotonic() - started)
+        if holds and not left_running:
+            shutil.rmtree(directory, ignore_errors=True)
+    _print_summary(say, step_results, holds, left_running, directory, cluster, time.monotonic() - started)
     if as_json:
-        click.echo(
-            json.dumps(_document(played, holds, cluster if kept else None, folder if kept or not holds else None))
-        )
+        running_cluster = cluster if left_running else None
+        retained_directory = directory if left_running or not holds else None
+        click.echo(json.dumps(_json_summary(step_results, holds, running_cluster, retained_directory)))
     return holds
 
 
-async def _play(
-    folder: Path,
+async def _run_steps(
+    directory: Path,
     fabric: Fabric,
     cluster: LocalCluster,
-    original: Path | None,
+    user_file: Path | None,
     say: Callable[[str], None],
-    played: list[Shown],
+    step_results: list[StepResult],
 ) -> bool:
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeClient(urls) as door, lastgood.connect(cluster.endpoints) as store:
-        idle = Workload(door, seed=SEED)
-        arena = DemoDrill(cluster, fabric, idle, door=door, seconds=0, seed=SEED, out=say)
-        stage = DemoStage(folder, fabric, cluster, store, arena, say, steps=played)
-        file = (
-            []
-            if original is None
-            else [(f"A copy of {original.name} is corrupted and rolled back.", steps.own_file(original))]
-        )
-        for title, act in (
-            ("Three nodes start.", steps.start),
-            ("200 players join a room and trade gold. Every round is saved on at least two nodes.", steps.players),
+    async with JudgeClient(urls) as client, lastgood.connect(cluster.endpoints) as store:
+        idle_workload = Workload(client, seed=SEED)
+        drill = DemoDrill(cluster, fabric, idle_workload, client=client, seconds=0, seed=SEED, out=say)
+        stage = DemoStage(directory, fabric, cluster, store, drill, say, steps=step_results)
+        file_steps = []
+        if user_file is not None:
+            title = f"A copy of {user_file.name} is corrupted and rolled back."
+            file_steps.append((title, steps.user_file_step(user_file)))
+        for title, action in (
+            ("Three nodes start.", steps.start_cluster),
+            (
+                "200 players join a room and trade gold. Every round is saved on at least two nodes.",
+                steps.play_first_version,
+            ),
             ("A good update: v2 opens a shop. It must be confirmed within 30 s, or it rolls back.", steps.good_update),
             ("A bad update: v3 sells to players who cannot pay.", steps.bad_update),
             ("The rollback: one command restores the room.", steps.roll_back),
-            ("Another bug: 20 of 200 rooms have lost their gold, while play continues.", steps.only_bad),
+            ("Another bug: 20 of 200 rooms have lost their gold, while play continues.", steps.roll_back_bad_fields),
             ("A third bug: 20 rooms were paid a reward tenfold, and have spent gold since.", steps.repair),
-            *file,
-            ("The leader is killed while 64 players make moves.", faults.killed_leader),
-            ("A node is isolated, and isolated again while it catches up.", faults.cut_copy),
-            ("The three replicas are compared.", faults.equal_nodes),
+            *file_steps,
+            ("The leader is killed while 64 players make moves.", faults.kill_leader),
+            ("A node is isolated, and isolated again while it catches up.", faults.interrupt_transfer),
+            ("The three replicas are compared.", faults.compare_replicas),
         ):
-            shown = await stage.step(title, act)
-            if not shown.holds:
+            step = await stage.step(title, action)
+            if not step.holds:
                 break  # further steps would only repeat the failure
         return stage.holds
 
 
 def _leave_running(cluster: LocalCluster) -> None:
-    """The proxies end with this process, so the nodes get each other's own addresses and start again with them."""
+    """Restarts the nodes with direct connections, because the proxies exit with this process."""
     cluster.stop(grace_s=5.0)
     cluster.rewire()
     cluster.start()
     cluster.wait_ready()
 
 
-def _end(
+def _print_summary(
     say: Callable[[str], None],
-    played: list[Shown],
+    step_results: list[StepResult],
     holds: bool,
-    kept: bool,
-    folder: Path,
+    left_running: bool,
+    directory: Path,
     cluster: LocalCluster,
     seconds: float,
 ) -> None:
-    checks = [held for shown in played for _, held in shown.checks]
+    checks = [passed for step in step_results for _, passed in step.checks]
     verdict = "every check held" if holds else "NOT every check held"
     say(f"\n{verdict}: {sum(checks)} of {len(checks)} in {seconds:.0f} s")
     if not holds:
-        say(f"the nodes' logs are in {folder}")
-    if kept:
+        say(f"the nodes' logs are in {directory}")
+    if left_running:
         endpoints = ",".join(cluster.endpoints)
         say(f"\nThe cluster is still running. Open it in a browser: {cluster.endpoints[0]}/ui/#/spaces/{ROOM}")
         say(f"Or inspect it from a shell, and then stop it:\n  lastgood status --endpoints {endpoints}")
@@ -152,26 +155,28 @@ def _end(
 
 def next_commands() -> list[str]:
     """Returns the commands to try next. If `lastgood` is not on the PATH, the first one puts it there."""
-    bin_folder = Path(sys.executable).parent
-    activate = bin_folder / "activate"
+    bin_directory = Path(sys.executable).parent
+    activate = bin_directory / "activate"
     if shutil.which("lastgood") is None and activate.exists():
-        with_folder = activate.relative_to(Path.cwd()) if activate.is_relative_to(Path.cwd()) else activate
-        return [f". {with_folder}", *TRY.splitlines()]
-    return TRY.splitlines()
+        display_path = activate.relative_to(Path.cwd()) if activate.is_relative_to(Path.cwd()) else activate
+        return [f". {display_path}", *SUGGESTED_COMMANDS.splitlines()]
+    return SUGGESTED_COMMANDS.splitlines()
 
 
-def _document(played: list[Shown], holds: bool, cluster: LocalCluster | None, folder: Path | None) -> dict[str, Any]:
+def _json_summary(
+    step_results: list[StepResult], holds: bool, cluster: LocalCluster | None, directory: Path | None
+) -> dict[str, Any]:
     return {
         "holds": holds,
         "steps": [
             {
-                "title": shown.title,
-                "said": shown.said,
-                "seconds": round(shown.seconds, 3),
-                "checks": [{"text": text, "holds": held} for text, held in shown.checks],
+                "title": step.title,
+                "said": step.summary,
+                "seconds": round(step.seconds, 3),
+                "checks": [{"text": text, "holds": passed} for text, passed in step.checks],
             }
-            for shown in played
+            for step in step_results
         ],
         "endpoints": cluster.endpoints if cluster is not None else None,
-        "folder": str(folder) if folder is not None else None,
+        "folder": str(directory) if directory is not None else None,
     }

@@ -1,4 +1,4 @@
-"""Single faults by name. The nemesis draws from them, and the scenarios of machines repeat them."""
+"""All individual faults, by name. Scenarios either repeat them or combine them at random."""
 
 from __future__ import annotations
 

@@ -9,43 +9,46 @@ from typing import Final, Literal
 from lastgood_server.chaos.drill import ArenaDrill
 
 Undo = Callable[[], Awaitable[None]]
-Start = Callable[[ArenaDrill, list[str]], Awaitable[Undo]]
-Kind = Literal["cut", "link", "process", "disk", "clock", "load"]
-Who = Literal["leader", "follower", "one", "minority", "all"]
+StartFault = Callable[[ArenaDrill, list[str]], Awaitable[Undo]]
+FaultKind = Literal["cut", "link", "process", "disk", "clock", "load"]
+FaultTarget = Literal["leader", "follower", "one", "minority", "all"]
 
-ANY_S: Final = (2.0, 4.0)
+DEFAULT_DURATION_S: Final = (2.0, 4.0)
 
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault. Two of one kind never run at the same time, because ending one would end the other.
+    """A fault that a scenario can inject.
 
-    `who`: its victims: the leader, a follower, one node (every second time the leader), up to a minority, or all.
-    `hold_s`: its duration.
+    Two faults of the same kind never run concurrently, because ending one would end the other.
+
+    `target` selects the victims: the leader, a follower, one node, up to a minority, or all nodes. For one node or a
+    minority, the leader is deliberately included half of the time. `needs` lists the required capabilities (see
+    capabilities.py), and `duration_s` is the range of the random duration.
     """
 
     name: str
-    about: str
-    kind: Kind
-    who: Who
+    description: str
+    kind: FaultKind
+    target: FaultTarget
     needs: frozenset[str]
-    start: Start
-    hold_s: tuple[float, float] = ANY_S
+    start: StartFault
+    duration_s: tuple[float, float] = DEFAULT_DURATION_S
 
 
-async def victims_of(arena: ArenaDrill, fault: Fault, *, besides: list[str], leader: str | None) -> list[str]:
-    """Draws the nodes for this fault at random; empty if none is left. `leader`: the leader, if known."""
-    free = [node_id for node_id in arena.ids if node_id not in besides]
-    if fault.who == "all":
-        return list(arena.ids)
-    if fault.who == "follower" and leader in free:
-        free.remove(leader)
-    if not free:
+async def choose_victims(drill: ArenaDrill, fault: Fault, *, excluding: list[str], leader: str | None) -> list[str]:
+    """Chooses random nodes for this fault. Returns an empty list if no candidate remains."""
+    candidates = [node_id for node_id in drill.ids if node_id not in excluding]
+    if fault.target == "all":
+        return list(drill.ids)
+    if fault.target == "follower" and leader in candidates:
+        candidates.remove(leader)
+    if not candidates:
         return []
-    minority = max(1, (len(arena.ids) - 1) // 2)
-    count = arena.rng.randint(1, minority) if fault.who == "minority" else 1
-    picked = arena.rng.sample(free, min(count, len(free)))
-    wants_leader = fault.who == "leader" or arena.rng.random() < 0.5
-    if wants_leader and leader in free and leader not in picked:
-        picked[0] = leader
-    return picked
+    minority_size = max(1, (len(drill.ids) - 1) // 2)
+    count = drill.rng.randint(1, minority_size) if fault.target == "minority" else 1
+    victims = drill.rng.sample(candidates, min(count, len(candidates)))
+    wants_leader = fault.target == "leader" or drill.rng.random() < 0.5
+    if wants_leader and leader in candidates and leader not in victims:
+        victims[0] = leader
+    return victims

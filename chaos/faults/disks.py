@@ -1,4 +1,4 @@
-"""Faults of disks: power cuts, full, frozen, read-only, slow, and syncs that fail."""
+"""Disk faults: power cuts, corruption, failing syncs, and full, frozen, read-only or slow disks."""
 
 from __future__ import annotations
 
@@ -13,159 +13,172 @@ from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 from lastgood_server.chaos.faults.processes import kill
 
-DISKS: Final = frozenset({"namespaces", "disks"})
-SHIM: Final = frozenset({"namespaces", "shim"})
-LEFT_BYTES: Final = (0, 256 << 10)  # free on a full disk
-SLOW_S: Final = 0.05
-HELD_S: Final = 5.0
-HELD_BEFORE_S: Final = 0.4
-STOPS_WITHIN_S: Final = 5.0  # after the first sync that fails; generous, for a machine that is busy
+NEEDS_DISKS: Final = frozenset({"namespaces", "disks"})
+NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})
+FULL_DISK_FREE_BYTES: Final = (0, 256 << 10)  # minimum and maximum
+SLOW_SYNC_DELAY_S: Final = 0.05
+STALLED_SYNC_DELAY_S: Final = 5.0
+STALL_BEFORE_CUT_S: Final = 0.4
+STOPS_WITHIN_S: Final = 5.0  # the time that a node gets to exit after a failed sync, with a margin for a busy machine
 SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
 
 
-async def cut_power(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Cuts the power of the disks and kills the processes right after, so that unsynced data is lost. Half of the time
-    it holds syncs up first, so that a write that is acknowledged too early is lost for sure."""
-    pages = [] if "shim" in arena.missing else [arena.machines.page(victim) for victim in victims]
-    if pages and arena.rng.random() < 0.5:
-        for page in pages:
-            page.slow_syncs(HELD_S)
-        await asyncio.sleep(HELD_BEFORE_S)
-        with suppress(TimeoutError):  # none comes if a majority waits for its disks, as it has to
-            await asyncio.wait_for(arena.next_write(), HELD_BEFORE_S)
-    arena.may_end.update(victims)
-    arena.timeline.begin("power-cut", victims)
-    await asyncio.gather(*(asyncio.to_thread(arena.machines.cut_power, victim) for victim in victims))
-    await asyncio.gather(*(arena.kill(victim) for victim in victims))
-    for page in pages:
-        page.slow_syncs(0)
+async def cut_power(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Cuts the power of the disks and then kills the processes, so that unsynced data is lost.
+
+    Half of the time, syncs are stalled first, so that a prematurely acknowledged write is certain to be lost.
+    """
+    shims = [] if "shim" in drill.missing_capabilities else [drill.machines.shim(victim) for victim in victims]
+    if shims and drill.rng.random() < 0.5:
+        for shim in shims:
+            shim.slow_syncs(STALLED_SYNC_DELAY_S)
+        await asyncio.sleep(STALL_BEFORE_CUT_S)
+        with suppress(TimeoutError):  # a correct cluster acknowledges nothing while a quorum waits for its disks
+            await asyncio.wait_for(drill.next_write(), STALL_BEFORE_CUT_S)
+    drill.may_end.update(victims)
+    drill.timeline.begin("power-cut", victims)
+    await asyncio.gather(*(asyncio.to_thread(drill.machines.cut_power, victim) for victim in victims))
+    await asyncio.gather(*(drill.kill(victim) for victim in victims))
+    for shim in shims:
+        shim.slow_syncs(0)
 
     async def undo() -> None:
-        await asyncio.gather(*(arena.restart(victim) for victim in victims))
+        await asyncio.gather(*(drill.restart(victim) for victim in victims))
 
     return undo
 
 
-async def power_storm(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Power comes back and goes again, at any moment of a recovery."""
-    for _ in range(arena.rng.randint(1, 3)):
-        await (await cut_power(arena, victims))()
-        await asyncio.sleep(arena.rng.uniform(0.1, 2.5))
-    return await cut_power(arena, victims)
+async def cut_power_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Restores and cuts the power several times, at random points during recovery."""
+    for _ in range(drill.rng.randint(1, 3)):
+        restore_power = await cut_power(drill, victims)
+        await restore_power()
+        await asyncio.sleep(drill.rng.uniform(0.1, 2.5))
+    return await cut_power(drill, victims)
 
 
-async def fill(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """No room on the disk; the node may refuse, but neither end nor lose anything."""
-    arena.timeline.begin("disk-full", victims)
+async def fill(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Fills the disks. A node may reject requests, but must neither exit nor lose data."""
+    drill.timeline.begin("disk-full", victims)
     for victim in victims:
-        await asyncio.to_thread(arena.machines.disk(victim).fill, arena.rng.randint(*LEFT_BYTES))
+        await asyncio.to_thread(drill.machines.disk(victim).fill, drill.rng.randint(*FULL_DISK_FREE_BYTES))
 
     async def undo() -> None:
         for victim in victims:
-            await asyncio.to_thread(arena.machines.disk(victim).empty)
-        arena.timeline.end("disk-full", victims)
+            await asyncio.to_thread(drill.machines.disk(victim).remove_filler)
+        drill.timeline.end("disk-full", victims)
 
     return undo
 
 
-async def fail_syncs(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Every sync gives EIO: the node has to end, because a second sync would say that lost bytes are durable."""
-    arena.may_end.update(victims)
-    arena.timeline.begin("fsync-error", victims)
-    pages = {victim: arena.machines.page(victim) for victim in victims}
-    before = {victim: page.sync_errors for victim, page in pages.items()}
-    processes = {victim: arena.pid(victim) for victim in victims}
-    for page in pages.values():
-        page.fail_syncs()
+async def fail_syncs(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Makes every sync fail with EIO. The node must exit, because a retried sync would report lost data as durable."""
+    drill.may_end.update(victims)
+    drill.timeline.begin("fsync-error", victims)
+    shims = {victim: drill.machines.shim(victim) for victim in victims}
+    errors_before = {victim: shim.sync_errors for victim, shim in shims.items()}
+    original_pids = {victim: drill.pid(victim) for victim in victims}
+    for shim in shims.values():
+        shim.fail_syncs()
 
-    def goes_on(victim: str) -> bool:
-        """Still the process that a sync failed for; another fault may have put a new one in its place."""
-        failed = pages[victim].sync_errors > before[victim]
-        return failed and processes[victim] is not None and arena.pid(victim) == processes[victim]
+    def survives_failed_sync(victim: str) -> bool:
+        """Returns whether a sync failed and the same process still runs. Another fault may have restarted it."""
+        has_failed_sync = shims[victim].sync_errors > errors_before[victim]
+        return has_failed_sync and original_pids[victim] is not None and drill.pid(victim) == original_pids[victim]
 
     async def undo() -> None:
-        for victim, page in pages.items():
+        for victim, shim in shims.items():
             deadline = time.monotonic() + STOPS_WITHIN_S
-            while goes_on(victim) and time.monotonic() < deadline:
+            while survives_failed_sync(victim) and time.monotonic() < deadline:
                 await asyncio.sleep(0.05)
-            failed = page.sync_errors - before[victim]
-            if goes_on(victim):
-                arena.fail(f"{victim} kept running after {failed} failed syncs")
-            if failed > SYNCS_FAILED_MAX:
-                arena.fail(f"{victim} synced {failed} times although syncs fail")
-            page.fail_syncs(0)
-            arena.timeline.end("fsync-error", [victim])
-            await arena.restart(victim)
+            failed_syncs = shim.sync_errors - errors_before[victim]
+            if survives_failed_sync(victim):
+                drill.fail(f"{victim} kept running after {failed_syncs} failed syncs")
+            if failed_syncs > SYNCS_FAILED_MAX:
+                drill.fail(f"{victim} synced {failed_syncs} times although syncs fail")
+            shim.fail_syncs(0)
+            drill.timeline.end("fsync-error", [victim])
+            await drill.restart(victim)
 
     return undo
 
 
-async def freeze(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Writes and syncs wait, nothing fails."""
-    arena.timeline.begin("disk-frozen", victims)
+async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Makes writes and syncs block, without failing."""
+    drill.timeline.begin("disk-frozen", victims)
     for victim in victims:
-        await asyncio.to_thread(arena.machines.disk(victim).freeze)
+        await asyncio.to_thread(drill.machines.disk(victim).freeze)
 
     async def undo() -> None:
         for victim in victims:
-            await asyncio.to_thread(arena.machines.disk(victim).thaw)
-        arena.timeline.end("disk-frozen", victims)
+            await asyncio.to_thread(drill.machines.disk(victim).thaw)
+        drill.timeline.end("disk-frozen", victims)
 
     return undo
 
 
-async def read_only(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """The kernel gives the disk up and lets nothing be written. The node may end; it may not say that it wrote."""
-    arena.may_end.update(victims)
-    arena.timeline.begin("read-only", victims)
+async def make_read_only(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Makes the file systems read-only. A node may exit, but must not acknowledge data that it could not write."""
+    drill.may_end.update(victims)
+    drill.timeline.begin("read-only", victims)
     for victim in victims:
-        await asyncio.to_thread(arena.machines.fail_read_only, victim)
+        await asyncio.to_thread(drill.machines.fail_read_only, victim)
 
     async def undo() -> None:
         for victim in victims:
-            await arena.restart(victim)
+            await drill.restart(victim)
 
     return undo
 
 
-async def rot(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Bits of the page heap turn while the node is down. It has to notice, and to fetch the pages from others."""
-    undo = await kill(arena, victims)
+async def corrupt_heap(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Flips bits in the heap while the node is down. The node must detect this and fetch intact pages from others."""
+    undo = await kill(drill, victims)
     for victim in victims:
-        heaps = sorted((Path(arena.cluster.node(victim).data) / "heap").glob("pages-*"))
+        heaps = sorted((Path(drill.cluster.node(victim).data) / "heap").glob("pages-*"))
         if heaps:
-            heap = arena.rng.choice(heaps)
-            arena.say(f"corrupting {victim}: {heap.name}, {flip(arena.rng, heap, heap, heap)}")
-            arena.timeline.begin("rot", [victim])
-            arena.timeline.end("rot", [victim])
+            heap = drill.rng.choice(heaps)
+            description = flip(drill.rng, heap, heap, heap)  # `flip` ignores its last two arguments
+            drill.say(f"corrupting {victim}: {heap.name}, {description}")
+            drill.timeline.begin("rot", [victim])
+            drill.timeline.end("rot", [victim])
     return undo
 
 
-async def slow(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Every sync takes 50 ms longer."""
-    arena.timeline.begin("slow-disk", victims)
+async def slow_down_syncs(drill: ArenaDrill, victims: list[str]) -> Undo:
+    drill.timeline.begin("slow-disk", victims)
     for victim in victims:
-        arena.machines.page(victim).slow_syncs(SLOW_S)
+        drill.machines.shim(victim).slow_syncs(SLOW_SYNC_DELAY_S)
 
     async def undo() -> None:
         for victim in victims:
-            arena.machines.page(victim).slow_syncs(0)
-        arena.timeline.end("slow-disk", victims)
+            drill.machines.shim(victim).slow_syncs(0)
+        drill.timeline.end("slow-disk", victims)
 
     return undo
 
 
 FAULTS: Final = (
-    Fault("power-cut-one", "power cut of a minority", "disk", "minority", DISKS, cut_power, (0.1, 2.0)),
-    Fault("power-cut-all", "power cut of all nodes", "disk", "all", DISKS, cut_power, (0.0, 0.5)),
-    Fault("power-storm", "power cuts during recovery", "disk", "minority", DISKS, power_storm, (0.0, 0.5)),
-    Fault("power-storm-all", "power cuts of all nodes during recovery", "disk", "all", DISKS, power_storm, (0.0, 0.5)),
-    Fault("disk-full", "fills the disks of a minority", "disk", "minority", DISKS, fill, (3.0, 5.0)),
-    Fault("disk-full-leader", "fills the leader's disk", "disk", "leader", DISKS, fill, (8.0, 10.0)),
-    Fault("disk-full-all", "fills all disks", "disk", "all", DISKS, fill, (3.0, 5.0)),
-    Fault("fsync-error", "every sync fails with EIO", "disk", "one", SHIM, fail_syncs, (0.5, 2.0)),
-    Fault("disk-freeze", "disk writes and syncs hang", "disk", "minority", DISKS, freeze),
-    Fault("disk-readonly", "a disk turns read-only", "disk", "one", DISKS, read_only),
-    Fault("rot", "flips bits in the pages of a stopped node", "disk", "one", DISKS, rot, (0.0, 0.5)),
-    Fault("slow-disk", "every sync takes 50 ms longer", "disk", "minority", SHIM, slow),
+    Fault("power-cut-one", "power cut of a minority", "disk", "minority", NEEDS_DISKS, cut_power, (0.1, 2.0)),
+    Fault("power-cut-all", "power cut of all nodes", "disk", "all", NEEDS_DISKS, cut_power, (0.0, 0.5)),
+    Fault(
+        "power-storm", "power cuts during recovery", "disk", "minority", NEEDS_DISKS, cut_power_repeatedly, (0.0, 0.5)
+    ),
+    Fault(
+        "power-storm-all",
+        "power cuts of all nodes during recovery",
+        "disk",
+        "all",
+        NEEDS_DISKS,
+        cut_power_repeatedly,
+        (0.0, 0.5),
+    ),
+    Fault("disk-full", "fills the disks of a minority", "disk", "minority", NEEDS_DISKS, fill, (3.0, 5.0)),
+    Fault("disk-full-leader", "fills the leader's disk", "disk", "leader", NEEDS_DISKS, fill, (8.0, 10.0)),
+    Fault("disk-full-all", "fills all disks", "disk", "all", NEEDS_DISKS, fill, (3.0, 5.0)),
+    Fault("fsync-error", "every sync fails with EIO", "disk", "one", NEEDS_SHIM, fail_syncs, (0.5, 2.0)),
+    Fault("disk-freeze", "disk writes and syncs hang", "disk", "minority", NEEDS_DISKS, freeze),
+    Fault("disk-readonly", "a disk turns read-only", "disk", "one", NEEDS_DISKS, make_read_only),
+    Fault("rot", "flips bits in the pages of a stopped node", "disk", "one", NEEDS_DISKS, corrupt_heap, (0.0, 0.5)),
+    Fault("slow-disk", "every sync takes 50 ms longer", "disk", "minority", NEEDS_SHIM, slow_down_syncs),
 )

@@ -1,5 +1,4 @@
-"""Load from clients and operators during other faults: floods that force an install, and handovers of the
-leadership."""
+"""Disruptions by clients and operators: write floods that force a snapshot transfer, and leadership transfers."""
 
 from __future__ import annotations
 
@@ -9,38 +8,50 @@ from typing import Final
 
 from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
 from lastgood_server.chaos.faults.base import Fault, Undo
-from lastgood_server.chaos.faults.partitions import CUTS, isolate
+from lastgood_server.chaos.faults.partitions import NEEDS_CUTS, isolate
 
-FLOOD_BYTES: Final = 6 << 20  # several journals of the nemesis
+FLOOD_BYTES: Final = 6 << 20  # several times the `journal_bytes_max` of the nemesis scenario
 FLOOD_S_MAX: Final = 8.0
-MOVES: Final = 4
+LEADERSHIP_TRANSFERS: Final = 4
 
 
-async def lag(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Isolates a node until the log that it needs is compacted. The next fault then hits an install's receiver or
-    sender."""
-    heal = await isolate(arena, victims)
-    with suppress(NobodyLeads, TimeoutError):  # the other fault may have taken the majority
-        await asyncio.wait_for(arena.fill(FLOOD_BYTES), FLOOD_S_MAX)
+async def force_snapshot_transfer(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Isolates a node until the log entries that it needs have been compacted.
+
+    The next fault then hits the sender or the receiver of a snapshot transfer.
+    """
+    heal = await isolate(drill, victims)
+    with suppress(NobodyLeads, TimeoutError):  # a concurrent fault may have caused a loss of quorum
+        await asyncio.wait_for(drill.fill(FLOOD_BYTES), FLOOD_S_MAX)
     await heal()
-    return _nothing
+    return _undo_nothing
 
 
-async def move(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Leadership is asked to move, again and again."""
-    told = 0
-    for _ in range(MOVES):
-        told += await arena.move_leader(arena.rng.choice(arena.ids))
-        await asyncio.sleep(arena.rng.uniform(0.1, 0.8))
-    arena.moves += told
-    return _nothing
+async def transfer_leadership(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Requests several leadership transfers to random nodes."""
+    successes = 0
+    for _ in range(LEADERSHIP_TRANSFERS):
+        successes += await drill.move_leader(drill.rng.choice(drill.ids))
+        await asyncio.sleep(drill.rng.uniform(0.1, 0.8))
+    drill.leadership_transfers += successes
+    return _undo_nothing
 
 
-async def _nothing() -> None:
+async def _undo_nothing() -> None:
     """Ends a fault that needs no undo."""
 
 
 FAULTS: Final = (
-    Fault("lag", "isolates a node until it needs a snapshot transfer", "cut", "one", CUTS, lag, (1.0, 3.0)),
-    Fault("move-leader", "transfers leadership", "load", "all", frozenset({"namespaces"}), move, (0.0, 1.0)),
+    Fault(
+        "lag",
+        "isolates a node until it needs a snapshot transfer",
+        "cut",
+        "one",
+        NEEDS_CUTS,
+        force_snapshot_transfer,
+        (1.0, 3.0),
+    ),
+    Fault(
+        "move-leader", "transfers leadership", "load", "all", frozenset({"namespaces"}), transfer_leadership, (0.0, 1.0)
+    ),
 )

@@ -1,4 +1,4 @@
-"""Faults of the network: cuts of every shape on the bridge, and bad links through the switch."""
+"""Network faults: partitions of various topologies, connection resets, and slow or lossy links."""
 
 from __future__ import annotations
 
@@ -10,111 +10,111 @@ from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 
 FLAP_S: Final = 0.2
-RESET_EVERY_S: Final = 0.5
-CUTS: Final = frozenset({"namespaces", "cuts"})
-SWITCH: Final = frozenset({"namespaces", "switch"})
-MBIT: Final = 125_000  # bytes/s
+RESET_INTERVAL_S: Final = 0.5
+NEEDS_CUTS: Final = frozenset({"namespaces", "cuts"})
+NEEDS_SWITCH: Final = frozenset({"namespaces", "switch"})
+MEGABIT_BYTES: Final = 125_000
 
 
-async def isolate(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """The victims on one side, the others on theirs."""
-    rest = [node_id for node_id in arena.ids if node_id not in victims]
-    pairs = [(one, other) for one in victims for other in rest]
-    await arena.cut_pairs(pairs + [(other, one) for one, other in pairs])
-    return arena.heal
+async def isolate(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Partitions the victims from the other nodes, in both directions."""
+    others = [node_id for node_id in drill.ids if node_id not in victims]
+    pairs = [(victim, other) for victim in victims for other in others]
+    await drill.cut_pairs(pairs + [(other, victim) for victim, other in pairs])
+    return drill.heal
 
 
-async def deaf(arena: ArenaDrill, victims: list[str]) -> Undo:
+async def block_incoming(drill: ArenaDrill, victims: list[str]) -> Undo:
     """The victims can send, but receive nothing."""
-    pairs = [(other, one) for one in victims for other in arena.ids if other != one]
-    await arena.cut_pairs(pairs, "deaf")
-    return arena.heal
+    pairs = [(other, victim) for victim in victims for other in drill.ids if other != victim]
+    await drill.cut_pairs(pairs, "deaf")
+    return drill.heal
 
 
-async def mute(arena: ArenaDrill, victims: list[str]) -> Undo:
+async def block_outgoing(drill: ArenaDrill, victims: list[str]) -> Undo:
     """The victims can receive, but nothing that they send arrives."""
-    pairs = [(one, other) for one in victims for other in arena.ids if other != one]
-    await arena.cut_pairs(pairs, "mute")
-    return arena.heal
+    pairs = [(victim, other) for victim in victims for other in drill.ids if other != victim]
+    await drill.cut_pairs(pairs, "mute")
+    return drill.heal
 
 
-async def chain(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Everybody hears neighbours only; the leader is at an end or in the middle, as chance has it."""
-    order = arena.rng.sample(arena.ids, len(arena.ids))
-    arena.timeline.begin("chain", ["-".join(order)])
-    await asyncio.to_thread(arena.fabric.chain, order)
-    return arena.heal
+async def connect_as_chain(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Arranges the nodes in a random line, in which each can reach only its neighbours."""
+    order = drill.rng.sample(drill.ids, len(drill.ids))
+    drill.timeline.begin("chain", ["-".join(order)])
+    await asyncio.to_thread(drill.fabric.chain, order)
+    return drill.heal
 
 
-async def ring(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Everybody hears a majority, and no two the same one."""
-    order = arena.rng.sample(arena.ids, len(arena.ids))
-    arena.timeline.begin("ring", ["-".join(order)])
-    await asyncio.to_thread(arena.fabric.majority_ring, order)
-    return arena.heal
+async def connect_as_ring(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Cuts links so that each node receives from a different majority."""
+    order = drill.rng.sample(drill.ids, len(drill.ids))
+    drill.timeline.begin("ring", ["-".join(order)])
+    await asyncio.to_thread(drill.fabric.majority_ring, order)
+    return drill.heal
 
 
-async def flapping(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Cut off and back every 200 ms."""
-    arena.timeline.begin("flapping", victims)
+async def flap_links(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Alternately isolates and reconnects the victims, every `FLAP_S` seconds."""
+    drill.timeline.begin("flapping", victims)
 
     async def flap() -> None:
         while True:
             for victim in victims:
-                await asyncio.to_thread(arena.fabric.isolate, victim)
+                await asyncio.to_thread(drill.fabric.isolate, victim)
             await asyncio.sleep(FLAP_S)
-            await asyncio.to_thread(arena.fabric.heal)
+            await asyncio.to_thread(drill.fabric.heal)
             await asyncio.sleep(FLAP_S)
 
-    return _until_undone(arena, flap())
+    return _run_until_undone(drill, flap())
 
 
-async def resets(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """RST on the connections between two nodes, again and again."""
-    arena.timeline.begin("resets", ["-".join(victims)])
+async def reset_connections(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Repeatedly resets the TCP connections between two random nodes."""
+    drill.timeline.begin("resets", ["-".join(victims)])
 
     async def reset() -> None:
         while True:
-            one, other = arena.rng.sample(arena.ids, 2)
-            await asyncio.to_thread(arena.fabric.reset, one, other)
-            await asyncio.sleep(RESET_EVERY_S)
+            first, second = drill.rng.sample(drill.ids, 2)
+            await asyncio.to_thread(drill.fabric.reset, first, second)
+            await asyncio.sleep(RESET_INTERVAL_S)
 
-    undo = _until_undone(arena, reset())
+    undo = _run_until_undone(drill, reset())
 
-    async def end() -> None:
+    async def undo_and_record() -> None:
         await undo()
-        arena.timeline.end("resets")
+        drill.timeline.end("resets")
 
-    return end
+    return undo_and_record
 
 
-def _until_undone(arena: ArenaDrill, work: Coroutine[Any, Any, None]) -> Undo:
+def _run_until_undone(drill: ArenaDrill, work: Coroutine[Any, Any, None]) -> Undo:
     task = asyncio.create_task(work)
 
     async def undo() -> None:
-        ended = task.done()
+        ended_early = task.done()
         task.cancel()
-        # A command that runs in a thread ends after the cancel; its rule must not outlive the heal.
+        # Cancellation does not stop a command that runs in a thread. Wait, so that it cannot add a rule after the heal.
         (error,) = await asyncio.gather(task, return_exceptions=True)
         await asyncio.sleep(FLAP_S)
-        await arena.heal()
-        if ended and isinstance(error, Exception):  # a fault that could not be made must not look survived
+        await drill.heal()
+        if ended_early and isinstance(error, Exception):  # a fault that could not be injected must not count as a pass
             raise error
 
     return undo
 
 
-def _shaped(**rule: float) -> Any:
-    """Every link from and to the victims gets this rule."""
+def _traffic_shaping(**rule: float) -> Any:
+    """Returns a start function that applies this rule to every link to and from the victims."""
 
-    async def start(arena: ArenaDrill, victims: list[str]) -> Undo:
-        touched = [(src, dst) for src in arena.ids for dst in arena.ids if src != dst and {src, dst} & set(victims)]
-        for src, dst in touched:
-            await arena.shape(src, dst, listener="all", **rule)
+    async def start(drill: ArenaDrill, victims: list[str]) -> Undo:
+        links = [(src, dst) for src in drill.ids for dst in drill.ids if src != dst and {src, dst} & set(victims)]
+        for src, dst in links:
+            await drill.shape(src, dst, listener="all", **rule)
 
         async def undo() -> None:
-            for src, dst in touched:
-                await arena.shape(src, dst, listener="all")
+            for src, dst in links:
+                await drill.shape(src, dst, listener="all")
 
         return undo
 
@@ -122,23 +122,27 @@ def _shaped(**rule: float) -> Any:
 
 
 FAULTS: Final = (
-    Fault("isolate-leader", "isolates the leader", "cut", "leader", CUTS, isolate),
-    Fault("isolate-minority", "isolates a minority", "cut", "minority", CUTS, isolate),
-    Fault("one-way-in", "blocks all traffic to a node", "cut", "one", CUTS, deaf),
-    Fault("one-way-out", "blocks all traffic from a node", "cut", "one", CUTS, mute),
-    Fault("chain", "connects only neighbours (n1-n2-n3)", "cut", "all", CUTS, chain),
-    Fault("ring", "each node sees a different majority", "cut", "all", CUTS, ring),
-    Fault("flap", "disconnects and reconnects a node every 200 ms", "cut", "one", CUTS, flapping),
-    Fault("resets", "resets TCP connections", "cut", "all", CUTS, resets),
-    Fault("delay", "50 ± 20 ms on every link", "link", "all", SWITCH, _shaped(delay_ms=50, jitter_ms=20)),
-    Fault("lossy", "drops 10% of all packets", "link", "all", SWITCH, _shaped(loss=0.1)),
+    Fault("isolate-leader", "isolates the leader", "cut", "leader", NEEDS_CUTS, isolate),
+    Fault("isolate-minority", "isolates a minority", "cut", "minority", NEEDS_CUTS, isolate),
+    Fault("one-way-in", "blocks all traffic to a node", "cut", "one", NEEDS_CUTS, block_incoming),
+    Fault("one-way-out", "blocks all traffic from a node", "cut", "one", NEEDS_CUTS, block_outgoing),
+    Fault("chain", "connects only neighbours (n1-n2-n3)", "cut", "all", NEEDS_CUTS, connect_as_chain),
+    Fault("ring", "each node sees a different majority", "cut", "all", NEEDS_CUTS, connect_as_ring),
+    Fault("flap", "disconnects and reconnects a node every 200 ms", "cut", "one", NEEDS_CUTS, flap_links),
+    Fault("resets", "resets TCP connections", "cut", "all", NEEDS_CUTS, reset_connections),
+    Fault(
+        "delay", "50 ± 20 ms on every link", "link", "all", NEEDS_SWITCH, _traffic_shaping(delay_ms=50, jitter_ms=20)
+    ),
+    Fault("lossy", "drops 10% of all packets", "link", "all", NEEDS_SWITCH, _traffic_shaping(loss=0.1)),
     Fault(
         "duplicate-reorder",
         "duplicates and reorders packets",
         "link",
         "all",
-        SWITCH,
-        _shaped(duplicate=0.2, reorder=0.3, delay_ms=8, jitter_ms=6),
+        NEEDS_SWITCH,
+        _traffic_shaping(duplicate=0.2, reorder=0.3, delay_ms=8, jitter_ms=6),
     ),
-    Fault("slow-link", "1 Mbit/s to and from a node", "link", "one", SWITCH, _shaped(rate=MBIT)),
+    Fault(
+        "slow-link", "1 Mbit/s to and from a node", "link", "one", NEEDS_SWITCH, _traffic_shaping(rate=MEGABIT_BYTES)
+    ),
 )

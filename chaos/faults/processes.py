@@ -1,4 +1,4 @@
-"""Faults of processes and of their clocks: killed, stopped, frozen, starved, and told the wrong time."""
+"""Process faults: kills, pauses, freezes, CPU limits and skewed wall clocks."""
 
 from __future__ import annotations
 
@@ -12,116 +12,131 @@ from lastgood_server.chaos.faults.base import Fault, Undo
 HOUR_S: Final = 3600.0
 CPU_SHARE: Final = 0.1
 GRACE_S: Final = 15.0
-PLAIN: Final = frozenset({"namespaces"})
-SHIM: Final = frozenset({"namespaces", "shim"})
+NEEDS_NAMESPACES: Final = frozenset({"namespaces"})
+NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})
 
 
-async def kill(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """SIGKILL; they come back with what their disks have."""
-    arena.may_end.update(victims)
-    await asyncio.gather(*(arena.kill(victim) for victim in victims))
+async def kill(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Sends SIGKILL. The undo function restarts the nodes from the data on their disks."""
+    drill.may_end.update(victims)
+    await asyncio.gather(*(drill.kill(victim) for victim in victims))
 
     async def undo() -> None:
-        await asyncio.gather(*(arena.restart(victim) for victim in victims))
+        await asyncio.gather(*(drill.restart(victim) for victim in victims))
 
     return undo
 
 
-async def storm(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """SIGKILL again and again, at any moment of a start: while it recovers, catches up or installs."""
-    for _ in range(arena.rng.randint(2, 4)):
-        await kill(arena, victims)
-        await asyncio.gather(*(arena.restart(victim) for victim in victims))
-        await asyncio.sleep(arena.rng.uniform(0.1, 2.0))
-    return await kill(arena, victims)
+async def kill_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Kills the nodes at random points after a restart: during recovery, catch-up or a snapshot transfer."""
+    for _ in range(drill.rng.randint(2, 4)):
+        await kill(drill, victims)
+        await asyncio.gather(*(drill.restart(victim) for victim in victims))
+        await asyncio.sleep(drill.rng.uniform(0.1, 2.0))
+    return await kill(drill, victims)
 
 
-async def retire(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """SIGTERM: it hands over what it has and ends by itself."""
-    arena.may_end.update(victims)
-    arena.timeline.begin("killed", victims, "SIGTERM")
-    await asyncio.to_thread(arena.cluster.stop, victims, grace_s=GRACE_S)
+async def shut_down(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Sends SIGTERM, so that the nodes shut down gracefully."""
+    drill.may_end.update(victims)
+    drill.timeline.begin("killed", victims, "SIGTERM")
+    await asyncio.to_thread(drill.cluster.stop, victims, grace_s=GRACE_S)
 
     async def undo() -> None:
-        await asyncio.gather(*(arena.restart(victim) for victim in victims))
+        await asyncio.gather(*(drill.restart(victim) for victim in victims))
 
     return undo
 
 
-async def stop(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """SIGSTOP, longer than an election."""
+async def stop(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Pauses the nodes with SIGSTOP."""
     for victim in victims:
-        await arena.pause(victim)
+        await drill.pause(victim)
 
     async def undo() -> None:
         for victim in victims:
-            await arena.resume(victim)
+            await drill.resume(victim)
 
     return undo
 
 
-async def kill_paused(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """All stop at one instant, and are killed while they stand: nothing that was on its way arrives."""
-    arena.may_end.update(arena.ids)
-    await arena.signal_all(signal.SIGSTOP)
-    return await kill(arena, list(arena.ids))
+async def kill_all(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Pauses all nodes before killing them, so that none can process a message that is still in flight."""
+    drill.may_end.update(drill.ids)
+    await drill.signal_all(signal.SIGSTOP)
+    return await kill(drill, list(drill.ids))
 
 
-async def freeze(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Frozen by their control group."""
-    arena.timeline.begin("frozen", victims)
+async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Freezes the nodes through their control groups."""
+    drill.timeline.begin("frozen", victims)
     for victim in victims:
-        pid = arena.pid(victim)
+        pid = drill.pid(victim)
         if pid is not None:
-            await asyncio.to_thread(arena.machines.freeze, victim, pid)
+            await asyncio.to_thread(drill.machines.freeze, victim, pid)
 
     async def undo() -> None:
         for victim in victims:
-            await asyncio.to_thread(arena.machines.thaw, victim)
-        arena.timeline.end("frozen", victims)
+            await asyncio.to_thread(drill.machines.thaw, victim)
+        drill.timeline.end("frozen", victims)
 
     return undo
 
 
-async def starve(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """A tenth of a core."""
-    arena.timeline.begin("cpu-quota", victims)
+async def limit_cpu(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Limits each victim to `CPU_SHARE` of one core."""
+    drill.timeline.begin("cpu-quota", victims)
     for victim in victims:
-        pid = arena.pid(victim)
+        pid = drill.pid(victim)
         if pid is not None:
-            await asyncio.to_thread(arena.machines.limit_cpu, victim, pid, CPU_SHARE)
+            await asyncio.to_thread(drill.machines.limit_cpu, victim, pid, CPU_SHARE)
 
     async def undo() -> None:
         for victim in victims:
-            await asyncio.to_thread(arena.machines.free_cpu, victim)
-        arena.timeline.end("cpu-quota", victims)
+            await asyncio.to_thread(drill.machines.free_cpu, victim)
+        drill.timeline.end("cpu-quota", victims)
 
     return undo
 
 
-async def skew(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Every wall clock lies in its own way: an hour off, twice as fast, half as fast; and back while all run."""
-    lies = [(HOUR_S, 1.0), (-HOUR_S, 1.0), (0.0, 2.0), (0.0, 0.5), (HOUR_S, 2.0), (-HOUR_S, 0.5)]
-    for node_id in arena.ids:
-        shift_s, rate = arena.rng.choice(lies)
-        arena.timeline.begin("clock", [node_id], f"{shift_s:+g} s, x{rate:g}")
-        arena.machines.page(node_id).wall_clock(shift_s=shift_s, rate=rate)
+async def skew_clocks(drill: ArenaDrill, victims: list[str]) -> Undo:
+    """Gives the wall clock of each node a random offset and speed. The undo function corrects the running clocks."""
+    skews = [(HOUR_S, 1.0), (-HOUR_S, 1.0), (0.0, 2.0), (0.0, 0.5), (HOUR_S, 2.0), (-HOUR_S, 0.5)]
+    for node_id in drill.ids:
+        shift_s, rate = drill.rng.choice(skews)
+        drill.timeline.begin("clock", [node_id], f"{shift_s:+g} s, x{rate:g}")
+        drill.machines.shim(node_id).wall_clock(shift_s=shift_s, rate=rate)
 
     async def undo() -> None:
-        for node_id in arena.ids:
-            arena.machines.page(node_id).wall_clock()
-        arena.timeline.end("clock")
+        for node_id in drill.ids:
+            drill.machines.shim(node_id).wall_clock()
+        drill.timeline.end("clock")
 
     return undo
 
 
 FAULTS: Final = (
-    Fault("kill", "SIGKILL", "process", "minority", PLAIN, kill, (0.3, 3.0)),
-    Fault("kill-storm", "SIGKILL at random points in startup", "process", "minority", PLAIN, storm, (0.1, 1.0)),
-    Fault("retire", "SIGTERM", "process", "minority", PLAIN, retire, (0.3, 2.0)),
-    Fault("kill-all", "SIGKILL to all nodes at once", "process", "all", PLAIN, kill_paused, (0.1, 1.0)),
-    Fault("stop", "SIGSTOP", "process", "minority", PLAIN, stop),
-    Fault("freeze", "freezes nodes through their control group", "process", "minority", PLAIN | {"freeze"}, freeze),
-    Fault("cpu-quota", "limits a node to 10% of a CPU", "process", "one", PLAIN | {"cpu"}, starve),
-    Fault("clock", "wall clocks x2, x0.5, an hour off", "clock", "all", SHIM, skew),
+    Fault("kill", "SIGKILL", "process", "minority", NEEDS_NAMESPACES, kill, (0.3, 3.0)),
+    Fault(
+        "kill-storm",
+        "SIGKILL at random points in startup",
+        "process",
+        "minority",
+        NEEDS_NAMESPACES,
+        kill_repeatedly,
+        (0.1, 1.0),
+    ),
+    Fault("retire", "SIGTERM", "process", "minority", NEEDS_NAMESPACES, shut_down, (0.3, 2.0)),
+    Fault("kill-all", "SIGKILL to all nodes at once", "process", "all", NEEDS_NAMESPACES, kill_all, (0.1, 1.0)),
+    Fault("stop", "SIGSTOP", "process", "minority", NEEDS_NAMESPACES, stop),
+    Fault(
+        "freeze",
+        "freezes nodes through their control group",
+        "process",
+        "minority",
+        NEEDS_NAMESPACES | {"freeze"},
+        freeze,
+    ),
+    Fault("cpu-quota", "limits a node to 10% of a CPU", "process", "one", NEEDS_NAMESPACES | {"cpu"}, limit_cpu),
+    Fault("clock", "wall clocks x2, x0.5, an hour off", "clock", "all", NEEDS_SHIM, skew_clocks),
 )

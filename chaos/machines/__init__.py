@@ -1,1 +1,1 @@
-"""Machines for faults: namespaces, control groups, small disks and wrong clocks."""
+"""Emulates a separate machine for each node, with namespaces, control groups, small disks and skewed clocks."""

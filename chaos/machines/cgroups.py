@@ -1,4 +1,4 @@
-"""Control groups around single processes: frozen, or with a tenth of a core. Version 1, 2 or both at once (hybrid)."""
+"""Freezes processes or limits their CPU time with control groups. Supports cgroup v1, v2 and hybrid systems."""
 
 from __future__ import annotations
 
@@ -13,78 +13,75 @@ PERIOD_US: Final = 100_000
 FREEZE_WAIT_S: Final = 5.0
 
 
-def _unified() -> Path | None:
-    for folder in (ROOT, ROOT / "unified"):
-        if (folder / "cgroup.controllers").exists():
-            return folder
+def _find_v2_root() -> Path | None:
+    for directory in (ROOT, ROOT / "unified"):
+        if (directory / "cgroup.controllers").exists():
+            return directory
     return None
 
 
-class Groups:
-    """Groups of one run, made when first used; `name` must be unique on the machine. Raises OSError."""
+class ControlGroups:
+    """Manages the control groups of one run, and creates each on first use.
+
+    `name` must be unique on the machine. The methods raise OSError.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._made: list[Path] = []
-
-    # ------------------------------------------------------------------ freezing
+        self._created_groups: list[Path] = []
 
     def freeze(self, node_id: str, pid: int) -> None:
-        """The process stands still, and unlike with SIGSTOP no parent is told."""
-        old = ROOT / "freezer"
-        if old.is_dir():
-            group = self._group(old, f"{node_id}-freeze")
+        """Suspends the process. Unlike SIGSTOP, this does not notify its parent."""
+        v1_root = ROOT / "freezer"
+        if v1_root.is_dir():
+            group = self._ensure_group(v1_root, f"{node_id}-freeze")
             (group / "cgroup.procs").write_text(str(pid))
             (group / "freezer.state").write_text("FROZEN")
-            self._wait(group / "freezer.state", "FROZEN")
+            self._wait_for_text(group / "freezer.state", "FROZEN")
             return
-        group = self._group(self._v2(), f"{node_id}-freeze")
+        group = self._ensure_group(self._require_v2_root(), f"{node_id}-freeze")
         (group / "cgroup.procs").write_text(str(pid))
         (group / "cgroup.freeze").write_text("1")
-        self._wait(group / "cgroup.events", "frozen 1")
+        self._wait_for_text(group / "cgroup.events", "frozen 1")
 
     def thaw(self, node_id: str) -> None:
-        for group in self._made:
+        for group in self._created_groups:
             if group.name == f"{node_id}-freeze":
                 if (group / "freezer.state").exists():
                     (group / "freezer.state").write_text("THAWED")
                 else:
                     (group / "cgroup.freeze").write_text("0")
-                self._release(group)
-
-    # ------------------------------------------------------------------ the processor
+                self._move_processes_to_root(group)
 
     def limit_cpu(self, node_id: str, pid: int, share: float) -> None:
-        """At most this share of one core, in slices of 100 ms."""
+        """Limits the process to this fraction of one core in each period of `PERIOD_US`."""
         quota_us = int(PERIOD_US * share)
-        old = ROOT / "cpu"
-        if (old / "cpu.cfs_quota_us").exists() or (old / "cpu.shares").exists():
-            group = self._group(old, f"{node_id}-cpu")
+        v1_root = ROOT / "cpu"
+        if (v1_root / "cpu.cfs_quota_us").exists() or (v1_root / "cpu.shares").exists():
+            group = self._ensure_group(v1_root, f"{node_id}-cpu")
             (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
             (group / "cpu.cfs_quota_us").write_text(str(quota_us))
         else:
-            root = self._v2()
+            root = self._require_v2_root()
             (root / "cgroup.subtree_control").write_text("+cpu")
-            (self._group(root, "") / "cgroup.subtree_control").write_text("+cpu")
-            group = self._group(root, f"{node_id}-cpu")
+            (self._ensure_group(root, "") / "cgroup.subtree_control").write_text("+cpu")
+            group = self._ensure_group(root, f"{node_id}-cpu")
             (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
         (group / "cgroup.procs").write_text(str(pid))
 
     def free_cpu(self, node_id: str) -> None:
-        for group in self._made:
+        for group in self._created_groups:
             if group.name == f"{node_id}-cpu":
-                self._release(group)
-
-    # ------------------------------------------------------------------ the end
+                self._move_processes_to_root(group)
 
     def close(self) -> None:
-        """Thaws everything and removes the groups; processes go back to the root group."""
-        for group in reversed(self._made):
+        """Thaws all processes, moves them to the root group, and removes the groups."""
+        for group in reversed(self._created_groups):
             if (group / "freezer.state").exists():
                 (group / "freezer.state").write_text("THAWED")
             elif (group / "cgroup.freeze").exists():
                 (group / "cgroup.freeze").write_text("0")
-            self._release(group)
+            self._move_processes_to_root(group)
             for _ in range(50):
                 try:
                     group.rmdir()
@@ -93,34 +90,33 @@ class Groups:
                     break
                 except OSError:  # a process that was just moved or killed is still counted
                     time.sleep(0.02)
-        self._made.clear()
+        self._created_groups.clear()
 
-    # ------------------------------------------------------------------ hands
-
-    def _group(self, root: Path, name: str) -> Path:
-        run = root / self._name
-        for group in (run, run / name) if name else (run,):
-            if group not in self._made:
+    def _ensure_group(self, root: Path, name: str) -> Path:
+        """Returns the run's child group `name`, or the run's own group if `name` is empty. Creates it if needed."""
+        run_group = root / self._name
+        for group in (run_group, run_group / name):
+            if group not in self._created_groups:
                 group.mkdir(exist_ok=True)
-                self._made.append(group)
-        return self._made[self._made.index(run / name if name else run)]
+                self._created_groups.append(group)
+        return run_group / name
 
     @staticmethod
-    def _v2() -> Path:
-        found = _unified()
-        if found is None:
+    def _require_v2_root() -> Path:
+        root = _find_v2_root()
+        if root is None:
             raise OSError("no control groups are mounted")
-        return found
+        return root
 
     @staticmethod
-    def _wait(path: Path, text: str) -> None:
+    def _wait_for_text(path: Path, text: str) -> None:
         deadline = time.monotonic() + FREEZE_WAIT_S
         while text not in path.read_text():
             if time.monotonic() > deadline:
                 raise OSError(f"{path} does not become {text!r}")
             time.sleep(0.005)
 
-    def _release(self, group: Path) -> None:
+    def _move_processes_to_root(self, group: Path) -> None:
         root = group.parent.parent if group.parent.name == self._name else group.parent
         if not group.is_dir():
             return
@@ -132,22 +128,22 @@ class Groups:
 
 
 def probe(name: str) -> dict[str, str]:
-    """Tries control groups on a child. Returns {"freeze": reason, "cpu": reason}; a reason is empty if that works."""
-    missing = {"freeze": "", "cpu": ""}
+    """Tries the capabilities `freeze` and `cpu` on a child process. Maps each to its error, or to "" if it works."""
+    reasons = {"freeze": "", "cpu": ""}
     child = subprocess.Popen(["sleep", "60"])
-    groups = Groups(name)
+    groups = ControlGroups(name)
     try:
         probes: dict[str, Callable[[], object]] = {
             "freeze": lambda: groups.freeze("probe", child.pid),
             "cpu": lambda: groups.limit_cpu("probe", child.pid, 0.1),
         }
-        for what, act in probes.items():
+        for capability, attempt in probes.items():
             try:
-                act()
+                attempt()
             except OSError as error:
-                missing[what] = str(error)
+                reasons[capability] = str(error)
     finally:
         groups.close()
         child.kill()
         child.wait()
-    return missing
+    return reasons

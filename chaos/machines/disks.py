@@ -1,9 +1,8 @@
-"""Gives each node its own ext4 in a file, mounted through a loop device. These disks can lose power, fill up, hang, or
-turn read-only, without a second machine.
+"""Gives each node an ext4 file system on a loop device, which can lose power, fill up, hang or become read-only.
 
-EXT4_IOC_SHUTDOWN cuts the power without flushing the journal. After the next mount all unsynced data is gone, including
-renames whose folder was not synced. This does not show the further losses of a disk with a volatile cache (blocks that
-were written but not flushed).
+EXT4_IOC_SHUTDOWN cuts the power without flushing the file system's journal. After the next mount, all unsynced data is
+lost, including renames whose directory was not synced. This does not reproduce the additional losses of a disk with a
+volatile cache (blocks that were written but not flushed).
 """
 
 from __future__ import annotations
@@ -23,16 +22,20 @@ NO_LOG_FLUSH: Final = struct.pack("I", 2)
 FIFREEZE: Final = 0xC0045877
 FITHAW: Final = 0xC0045878
 DISK_BYTES: Final = 512 << 20
-FILLER: Final = "filler-of-the-fault-suite"
-SECTOR_ROOM: Final = 64 << 10
+FILLER_FILE: Final = "filler-of-the-fault-suite"
+FILL_STEP_BYTES_MIN: Final = 64 << 10
 UMOUNT_TRIES: Final = 100
 
 
 class NodeDisk:
-    """One image at `image`, mounted at `mount`, which must be an empty folder. Raises NamespaceError."""
+    """A new file system in the file `image`, mounted at the empty directory `mount`.
+
+    The methods raise NamespaceError if a command fails.
+    """
 
     def __init__(self, image: Path, mount: Path, *, size_bytes: int = DISK_BYTES) -> None:
-        self.image, self.mount = image, mount
+        self.image = image
+        self.mount = mount
         self._frozen = False
         with open(image, "wb") as file:
             file.truncate(size_bytes)
@@ -42,7 +45,7 @@ class NodeDisk:
     # ------------------------------------------------------------------ mounting
 
     def attach(self) -> None:
-        """Mounts; the kernel replays the file system's journal."""
+        """Mounts the file system, which makes the kernel replay its journal."""
         sh("mount", "-o", "loop,errors=remount-ro", str(self.image), str(self.mount))
 
     def detach(self) -> None:
@@ -65,36 +68,36 @@ class NodeDisk:
     # ------------------------------------------------------------------ faults
 
     def cut_power(self) -> None:
-        """From now on every operation fails; un-synced bytes and names are lost. Ends with `remount`."""
-        folder = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
+        """Discards unsynced data and directory entries, and makes every operation fail until `remount`."""
+        directory_fd = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)
+            fcntl.ioctl(directory_fd, EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)
         finally:
-            os.close(folder)
+            os.close(directory_fd)
 
     def fill(self, leave_bytes: int) -> None:
-        """Leaves this many bytes free. Ends with `empty`."""
-        path = self.mount / FILLER
+        """Fills the disk until about `leave_bytes` are free. `remove_filler` reverses this."""
+        path = self.mount / FILLER_FILE
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            step = 64 << 20
-            # The node takes and frees room meanwhile, so the last steps are small and may fail.
-            while step >= SECTOR_ROOM:
-                if shutil.disk_usage(self.mount).free - leave_bytes < step:
-                    step //= 2
+            step_bytes = 64 << 20
+            # The node allocates and frees disk space concurrently, so the last steps are small and may fail.
+            while step_bytes >= FILL_STEP_BYTES_MIN:
+                if shutil.disk_usage(self.mount).free - leave_bytes < step_bytes:
+                    step_bytes //= 2
                     continue
                 try:
-                    os.posix_fallocate(fd, os.fstat(fd).st_size, step)
+                    os.posix_fallocate(fd, os.fstat(fd).st_size, step_bytes)
                 except OSError:
-                    step //= 2
+                    step_bytes //= 2
         finally:
             os.close(fd)
 
-    def empty(self) -> None:
-        (self.mount / FILLER).unlink(missing_ok=True)
+    def remove_filler(self) -> None:
+        (self.mount / FILLER_FILE).unlink(missing_ok=True)
 
     def freeze(self) -> None:
-        """Writes and syncs wait. Ends with `thaw`."""
+        """Blocks writes and syncs until `thaw`."""
         self._ioctl(FIFREEZE)
         self._frozen = True
 
@@ -104,14 +107,13 @@ class NodeDisk:
             self._ioctl(FITHAW)
 
     def fail_read_only(self) -> None:
-        """The kernel meets an error of the disk and makes the file system read-only, as errors=remount-ro asks.
-        Ends with `remount`."""
-        source = sh("findmnt", "-no", "SOURCE", str(self.mount)).strip()
-        Path(f"/sys/fs/ext4/{Path(source).name}/trigger_fs_error").write_text("fault suite\n", encoding="ascii")
+        """Triggers a file system error. Because of `errors=remount-ro`, the disk is read-only until `remount`."""
+        device = sh("findmnt", "-no", "SOURCE", str(self.mount)).strip()
+        Path(f"/sys/fs/ext4/{Path(device).name}/trigger_fs_error").write_text("fault suite\n", encoding="ascii")
 
     def _ioctl(self, request: int) -> None:
-        folder = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
+        directory_fd = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            fcntl.ioctl(folder, request, 0)
+            fcntl.ioctl(directory_fd, request, 0)
         finally:
-            os.close(folder)
+            os.close(directory_fd)

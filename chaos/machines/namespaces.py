@@ -1,10 +1,8 @@
-"""Namespaces of one's own for a run: networks and mounts that vanish with its processes, whatever happens to them.
+"""Gives a run private Linux namespaces, whose networks and mounts disappear with its processes, even after a crash.
 
-    enter([...])        replaces this process by the same command inside new namespaces
-    inside()            whether that has been done
-
-As root these are a network and a mount namespace. Without root a user namespace is put around them where the kernel
-lets one make it; there is no loop device and mostly no TAP device in it then, so only the network's cuts are possible.
+Root gets a network namespace and a mount namespace. Other users also need a user namespace, if the kernel permits one.
+It has no loop devices and usually no TAP devices, so links can be cut, but disk faults and traffic shaping may be
+unavailable.
 """
 
 from __future__ import annotations
@@ -16,22 +14,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-MARK: Final = "LASTGOOD_CHAOS_NAMESPACE"
+MARKER_VARIABLE: Final = "LASTGOOD_CHAOS_NAMESPACE"
 NETNS: Final = Path("/run/netns")
 TIMEOUT_S: Final = 20.0
 
 
 class NamespaceError(Exception):
-    """A command that builds networks or disks failed. The text has the command and what it said."""
+    """Setting up a network or a disk failed. If a command failed, the message contains it and its output."""
 
 
-def inside() -> bool:
-    """True in a process that `enter` has made, and in its children."""
-    return os.environ.get(MARK) == "1"
+def in_namespaces() -> bool:
+    """Returns whether this process or an ancestor was started by `enter_namespaces`."""
+    return os.environ.get(MARKER_VARIABLE) == "1"
 
 
-def way_in() -> tuple[list[str], str]:
-    """The command that makes the namespaces, and "" or why there is none."""
+def unshare_command() -> tuple[list[str], str]:
+    """Returns (the command prefix that creates the namespaces, ""), or ([], the reason why they are unavailable)."""
     if shutil.which("unshare") is None or shutil.which("ip") is None or shutil.which("nsenter") is None:
         return [], "unshare, nsenter (util-linux) or ip (iproute2) is not installed"
     flags = "-nm" if os.geteuid() == 0 else "-Urnm"
@@ -41,30 +39,35 @@ def way_in() -> tuple[list[str], str]:
     return ["unshare", flags, "--propagation", "private"], ""
 
 
-def enter(command: Sequence[str]) -> NoReturn:
-    """Becomes `command` inside. Raises NamespaceError where that is not possible."""
-    way, missing = way_in()
-    if not way:
-        raise NamespaceError(missing)
-    os.execvpe(way[0], [*way, *command], {**os.environ, MARK: "1"})
+def enter_namespaces(command: Sequence[str]) -> NoReturn:
+    """Replaces this process with `command`, running in new namespaces. Raises NamespaceError if that is impossible."""
+    prefix, reason = unshare_command()
+    if not prefix:
+        raise NamespaceError(reason)
+    os.execvpe(prefix[0], [*prefix, *command], {**os.environ, MARKER_VARIABLE: "1"})
 
 
-def furnish() -> None:
-    """To be called once inside: a /run of our own, as `ip netns` needs one, and the loopback device. Raises
-    NamespaceError outside, where it would hide the machine's /run."""
-    if not inside():
-        raise NamespaceError(f"not running in separate namespaces; start with {' '.join(way_in()[0])} env {MARK}=1")
+def set_up_namespaces() -> None:
+    """Mounts a private /run, which `ip netns` needs, and enables the loopback device. Call it once.
+
+    Raises NamespaceError outside the namespaces, where the mount would hide the machine's /run.
+    """
+    if not in_namespaces():
+        prefix, _ = unshare_command()
+        raise NamespaceError(
+            f"not running in separate namespaces; start with {' '.join(prefix)} env {MARKER_VARIABLE}=1"
+        )
     sh("mount", "-t", "tmpfs", "tmpfs", "/run")
     NETNS.mkdir(parents=True, exist_ok=True)
     sh("ip", "link", "set", "lo", "up")
 
 
 def sh(*command: str, stdin: str | None = None) -> str:
-    """Output of a command. Raises NamespaceError when it fails or takes too long."""
+    """Runs a command and returns its output. Raises NamespaceError if it fails or times out."""
     try:
-        done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
+        process = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NamespaceError(f"{' '.join(command)}: {error}") from error
-    if done.returncode != 0:
-        raise NamespaceError(f"{' '.join(command)}: {' '.join((done.stderr or done.stdout).split())[:300]}")
-    return done.stdout
+    if process.returncode != 0:
+        raise NamespaceError(f"{' '.join(command)}: {' '.join((process.stderr or process.stdout).split())[:300]}")
+    return process.stdout

@@ -1,12 +1,12 @@
-"""Every node in a network namespace of its own, on a bridge: packets that are really cut, lost, doubled and reordered.
+"""Gives each node a network namespace on a bridge, so that real packets can be dropped, duplicated and reordered.
 
                      bridge br0 (clients at 10.99.0.1)
     n1: eth0 ──┬───────────┬───────────┐          cuts: nft drops directed pairs on the bridge, atomically
     n1: eth1 ──┴ user-space switch ────┘          delay, jitter, loss, duplication, reordering, rate
 
-Bytes go over the bridge; only a directed pair that has a shape is routed through the switch (`tapswitch.py`), so a
-link without one costs nothing. To be used inside `namespaces.py`: names are not made unique here, because they are
-not shared with anybody, and nothing has to be removed, because the kernel does it with the last process.
+Traffic normally crosses the bridge. Only directed links with traffic shaping are routed through the switch
+(`tapswitch.py`), so the other links have no overhead. This module must run inside private namespaces (`namespaces.py`).
+Device names therefore need not be unique, and the kernel removes the devices when the last process exits.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from lastgood_server.chaos.machines.namespaces import NETNS, NamespaceError, sh
-from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, Carrier, FabricError
+from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, FabricError, NetworkProcess
 from lastgood_server.cluster.config import Peer
 from lastgood_server.tools.localfiles import LocalNode
 
 BRIDGE: Final = "br0"
-CLIENTS: Final = "10.99.0.1"
+CLIENT_ADDRESS: Final = "10.99.0.1"
 RESET_S: Final = 0.15  # longer than a heartbeat, so that every connection carries a packet that is answered with RST
 RULES: Final = """
 table bridge chaos {
@@ -39,34 +39,37 @@ def address_of(number: int) -> str:
 
 
 class NamespaceFabric(BaseFabric):
-    """`start` builds the network of the nodes n1 … ; `command_of` says how a process gets into it."""
+    """A network of namespaces for the nodes n1, n2 and so on. `start` creates it."""
 
     def __init__(self, count: int, *, seed: int = 0, switch: bool = True) -> None:
         self.nodes = [f"n{number}" for number in range(1, count + 1)]
-        self._number = {node_id: number for number, node_id in enumerate(self.nodes, 1)}
+        self._node_numbers = {node_id: number for number, node_id in enumerate(self.nodes, 1)}
         self._seed = seed
         self._with_switch = switch
-        self._switch: Carrier | None = None
-        self._cut: set[tuple[str, str]] = set()
-        self._shapes: dict[tuple[str, str], dict[str, float]] = {}
+        self._switch: NetworkProcess | None = None
+        self._cut_links: set[tuple[str, str]] = set()
+        self._shaping_rules: dict[tuple[str, str], dict[str, float]] = {}
 
     # ------------------------------------------------------------------ set-up
 
     def host_of(self, node_id: str) -> str:
-        return address_of(self._number[node_id])
+        return address_of(self._node_numbers[node_id])
 
     def command_of(self, node_id: str, command: Sequence[str]) -> list[str]:
-        """`nsenter` and not `ip netns exec`, which would keep a mount of every node's disk in every node."""
+        """Wraps a command so that it runs in the node's network namespace.
+
+        It uses `nsenter`, because `ip netns exec` would keep every node's disk mounted in every other node.
+        """
         return ["nsenter", f"--net={NETNS / node_id}", *command]
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
         return [Peer(node.id, node.raft, node.bulk, node.http) for node in nodes]
 
     def start(self) -> None:
-        """Raises FabricError. Anything built until then disappears with the namespace."""
+        """Creates the network. After a FabricError, any devices already created disappear with the namespace."""
         try:
             sh("ip", "link", "add", BRIDGE, "type", "bridge")
-            sh("ip", "addr", "add", f"{CLIENTS}/24", "dev", BRIDGE)
+            sh("ip", "addr", "add", f"{CLIENT_ADDRESS}/24", "dev", BRIDGE)
             sh("ip", "link", "set", BRIDGE, "up")
             for node_id in self.nodes:
                 self._add_node(node_id)
@@ -86,24 +89,25 @@ class NamespaceFabric(BaseFabric):
             sh("ip", "-n", node_id, "link", "set", device, "up")
 
     def _add_switch(self) -> None:
-        self._switch = Carrier("lastgood_server.chaos.machines.tapswitch", str(self._seed), *self.nodes)
-        self._switch.ask({"owners": [[self._mac_of(node_id), node_id] for node_id in self.nodes]})
-        # One way through the switch, the other over the bridge, is what a filter of return paths would drop.
-        loose = "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $f; done"
+        self._switch = NetworkProcess("lastgood_server.chaos.machines.tapswitch", str(self._seed), *self.nodes)
+        self._switch.request({"owners": [[self._mac_of(node_id), node_id] for node_id in self.nodes]})
+        # Reverse path filtering would drop traffic that uses the switch in one direction and the bridge in the other.
+        disable_rp_filter = "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $f; done"
         for node_id in self.nodes:
             sh("ip", "link", "set", f"t-{node_id}", "netns", node_id, "name", "eth1", "address", self._mac_of(node_id))
             sh("ip", "-n", node_id, "link", "set", "eth1", "up")
-            sh(*self.command_of(node_id, ["sh", "-c", loose]))
+            sh(*self.command_of(node_id, ["sh", "-c", disable_rp_filter]))
             for other in self.nodes:
-                if other != node_id:  # known for good: where packets are lost, questions about addresses are too
-                    where = (self.host_of(other), "lladdr", self._mac_of(other), "dev", "eth1", "nud", "permanent")
-                    sh("ip", "-n", node_id, "neigh", "replace", *where)
+                if other != node_id:  # the entry is permanent, because a lossy link would also drop ARP requests
+                    neighbour = (self.host_of(other), "lladdr", self._mac_of(other), "dev", "eth1")
+                    sh("ip", "-n", node_id, "neigh", "replace", *neighbour, "nud", "permanent")
 
     def _mac_of(self, node_id: str) -> str:
-        return f"02:00:00:00:99:{self._number[node_id]:02x}"
+        return f"02:00:00:00:99:{self._node_numbers[node_id]:02x}"
 
     def close(self) -> None:
-        switch, self._switch = self._switch, None
+        switch = self._switch
+        self._switch = None
         if switch is not None:
             switch.close()
 
@@ -112,18 +116,19 @@ class NamespaceFabric(BaseFabric):
     def cut_pairs(self, pairs: Iterable[tuple[str, str]], *, listeners: Iterable[str] = LISTENERS) -> None:
         if set(listeners) != set(LISTENERS):
             raise FabricError("namespaces cut whole links, not single listeners")
-        fresh = [pair for pair in dict.fromkeys(pairs) if pair not in self._cut]
-        if not fresh:
+        new_cuts = [pair for pair in dict.fromkeys(pairs) if pair not in self._cut_links]
+        if not new_cuts:
             return
-        rows = ", ".join(f'"v-{src}" . "v-{dst}"' for src, dst in fresh)
-        self._sh("nft", "add", "element", "bridge", "chaos", "cut", f"{{ {rows} }}")
-        self._cut.update(fresh)
-        self._tell_switch([pair for pair in fresh if pair in self._shapes])
+        elements = ", ".join(f'"v-{src}" . "v-{dst}"' for src, dst in new_cuts)
+        self._sh("nft", "add", "element", "bridge", "chaos", "cut", f"{{ {elements} }}")
+        self._cut_links.update(new_cuts)
+        self._update_switch([pair for pair in new_cuts if pair in self._shaping_rules])
 
     def heal(self) -> None:
         self._sh("nft", "flush", "set", "bridge", "chaos", "cut")
-        healed, self._cut = self._cut, set()
-        self._tell_switch([pair for pair in healed if pair in self._shapes])
+        healed_links = self._cut_links
+        self._cut_links = set()
+        self._update_switch([pair for pair in healed_links if pair in self._shaping_rules])
 
     def shape(
         self,
@@ -149,43 +154,47 @@ class NamespaceFabric(BaseFabric):
             "reorder": reorder,
         }
         if any(rule.values()):
-            self._shapes[src, dst] = rule
-            self._tell_switch([(src, dst)])
-            self._sh("ip", "-n", src, "route", "replace", f"{self.host_of(dst)}/32", "dev", "eth1", *self._from(src))
-        elif (src, dst) in self._shapes:
-            del self._shapes[src, dst]
+            self._shaping_rules[src, dst] = rule
+            self._update_switch([(src, dst)])
+            self._sh(
+                "ip", "-n", src, "route", "replace", f"{self.host_of(dst)}/32", "dev", "eth1", *self._source_option(src)
+            )
+        elif (src, dst) in self._shaping_rules:
+            del self._shaping_rules[src, dst]
             self._sh("ip", "-n", src, "route", "del", f"{self.host_of(dst)}/32", "dev", "eth1")
 
     def clear(self) -> None:
         self.heal()
-        for src, dst in list(self._shapes):
+        for src, dst in list(self._shaping_rules):
             self.shape(src, dst)
 
-    def reset(self, one: str, other: str, *, listeners: Iterable[str] = LISTENERS) -> None:
-        """Answers every packet between the two with RST for a moment."""
-        for node_id, sender in ((one, other), (other, one)):
+    def reset(self, first: str, second: str, *, listeners: Iterable[str] = LISTENERS) -> None:
+        """Rejects every TCP packet between the two nodes with a reset, for `RESET_S` seconds."""
+        for node_id, sender in ((first, second), (second, first)):
             rules = (
                 "table inet chaos {\n chain hear {\n  type filter hook input priority 0; policy accept;\n"
                 f"  ip saddr {self.host_of(sender)} tcp flags & rst == 0 reject with tcp reset\n }}\n}}\n"
             )
             self._sh(*self.command_of(node_id, ["nft", "-f", "-"]), stdin=rules)
         time.sleep(RESET_S)
-        for node_id in (one, other):
+        for node_id in (first, second):
             self._sh(*self.command_of(node_id, ["nft", "delete", "table", "inet", "chaos"]))
 
     def counts(self) -> dict[str, int]:
-        """`frames` and `lost` of the switch since the start."""
-        return self._switch.ask({}) if self._switch is not None else {"frames": 0, "lost": 0}
+        """Returns how many frames the switch has handled (`frames`) and dropped (`lost`) since it started."""
+        return self._switch.request({}) if self._switch is not None else {"frames": 0, "lost": 0}
 
-    # ------------------------------------------------------------------ hands
+    # ------------------------------------------------------------------ helpers
 
-    def _from(self, node_id: str) -> list[str]:
+    def _source_option(self, node_id: str) -> list[str]:
         return ["src", self.host_of(node_id)]
 
-    def _tell_switch(self, pairs: Iterable[tuple[str, str]]) -> None:
-        rules = [[src, dst, {**self._shapes[src, dst], "cut": (src, dst) in self._cut}] for src, dst in pairs]
+    def _update_switch(self, pairs: Iterable[tuple[str, str]]) -> None:
+        rules = [
+            [src, dst, {**self._shaping_rules[src, dst], "cut": (src, dst) in self._cut_links}] for src, dst in pairs
+        ]
         if rules and self._switch is not None:
-            self._switch.ask({"rules": rules})
+            self._switch.request({"rules": rules})
 
     @staticmethod
     def _sh(*command: str, stdin: str | None = None) -> None:

@@ -16,29 +16,29 @@ from typing import Any
 
 import uvloop
 
-from lastgood_server.chaos.network.proxy import HOST, Net
+from lastgood_server.chaos.network.proxy import HOST, ProxyNetwork
 from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.tools.local_proxies import CONTROL_SOCKET, LINKS_FILE
 
 
 def _bind(port: int) -> int:
     with socket.socket() as listener:
-        listener.setsockopt(
-            socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-        )  # a restart must reuse the ports of running nodes
+        # After a restart, the daemon must reuse the ports that the running nodes dial.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((HOST, port))
         return listener.detach()
 
 
 async def serve(links: list[dict[str, Any]]) -> None:
-    net, one_at_a_time = Net(asyncio.get_running_loop()), asyncio.Lock()
-    await net.handle({"links": [link | {"fd": _bind(link["port"])} for link in links]})
+    network = ProxyNetwork(asyncio.get_running_loop())
+    request_lock = asyncio.Lock()
+    await network.handle({"links": [link | {"fd": _bind(link["port"])} for link in links]})
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             request = json.loads(await reader.readline())
-            async with one_at_a_time:
-                writer.write(json.dumps(await net.handle(request)).encode() + b"\n")
+            async with request_lock:
+                writer.write(json.dumps(await network.handle(request)).encode() + b"\n")
 
     # The socket's name signals readiness, so it must not appear before the socket listens.
     server = await asyncio.start_unix_server(respond, f"{CONTROL_SOCKET}.new")

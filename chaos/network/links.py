@@ -1,8 +1,7 @@
-"""The network between the nodes, as tests and scenarios handle it, whatever it is made of.
+"""The interface through which tests and scenarios control the *fabric*, which is the network between the nodes.
 
-Two kinds: TCP proxies in one process (`proxied.py`, no root, any laptop) and network namespaces on a bridge
-(`chaos.machines.netns`, packets that are really lost, doubled and reordered). Clients stand outside and are never
-cut off.
+There are two implementations. `proxied.py` uses TCP proxies and needs no privileges. `chaos.machines.netns` uses
+network namespaces, and can also drop, duplicate and reorder packets. Neither affects the connections of clients.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from lastgood_server.tools.localfiles import LocalNode
 
 
 class FabricError(Exception):
-    """The network refused a request or is gone."""
+    """The fabric rejected a request, or its process has exited."""
 
 
-class Carrier:
-    """The process that carries the bytes: a question a line, and an answer."""
+class NetworkProcess:
+    """Controls the subprocess that forwards the traffic, with one line of JSON per request and per response."""
 
     def __init__(self, module: str, *arguments: str, pass_fds: Sequence[int] = ()) -> None:
         self._process = subprocess.Popen(
@@ -38,38 +37,39 @@ class Carrier:
             start_new_session=True,
             pass_fds=pass_fds,
         )
-        self._in, self._out = cast("IO[str]", self._process.stdin), cast("IO[str]", self._process.stdout)
+        self._stdin = cast("IO[str]", self._process.stdin)
+        self._stdout = cast("IO[str]", self._process.stdout)
         self._lock = threading.Lock()
 
-    def ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Raises FabricError."""
+    def request(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Sends a request and returns the response. Raises FabricError."""
         with self._lock:
-            self._in.write(json.dumps(request) + "\n")
-            self._in.flush()
-            line = self._out.readline()
-        answer = json.loads(line) if line else {"error": "the network process has exited"}
-        if "error" in answer:
-            raise FabricError(answer["error"])
-        return dict(answer)
+            self._stdin.write(json.dumps(request) + "\n")
+            self._stdin.flush()
+            line = self._stdout.readline()
+        response = json.loads(line) if line else {"error": "the network process has exited"}
+        if "error" in response:
+            raise FabricError(response["error"])
+        return dict(response)
 
     def close(self) -> None:
-        self._in.close()
+        self._stdin.close()
         try:
             self._process.wait(timeout=5)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        self._out.close()
+        self._stdout.close()
 
 
 class BaseFabric(ABC):
-    """Rules belong to directed pairs of nodes. A cut is silence: nothing is refused, nothing arrives."""
+    """A network with fault rules for each directed pair of nodes. A cut link silently stops delivering data."""
 
     nodes: list[str]
 
     @abstractmethod
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
-        """For LocalCluster.create: the addresses that `node_id` is to dial."""
+        """Returns the addresses that `node_id` dials, for `LocalCluster.create`."""
 
     @abstractmethod
     def start(self) -> None: ...
@@ -79,11 +79,11 @@ class BaseFabric(ABC):
 
     @abstractmethod
     def cut_pairs(self, pairs: Iterable[tuple[str, str]], *, listeners: Iterable[str] = LISTENERS) -> None:
-        """Silence from the first to the second of each pair, all at one instant."""
+        """Cuts all of these (source, destination) links simultaneously."""
 
     @abstractmethod
     def heal(self) -> None:
-        """Ends every cut; shapes stay."""
+        """Ends every cut. Traffic shaping remains in effect."""
 
     @abstractmethod
     def shape(
@@ -99,51 +99,59 @@ class BaseFabric(ABC):
         reorder: float = 0,
         listeners: Iterable[str] = LISTENERS,
     ) -> None:
-        """From `src` to `dst`: delay ± jitter, bytes/s (0 = no limit), and shares (0 … 1) of packets that are lost,
-        doubled, or overtake the others. Without arguments: a good link again."""
+        """Sets the traffic shaping from `src` to `dst`. The defaults restore a normal link.
+
+        `rate` is in bytes per second, and 0 means no limit. `loss`, `duplicate` and `reorder` are fractions of the
+        packets, from 0 to 1.
+        """
 
     @abstractmethod
     def clear(self) -> None:
-        """No rule is left."""
+        """Removes all cuts and traffic shaping."""
 
     @abstractmethod
-    def reset(self, one: str, other: str) -> None:
+    def reset(self, first: str, second: str) -> None:
         """Resets every connection between the two, in both directions."""
 
-    # ------------------------------------------------------------------ shapes of cuts
+    # ------------------------------------------------------------------ partition topologies
 
     def pairs(self) -> list[tuple[str, str]]:
-        """Every directed pair."""
+        """Returns every directed pair of nodes."""
         return [(src, dst) for src in self.nodes for dst in self.nodes if src != dst]
 
     def cut(self, src: str, dst: str, *, listeners: Iterable[str] = LISTENERS) -> None:
-        """Silence from `src` to `dst`; the other direction goes on."""
+        """Cuts only the direction from `src` to `dst`."""
         self.cut_pairs([(src, dst)], listeners=listeners)
 
     def isolate(self, node_id: str, *, listeners: Iterable[str] = LISTENERS) -> None:
-        """Silence between this node and all others, both ways."""
+        """Cuts all links to and from this node."""
         self.partition([node_id], [other for other in self.nodes if other != node_id], listeners=listeners)
 
     def partition(self, group: Iterable[str], rest: Iterable[str], *, listeners: Iterable[str] = LISTENERS) -> None:
-        """Silence between two groups, both ways; inside each group all is well."""
+        """Cuts all links between the two groups, in both directions."""
         rest = list(rest)
-        pairs = [(one, other) for one in group for other in rest]
-        self.cut_pairs(pairs + [(other, one) for one, other in pairs], listeners=listeners)
+        pairs = [(inside, outside) for inside in group for outside in rest]
+        self.cut_pairs(pairs + [(outside, inside) for inside, outside in pairs], listeners=listeners)
 
     def chain(self, order: Sequence[str]) -> None:
-        """Each hears only its neighbours in this row: with three, the middle one is all that joins the ends."""
-        near = {frozenset(pair) for pair in itertools.pairwise(order)}
-        self.cut_pairs([pair for pair in self.pairs() if frozenset(pair) not in near])
+        """Keeps only the links between neighbours in `order`. With three nodes, the middle one bridges the others."""
+        neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}
+        self.cut_pairs([pair for pair in self.pairs() if frozenset(pair) not in neighbours])
 
     def majority_ring(self, order: Sequence[str]) -> None:
-        """Each hears a majority, itself included, and no two the same one. With five nodes these are its neighbours on
-        both sides; with three there is only one to hear, and that one hears another."""
-        heard = len(order) // 2
-        steps = range(1, heard + 1) if heard % 2 else [*range(-heard // 2, 0), *range(1, heard // 2 + 1)]
+        """Cuts links so that each node receives from a different majority, which includes itself.
+
+        With five nodes, each receives from both of its neighbours. With three, each receives only from the next node.
+        """
+        sender_count = len(order) // 2
+        if sender_count % 2:
+            offsets = list(range(1, sender_count + 1))
+        else:
+            offsets = [*range(-sender_count // 2, 0), *range(1, sender_count // 2 + 1)]
         pairs = []
         for position, dst in enumerate(order):
-            near = {order[(position + step) % len(order)] for step in steps}
-            pairs += [(src, dst) for src in order if src != dst and src not in near]
+            senders = {order[(position + offset) % len(order)] for offset in offsets}
+            pairs += [(src, dst) for src in order if src != dst and src not in senders]
         self.cut_pairs(pairs)
 
     def __enter__(self) -> Self:

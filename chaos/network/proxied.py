@@ -1,10 +1,10 @@
-"""The network between the nodes of a local cluster, in a proxy process of its own, as tests and scenarios handle it.
+"""Connects the nodes of a local cluster through a proxy process (`proxy.py`), so that tests can inject network faults.
 
-    with Fabric() as fabric, fabric.cluster(folder).up() as cluster:
+    with Fabric() as fabric, fabric.cluster(directory).up() as cluster:
         fabric.isolate("n1")
         fabric.heal()
 
-Clients stand outside: they use the nodes' own HTTP ports or published ones, and are never cut off.
+Clients are never cut off, because they use the nodes' own HTTP ports or published ports.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, Carrier, FabricError
+from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, FabricError, NetworkProcess
 from lastgood_server.chaos.network.proxy import ANY_NODE
 from lastgood_server.cluster.config import Peer
 from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_ports
@@ -23,6 +23,18 @@ from lastgood_server.tools.localfiles import LocalNode
 __all__ = ["LISTENERS", "Fabric", "FabricError", "SharedFabric"]
 
 CLIENTS = "clients"  # the dialer of published ports, to which no rule applies
+
+
+class FlowStats(NamedTuple):
+    """The statistics that the proxy process reports for one flow."""
+
+    src: str
+    dst: str
+    listener: str
+    sent_bytes: int
+    triggered_cuts: int
+    is_cut: bool
+    longest_silence_s: float
 
 
 def bound_socket() -> socket.socket:
@@ -41,21 +53,21 @@ def bound_socket() -> socket.socket:
 
 
 class Fabric(BaseFabric):
-    """Every directed pair of nodes and every listener has a proxy; rules are set by pair, listener and direction."""
+    """A network with one TCP proxy for each directed pair of nodes and each listener (Raft, bulk and HTTP)."""
 
     def __init__(self) -> None:
         self._links: list[dict[str, Any]] = []
         self.nodes: list[str] = []
         self._sockets: list[socket.socket] = []  # hold the ports until the proxy process has them
-        self._proxies: Carrier | None = None
+        self._proxy_process: NetworkProcess | None = None
 
     # ------------------------------------------------------------------ set-up
 
-    def cluster(self, folder: str | Path, **options: Any) -> LocalCluster:
+    def cluster(self, directory: str | Path, **options: Any) -> LocalCluster:
         """Creates a cluster whose nodes dial each other through proxies, and starts the proxies, not the nodes."""
-        made = LocalCluster.create(folder, **{"peers_of": self.peers_of, **options})
+        cluster = LocalCluster.create(directory, **{"peers_of": self.peers_of, **options})
         self.start()
-        return made
+        return cluster
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
         """Returns the addresses that `node_id` dials, for LocalCluster.create: proxies for the others, and its own."""
@@ -65,11 +77,12 @@ class Fabric(BaseFabric):
             if node.id == node_id:
                 peers.append(Peer(node.id, node.raft, node.bulk, node.http))
                 continue
-            raft, bulk, http = (self._link(node_id, node, listener) for listener in LISTENERS)
+            raft, bulk, http = (self._add_link(node_id, node, listener) for listener in LISTENERS)
             peers.append(Peer(node.id, raft, bulk, f"http://{http}"))
         return peers
 
-    def _link(self, dialer: str, node: LocalNode, listener: str) -> str:
+    def _add_link(self, dialer: str, node: LocalNode, listener: str) -> str:
+        """Reserves a port for a proxy from `dialer` to a listener of `node`, and returns the proxy's address."""
         target = {"raft": node.raft, "bulk": node.bulk, "http": node.http.partition("://")[2]}[listener]
         host, _, target_port = target.rpartition(":")
         sock = bound_socket()
@@ -88,18 +101,19 @@ class Fabric(BaseFabric):
     def start(self) -> None:
         """Starts the proxy process, which inherits the ports."""
         fds = [sock.fileno() for sock in self._sockets]
-        self._proxies = Carrier("lastgood_server.chaos.network.proxy", pass_fds=fds)
-        self._release()
-        self._ask({"links": self._links})
+        self._proxy_process = NetworkProcess("lastgood_server.chaos.network.proxy", pass_fds=fds)
+        self._close_sockets()
+        self._request({"links": self._links})
 
     def close(self) -> None:
         """Ends the proxy process; connections through it break."""
-        self._release()
-        proxies, self._proxies = self._proxies, None
-        if proxies is not None:
-            proxies.close()
+        self._close_sockets()
+        proxy_process = self._proxy_process
+        self._proxy_process = None
+        if proxy_process is not None:
+            proxy_process.close()
 
-    def _release(self) -> None:
+    def _close_sockets(self) -> None:
         for sock in self._sockets:
             sock.close()
         self._sockets.clear()
@@ -107,11 +121,11 @@ class Fabric(BaseFabric):
     # ------------------------------------------------------------------ rules
 
     def cut_pairs(self, pairs: Iterable[tuple[str, str]], *, listeners: Iterable[str] = LISTENERS) -> None:
-        self._rules(pairs, listeners, cut=True)
+        self._set_rules(pairs, listeners, cut=True)
 
     def heal(self) -> None:
-        """Ends all present and scheduled cuts, and delivers the held bytes. Delays and rates stay."""
-        self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None)
+        """Ends all current and scheduled cuts, and delivers the buffered bytes. Delays and rate limits remain."""
+        self._set_rules(self.pairs(), LISTENERS, cut=False, cut_after=None)
 
     def shape(
         self,
@@ -128,54 +142,57 @@ class Fabric(BaseFabric):
     ) -> None:
         if jitter_ms or loss or duplicate or reorder:
             raise FabricError("proxies carry streams, not packets: they cannot drop, duplicate or reorder packets")
-        self._rules([(src, dst)], listeners, delay_ms=delay_ms, rate=rate)
+        self._set_rules([(src, dst)], listeners, delay_ms=delay_ms, rate=rate)
 
     def cut_after(self, src: str, dst: str, listener: str, count: int) -> None:
         """Cuts the pair, both ways on this listener, when exactly `count` more bytes have gone from `src` to `dst`."""
-        self._rules([(src, dst)], [listener], cut_after=count)
+        self._set_rules([(src, dst)], [listener], cut_after=count)
 
     def clear(self) -> None:
-        """No rule is left."""
-        self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None, delay_ms=0, rate=0)
+        self._set_rules(self.pairs(), LISTENERS, cut=False, cut_after=None, delay_ms=0, rate=0)
 
-    def reset(self, one: str, other: str, *, listeners: Iterable[str] = LISTENERS) -> None:
+    def reset(self, first: str, second: str, *, listeners: Iterable[str] = LISTENERS) -> None:
         """Resets every connection between the two, in both directions."""
-        links = [[a, b, listener] for a, b in ((one, other), (other, one)) for listener in listeners]
-        self._ask({"reset": links})
+        links = [
+            [dialer, target, listener]
+            for dialer, target in ((first, second), (second, first))
+            for listener in listeners
+        ]
+        self._request({"reset": links})
 
     # ------------------------------------------------------------------ counts
 
     def sent(self, src: str, dst: str, listener: str) -> int:
-        """Bytes that have gone from `src` to `dst` on this listener since the start."""
-        return int(self._flow(src, dst, listener)[3])
+        """Returns the number of bytes delivered from `src` to `dst` on this listener since the start."""
+        return self._flow_stats(src, dst, listener).sent_bytes
 
     def tripped(self, src: str, dst: str, listener: str) -> int:
-        """How often `cut_after` has cut this flow."""
-        return int(self._flow(src, dst, listener)[4])
+        """Returns how often `cut_after` has cut this flow."""
+        return self._flow_stats(src, dst, listener).triggered_cuts
 
     def longest_silence_s(self, src: str, dst: str, listener: str) -> float:
-        """The longest time between two arrivals of bytes from `src` since the last `forget_silence`."""
-        return float(self._flow(src, dst, listener)[6])
+        """Returns the longest time between two arrivals of bytes from `src` since the last `forget_silence`."""
+        return self._flow_stats(src, dst, listener).longest_silence_s
 
     def forget_silence(self, src: str, dst: str, listener: str) -> None:
-        self._ask({"forget": [[src, dst, listener]]})
+        self._request({"forget": [[src, dst, listener]]})
 
-    def _flow(self, src: str, dst: str, listener: str) -> list[Any]:
-        for row in self._ask({"flows": True})["flows"]:
-            if row[:3] == [src, dst, listener]:
-                return list(row)
+    def _flow_stats(self, src: str, dst: str, listener: str) -> FlowStats:
+        for row in self._request({"flows": True})["flows"]:
+            stats = FlowStats(*row)
+            if (stats.src, stats.dst, stats.listener) == (src, dst, listener):
+                return stats
         raise FabricError(f"no flow {src} -> {dst} {listener}")
 
-    def _rules(self, pairs: Iterable[tuple[str, str]], listeners: Iterable[str], **rule: Any) -> None:
-        kinds = list(listeners)
-        self._ask(
-            {"rules": [{"src": src, "dst": dst, "listener": kind, **rule} for src, dst in pairs for kind in kinds]}
-        )
+    def _set_rules(self, pairs: Iterable[tuple[str, str]], listeners: Iterable[str], **rule: Any) -> None:
+        listener_names = list(listeners)
+        rules = [{"src": src, "dst": dst, "listener": name, **rule} for src, dst in pairs for name in listener_names]
+        self._request({"rules": rules})
 
-    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        if self._proxies is None:
+    def _request(self, request: dict[str, Any]) -> dict[str, Any]:
+        if self._proxy_process is None:
             raise FabricError("the proxy process is not running")
-        return self._proxies.ask(request)
+        return self._proxy_process.request(request)
 
 
 class SharedFabric(Fabric):
@@ -201,15 +218,15 @@ class SharedFabric(Fabric):
         """Returns the proxy addresses of a node, and creates its proxies if necessary."""
         if node.id not in self._addresses:
             self.nodes.append(node.id)
-            raft, bulk, http = (self._link(ANY_NODE, node, listener) for listener in LISTENERS)
+            raft, bulk, http = (self._add_link(ANY_NODE, node, listener) for listener in LISTENERS)
             scheme = node.http.partition(":")[0]
             self._addresses[node.id] = Peer(node.id, raft, bulk, f"{scheme}://{http}")
-            self._published_urls[node.id] = f"{scheme}://{self._link(CLIENTS, node, 'http')}"
+            self._published_urls[node.id] = f"{scheme}://{self._add_link(CLIENTS, node, 'http')}"
             links = self._links[-len(self._sockets) :]
             for link, sock in zip(links, self._sockets, strict=True):
                 # A proxy process that is already running cannot inherit a socket, so it binds the port again.
                 link |= {"fd": None, "port": sock.getsockname()[1], "data": node.data}
-            self._release()
-            if self._proxies is not None:
-                self._ask({"links": links})
+            self._close_sockets()
+            if self._proxy_process is not None:
+                self._request({"links": links})
         return self._addresses[node.id]

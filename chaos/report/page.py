@@ -1,4 +1,4 @@
-"""The page: verdict, the command that repeats the run, findings, the plot, windows, operations. One file, no script."""
+"""Renders a run as a self-contained HTML page without scripts: its verdict, checks, timeline and operations."""
 
 from __future__ import annotations
 
@@ -47,25 +47,26 @@ LEGEND: Final = (
 
 
 def render(run: RunRecord) -> str:
-    """The HTML document of a run."""
-    about = run.about
-    title = f"{about['scenario']}, seed {about['seed']}"
-    holds = bool(about["holds"])
-    kind, verdict = ("holds", "HOLDS") if holds else ("broken", "DOES NOT HOLD")
+    """Returns the HTML document for a run."""
+    summary = run.summary
+    title = f"{summary['scenario']}, seed {summary['seed']}"
+    holds = bool(summary["holds"])
+    css_class = "holds" if holds else "broken"
+    verdict = "HOLDS" if holds else "DOES NOT HOLD"
     return "\n".join(
         (
             '<!doctype html><html lang="en"><head><meta charset="utf-8">',
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             f"<title>{escape(title)}: {verdict}</title><style>{STYLE}</style></head><body>",
-            f'<h1>{escape(title)} <span class="verdict {kind}">{verdict}</span></h1>',
-            f"<p>{about['nodes']} nodes, {about['seconds']:.1f} s. "
-            f"Reproduce: <code>{escape(about['again'])}</code></p>",
-            _findings(about["findings"]),
+            f'<h1>{escape(title)} <span class="verdict {css_class}">{verdict}</span></h1>',
+            f"<p>{summary['nodes']} nodes, {summary['seconds']:.1f} s. "
+            f"Reproduce: <code>{escape(summary['again'])}</code></p>",
+            _findings_section(summary["findings"]),
             f'<h2>Timeline</h2><div class="legend">{_legend()}</div>',
             f'<div class="scroll">{Drawing(run).text}</div>',
-            _windows(run),
-            _operations(run),
-            _notes(run),
+            _faults_section(run),
+            _operations_section(run),
+            _notes_section(run),
             "</body></html>\n",
         )
     )
@@ -75,29 +76,33 @@ def _legend() -> str:
     return "".join(f'<span><i style="background:{colour}"></i>{text}</span>' for colour, text in LEGEND)
 
 
-def _table(heads: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
-    """Columns of numbers stand to the right, with their heads."""
+def _table(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
+    """Returns an HTML table in which numeric columns and their headings are right-aligned."""
     rows = list(rows)
-    numeric = [bool(rows) and all(isinstance(row[at], int | float) for row in rows) for at in range(len(heads))]
-    kinds = [' class="number"' if right else "" for right in numeric]
-    head = "".join(f"<th{kind}>{escape(name)}</th>" for kind, name in zip(kinds, heads, strict=True))
+    numeric = [
+        bool(rows) and all(isinstance(row[column], int | float) for row in rows) for column in range(len(headings))
+    ]
+    attributes = [' class="number"' if is_numeric else "" for is_numeric in numeric]
+    head = "".join(f"<th{attribute}>{escape(name)}</th>" for attribute, name in zip(attributes, headings, strict=True))
     body = "".join(
-        "<tr>" + "".join(f"<td{kind}>{_cell(cell)}</td>" for kind, cell in zip(kinds, row, strict=True)) + "</tr>"
+        "<tr>"
+        + "".join(f"<td{attribute}>{_format_cell(cell)}</td>" for attribute, cell in zip(attributes, row, strict=True))
+        + "</tr>"
         for row in rows
     )
     return f'<div class="scroll"><table><tr>{head}</tr>{body}</table></div>'
 
 
-def _cell(cell: Any) -> str:
+def _format_cell(cell: Any) -> str:
     return f"{cell:,}" if isinstance(cell, int | float) else escape(str(cell))
 
 
-def _findings(findings: list[dict[str, Any]]) -> str:
+def _findings_section(findings: list[dict[str, Any]]) -> str:
     rows = [("ok" if row["holds"] else "FAIL", title_of(row["name"]), row["detail"]) for row in findings]
     return "<h2>Checks</h2>" + _table(("", "check", "detail"), rows)
 
 
-def _windows(run: RunRecord) -> str:
+def _faults_section(run: RunRecord) -> str:
     if not run.windows:
         spans = [
             (round(span.start, 1), round(span.stop - span.start, 1), span.label, span.detail) for span in run.faults
@@ -107,22 +112,22 @@ def _windows(run: RunRecord) -> str:
         (
             window.number,
             round(window.start, 1),
-            window.told,
-            window.recovered,
+            window.description,
+            window.recovery,
             window.operations or 0,
-            window.broken or "ok",
+            window.failure or "ok",
         )
         for window in run.windows
     ]
     return "<h2>Windows</h2>" + _table(("", "time (s)", "faults", "recovery", "operations", "result"), rows)
 
 
-def _operations(run: RunRecord) -> str:
+def _operations_section(run: RunRecord) -> str:
     if not run.outcomes:
         return ""
     kinds = sorted({kind for kind, _ in run.outcomes})
     rows = [(kind, *(run.outcomes[kind, outcome] for outcome in ("ok", "fail", "info"))) for kind in kinds]
-    slow = [
+    slowest_rows = [
         (round(op["called"], 2), round(1000 * op["took"], 1), op["kind"], op["space"], op["node"], op["attempts"])
         for op in run.slowest
     ]
@@ -130,13 +135,13 @@ def _operations(run: RunRecord) -> str:
         "<h2>Operations</h2>"
         + _table(("kind", "succeeded", "refused", "outcome unknown"), rows)
         + "<h2>Slowest successful operations</h2>"
-        + _table(("time (s)", "latency (ms)", "kind", "space", "node", "attempts"), slow)
+        + _table(("time (s)", "latency (ms)", "kind", "space", "node", "attempts"), slowest_rows)
     )
 
 
-def _notes(run: RunRecord) -> str:
-    about = run.about
-    notes = [(title_of(name), text) for name, text in about["notes"].items()]
-    rows = [*notes, *((f"skipped on this machine: {name}", why) for name, why in about["missing"].items())]
-    told = [(round(at, 1), text) for at, text in run.notes]
-    return "<h2>Notes</h2>" + _table(("", ""), rows) + "<h2>Event log</h2>" + _table(("time (s)", ""), told)
+def _notes_section(run: RunRecord) -> str:
+    summary = run.summary
+    notes = [(title_of(name), text) for name, text in summary["notes"].items()]
+    rows = [*notes, *((f"skipped on this machine: {name}", reason) for name, reason in summary["missing"].items())]
+    events = [(round(time_s, 1), text) for time_s, text in run.notes]
+    return "<h2>Notes</h2>" + _table(("", ""), rows) + "<h2>Event log</h2>" + _table(("time (s)", ""), events)

@@ -1,4 +1,4 @@
-"""Reads the folder of a run: `run.json`, `timeline.jsonl` and `history.jsonl` (docs/format.md has the tables)."""
+"""Reads the results of a run: `run.json`, `timeline.jsonl` and `history.jsonl`. docs/format.md describes them."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from lastgood_server.chaos.verdict.titles import title_of
 
 FORMAT: Final = 1
 SAME_TIME_S: Final = 0.05  # the links of one fault are recorded one after another
-SLOWEST: Final = 20  # operations that are listed
+SLOWEST_OPS_MAX: Final = 20
 
 
-class NoRun(Exception):
-    """The folder does not hold a run; the text says what is missing or wrong."""
+class InvalidRunDirectory(Exception):
+    """The directory does not contain the results of a run. The message says what is missing or invalid."""
 
 
 @dataclass(frozen=True)
-class FaultSpan:
-    """Something that was so from `start` to `stop`, in seconds of the run."""
+class TimeSpan:
+    """The duration of a fault, a leadership or a node's state, in seconds since the start of the run."""
 
     start: float
     stop: float
@@ -33,96 +33,100 @@ class FaultSpan:
 
 @dataclass(frozen=True)
 class FaultWindow:
+    """One round of the nemesis scenario: its faults, the recovery and the check of the history."""
+
     number: int
     start: float
     stop: float
-    told: str
-    recovered: str
+    description: str
+    recovery: str
     operations: int | None
-    broken: str
+    failure: str  # empty if the window passed its checks
 
 
 @dataclass
 class RunRecord:
-    """All that the page shows. Times in seconds since the start."""
+    """The data for the report page. `summary` is the content of `run.json`. Times are seconds since the start."""
 
-    about: dict[str, Any]
+    summary: dict[str, Any]
     nodes: list[str]
     seconds: float
-    faults: list[FaultSpan]
-    leaders: list[FaultSpan]
+    faults: list[TimeSpan]
+    leaders: list[TimeSpan]
     windows: list[FaultWindow]
     samples: list[dict[str, Any]]
     loads: list[dict[str, Any]]
     notes: list[tuple[float, str]]
-    outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
-    unknown_at: list[float] = field(default_factory=list)
+    outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)  # by (kind, outcome)
+    unknown_at: list[float] = field(default_factory=list)  # the call times of operations with an unknown outcome
     slowest: list[dict[str, Any]] = field(default_factory=list)
 
 
-def read_run(folder: Path) -> RunRecord:
-    """Raises NoRun. A last line that a crash has cut is left out."""
-    path = folder / "run.json"
+def read_run(directory: Path) -> RunRecord:
+    """Reads a result directory, ignoring a last line that a crash has truncated. Raises InvalidRunDirectory."""
+    path = directory / "run.json"
     try:
-        about = json.loads(path.read_text(encoding="utf-8"))
+        summary = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError as error:
-        raise NoRun(f"{path} does not exist; create it with `lastgood chaos run … --result FOLDER`") from error
+        raise InvalidRunDirectory(
+            f"{path} does not exist; create it with `lastgood chaos run … --result FOLDER`"
+        ) from error
     except (ValueError, OSError) as error:
-        raise NoRun(f"{path}: {error}") from error
-    if not isinstance(about, dict) or about.get("format") != FORMAT:
-        found = about.get("format") if isinstance(about, dict) else about
-        raise NoRun(f"{path}: format {found!r}, expected {FORMAT}")
-    rows = _lines(folder / "timeline.jsonl")
+        raise InvalidRunDirectory(f"{path}: {error}") from error
+    if not isinstance(summary, dict) or summary.get("format") != FORMAT:
+        actual_format = summary.get("format") if isinstance(summary, dict) else summary
+        raise InvalidRunDirectory(f"{path}: format {actual_format!r}, expected {FORMAT}")
+    rows = _read_json_lines(directory / "timeline.jsonl")
     if not rows:
-        raise NoRun(f"{folder / 'timeline.jsonl'} has no rows")
+        raise InvalidRunDirectory(f"{directory / 'timeline.jsonl'} has no rows")
     seconds = max(float(row["at"]) for row in rows)
     samples = [row for row in rows if row["kind"] == "sample"]
     run = RunRecord(
-        about=about,
+        summary=summary,
         nodes=sorted({node for row in samples for node in row["nodes"]}, key=lambda node: (len(node), node)),
         seconds=max(seconds, 0.1),
-        faults=_merge_isolations(_faults(rows, seconds), samples),
-        leaders=_leaders(rows, seconds),
+        faults=_merge_isolations(_fault_spans(rows, seconds), samples),
+        leaders=_leader_spans(rows, seconds),
         windows=_windows(rows, seconds),
         samples=samples,
         loads=[row for row in rows if row["kind"] == "load"],
         notes=[(row["at"], row["text"]) for row in rows if row["kind"] == "note"],
     )
-    _add_history(run, folder / "history.jsonl")
+    _add_history(run, directory / "history.jsonl")
     return run
 
 
-def _lines(path: Path) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = []
+def _read_json_lines(path: Path) -> list[dict[str, Any]]:
+    rows: list[dict[str, Any]] = []
     try:
         with open(path, encoding="utf-8") as file:
             for line in file:
                 try:
-                    found.append(json.loads(line))
+                    rows.append(json.loads(line))
                 except ValueError:
-                    break  # cut while it was written
+                    break  # the line was only partly written
     except FileNotFoundError:
         pass
-    return found
+    return rows
 
 
-def _faults(rows: list[dict[str, Any]], end: float) -> list[FaultSpan]:
-    began: dict[int, dict[str, Any]] = {}
+def _fault_spans(rows: list[dict[str, Any]], end: float) -> list[TimeSpan]:
+    active_faults: dict[int, dict[str, Any]] = {}
     spans = []
     for row in rows:
         if row["kind"] != "fault":
             continue
         if row["phase"] == "start":
-            began[row["number"]] = row
-        elif row["number"] in began:
-            spans.append(_fault(began.pop(row["number"]), row["at"]))
-    return sorted([*spans, *(_fault(row, end) for row in began.values())], key=lambda span: span.start)
+            active_faults[row["number"]] = row
+        elif row["number"] in active_faults:
+            spans.append(_fault_span(active_faults.pop(row["number"]), row["at"]))
+    return sorted([*spans, *(_fault_span(row, end) for row in active_faults.values())], key=lambda span: span.start)
 
 
-def _merge_isolations(spans: list[FaultSpan], samples: list[dict[str, Any]]) -> list[FaultSpan]:
+def _merge_isolations(spans: list[TimeSpan], samples: list[dict[str, Any]]) -> list[TimeSpan]:
     """Replaces simultaneous cuts of all links to and from a node with one span."""
-    merged: list[FaultSpan] = []
-    batches: list[list[FaultSpan]] = []
+    merged: list[TimeSpan] = []
+    batches: list[list[TimeSpan]] = []
     for span in spans:
         if span.label == "cut-off" and span.detail == span.lane:
             merged.append(_isolation(span, span.lane))
@@ -140,7 +144,7 @@ def _merge_isolations(spans: list[FaultSpan], samples: list[dict[str, Any]]) -> 
     return sorted(merged, key=lambda span: span.start)
 
 
-def _are_simultaneous(first: FaultSpan, second: FaultSpan) -> bool:
+def _are_simultaneous(first: TimeSpan, second: TimeSpan) -> bool:
     return max(abs(first.start - second.start), abs(first.stop - second.stop)) <= SAME_TIME_S
 
 
@@ -148,24 +152,24 @@ def _links_of(node: str, members: Iterable[str]) -> set[str]:
     return {link for peer in members if peer != node for link in (f"{node}>{peer}", f"{peer}>{node}")}
 
 
-def _isolation(cut: FaultSpan, node: str) -> FaultSpan:
-    return FaultSpan(cut.start, cut.stop, f"{node} isolated", node, "all links")
+def _isolation(cut: TimeSpan, node: str) -> TimeSpan:
+    return TimeSpan(cut.start, cut.stop, f"{node} isolated", node, "all links")
 
 
-def _fault(row: dict[str, Any], stop: float) -> FaultSpan:
-    """A fault of a link `n1>n2` stands in the lane of the node whose bytes it takes."""
+def _fault_span(row: dict[str, Any], stop: float) -> TimeSpan:
+    """Returns the span of a fault. A fault of the link `n1>n2` appears in the lane of the sender, `n1`."""
     target = row["target"]
-    return FaultSpan(
-        row["at"], stop, row["name"], target.split(">")[0], " ".join(filter(None, (target, row.get("detail"))))
-    )
+    lane = target.split(">")[0]
+    detail = " ".join(filter(None, (target, row.get("detail"))))
+    return TimeSpan(row["at"], stop, row["name"], lane, detail)
 
 
-def _leaders(rows: list[dict[str, Any]], end: float) -> list[FaultSpan]:
-    told = [row for row in rows if row["kind"] == "leader"]
-    stops = [row["at"] for row in told[1:]] + [end]
+def _leader_spans(rows: list[dict[str, Any]], end: float) -> list[TimeSpan]:
+    leader_changes = [row for row in rows if row["kind"] == "leader"]
+    stops = [row["at"] for row in leader_changes[1:]] + [end]
     return [
-        FaultSpan(row["at"], stop, row["leader"], detail=f"term {row['term']}")
-        for row, stop in zip(told, stops, strict=True)
+        TimeSpan(row["at"], stop, row["leader"], detail=f"term {row['term']}")
+        for row, stop in zip(leader_changes, stops, strict=True)
         if row["leader"]
     ]
 
@@ -173,29 +177,29 @@ def _leaders(rows: list[dict[str, Any]], end: float) -> list[FaultSpan]:
 def _windows(rows: list[dict[str, Any]], end: float) -> list[FaultWindow]:
     starts = {row["number"]: row for row in rows if row["kind"] == "window" and row["phase"] == "start"}
     stops = {row["number"]: row for row in rows if row["kind"] == "window" and row["phase"] == "stop"}
-    found = []
-    for number, row in starts.items():
-        last = stops.get(number, {})
-        told = last.get("told") or " + ".join(row["faults"])
-        text = "" if last else "not finished"
-        if last and not last["holds"]:
-            text = "; ".join(f"{title_of(row['name'])}: {row['detail']}" for row in last["findings"])
-        found.append(
+    windows = []
+    for number, start_row in starts.items():
+        stop_row = stops.get(number, {})
+        description = stop_row.get("told") or " + ".join(start_row["faults"])
+        failure = "" if stop_row else "not finished"
+        if stop_row and not stop_row["holds"]:
+            failure = "; ".join(f"{title_of(finding['name'])}: {finding['detail']}" for finding in stop_row["findings"])
+        windows.append(
             FaultWindow(
                 number,
-                row["at"],
-                last.get("at", end),
-                told,
-                last.get("recovered", ""),
-                last.get("operations"),
-                text,
+                start_row["at"],
+                stop_row.get("at", end),
+                description,
+                stop_row.get("recovered", ""),
+                stop_row.get("operations"),
+                failure,
             )
         )
-    return found
+    return windows
 
 
 def _add_history(run: RunRecord, path: Path) -> None:
-    """Counts operations and keeps the slowest; the file may be large, so one line at a time."""
+    """Counts the operations and retains the slowest. It reads line by line, because the file may be large."""
     if not path.is_file():
         return
     slowest: list[tuple[float, dict[str, Any]]] = []
@@ -210,10 +214,10 @@ def _add_history(run: RunRecord, path: Path) -> None:
                 run.unknown_at.append(op["called"])
             elif op["outcome"] == "ok" and op["returned"] is not None:
                 slowest.append((op["returned"] - op["called"], op))
-                if len(slowest) > 50 * SLOWEST:
-                    slowest = _top(slowest)
-    run.slowest = [{**op, "took": took} for took, op in _top(slowest)]
+                if len(slowest) > 50 * SLOWEST_OPS_MAX:
+                    slowest = _keep_slowest(slowest)
+    run.slowest = [{**op, "took": latency_s} for latency_s, op in _keep_slowest(slowest)]
 
 
-def _top(found: list[tuple[float, dict[str, Any]]]) -> list[tuple[float, dict[str, Any]]]:
-    return sorted(found, key=lambda pair: -pair[0])[:SLOWEST]
+def _keep_slowest(timed_ops: list[tuple[float, dict[str, Any]]]) -> list[tuple[float, dict[str, Any]]]:
+    return sorted(timed_ops, key=lambda latency_and_op: -latency_and_op[0])[:SLOWEST_OPS_MAX]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from lastgood_server.chaos.scenarios import machines, nemesis, proxies, transfer
-from lastgood_server.chaos.scenarios.base import SMALL, Scenario
+from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS, Scenario
 
-__all__ = ["SCENARIOS", "SMALL", "Scenario"]
+__all__ = ["SCENARIOS", "SMALL_SETTINGS", "Scenario"]
 
 SCENARIOS: Final[dict[str, Scenario]] = {
     scenario.name: scenario

@@ -12,27 +12,27 @@ from lastgood_server.chaos.drill import ArenaDrill
 
 @dataclass(frozen=True)
 class Scenario:
-    """`settings` go to every node. `gap_s_max`: how long no write at all may be acknowledged while the faults go on,
-    None when the scenario takes the majority away."""
+    """A named fault experiment, with the node settings, the workload and the capabilities that it needs."""
 
     name: str
-    about: str
+    description: str
     run: Callable[[ArenaDrill], Awaitable[None]]
     settings: Mapping[str, Any] = field(default_factory=dict)
     shape: Shape = field(default_factory=Shape)
+    # The longest acceptable time without an acknowledged write, or None if the faults can cause a loss of quorum.
     gap_s_max: float | None = 10.0
-    hurts: bool = True  # a run in which no fault happened proves nothing
-    needs: frozenset[str] | None = None  # capabilities (chaos/capabilities.py); None: runs on proxies, anywhere
-    rolling: bool = False  # the scenario cuts the history at quiet points, and it is judged piece by piece
-    seconds: float = 20.0  # default duration
-    own_clients: bool = False  # the scenario has its own clients and verdict, and a cluster with TLS and tokens
+    injects_faults: bool = True  # if so, a run without any fault proves nothing and fails
+    needs: frozenset[str] | None = None  # see capabilities.py; None means that it uses proxies and runs anywhere
+    rolling: bool = False  # whether the history is checked in pieces during the run, rather than only at the end
+    seconds: float = 20.0  # the default duration
+    own_clients: bool = False  # whether it has its own clients and checks, and a cluster with TLS and tokens
 
 
-# Writes so large that journals roll over and a node that was away for some seconds has to install.
-PADDED = Shape(pad_bytes=12_288, big_bytes=1_500_000)
+# The writes are large enough that a node needs a snapshot transfer after a few seconds offline.
+PADDED_WORKLOAD = Shape(pad_bytes=12_288, big_bytes=1_500_000)
 
-# Small enough that checkpoints and compaction happen every few seconds.
-SMALL: Mapping[str, Any] = {
+# The limits are small enough that checkpoints and compaction happen every few seconds.
+SMALL_SETTINGS: Mapping[str, Any] = {
     "journal_bytes_max": 4 << 20,
     "checkpoint_bytes": 1 << 20,
     "checkpoint_interval_ms": 2_000,
@@ -40,7 +40,7 @@ SMALL: Mapping[str, Any] = {
     "heap_step_bytes": 4 << 20,
 }
 
-# Where a disk fills up from one moment to the next, the ballast has to cover the entries that are on their way: two
-# batches and one write in parts, as the workload makes them, and a segment of the journal. And an install holds the old
-# undo windows, what came and the new ones at once: docs/limits.md, "Disk space", for disks of 512 MiB.
-ON_DISKS: Mapping[str, Any] = {**SMALL, "ballast_bytes": 8 << 20, "undo_bytes_total": 64 << 20}
+# These settings are for disks of 512 MiB that can fill up instantly. The ballast must cover the entries in flight (two
+# batches and one multi-part write of the workload) and a journal segment. The undo log is limited because a snapshot
+# transfer stores the old, the received and the new undo windows simultaneously. See "Disk space" in docs/limits.md.
+DISK_FAULT_SETTINGS: Mapping[str, Any] = {**SMALL_SETTINGS, "ballast_bytes": 8 << 20, "undo_bytes_total": 64 << 20}

@@ -1,4 +1,4 @@
-"""One fault of a machine again and again, each time with a recovery that is waited for. Needs root for most."""
+"""Scenarios that repeat a single fault on emulated machines, and wait for recovery each time. Most need root."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 
 from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
-from lastgood_server.chaos.faults.base import victims_of
-from lastgood_server.chaos.scenarios.base import ON_DISKS, PADDED, Scenario
+from lastgood_server.chaos.faults.base import choose_victims
+from lastgood_server.chaos.scenarios.base import DISK_FAULT_SETTINGS, PADDED_WORKLOAD, Scenario
 
-CALM_S: Final = (0.8, 1.5)
-# These take the majority away, or make links so bad that writes may wait for all of a fault.
-NO_PROGRESS: Final = frozenset(
+PAUSE_S: Final = (0.8, 1.5)
+# These faults cause a loss of quorum, or degrade the links so much that writes may wait until the fault ends.
+FAULTS_THAT_BLOCK_WRITES: Final = frozenset(
     {
         "kill-all",
         "power-cut-all",
@@ -28,10 +28,10 @@ NO_PROGRESS: Final = frozenset(
         "slow-link",
     }
 )
-# A leader that keeps its place would stop writes for as long as the fault goes on.
+# A leader with a full disk must step down. Otherwise, it would block writes until the fault ends.
 GAPS_S_MAX: Final = {"disk-full-leader": 6.0}
 # Other names for the faults whose own names belong to proxy scenarios.
-NAMES: Final = {
+SCENARIO_NAMES: Final = {
     "kill": "net-kill",
     "kill-all": "net-kill-all",
     "kill-storm": "net-kill-storm",
@@ -45,45 +45,47 @@ NAMES: Final = {
 }
 
 
-def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
-    """Starts the next fault, waits, ends it, and waits until writes are acknowledged again."""
+def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
+    """Returns a scenario that injects these faults in rotation, and waits for writes to resume after each."""
 
-    async def run(arena: ArenaDrill) -> None:
-        waits: list[float] = []
-        while arena.wants_a_fault():
-            fault = faults[arena.faults % len(faults)]
-            victims = await victims_of(arena, fault, besides=[], leader=await arena.leader())
-            arena.say(f"{fault.name} {' '.join(victims)}: {fault.about}")
-            if await arena.next_write() is None:  # the fault meets a fresh write, however slow the machine is
-                arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s before {fault.name}")
+    async def run(drill: ArenaDrill) -> None:
+        recovery_times_s: list[float] = []
+        while drill.should_inject_fault():
+            fault = faults[drill.faults % len(faults)]
+            victims = await choose_victims(drill, fault, excluding=[], leader=await drill.leader())
+            drill.say(f"{fault.name} {' '.join(victims)}: {fault.description}")
+            # This guarantees a recent write for the fault to endanger, however slow the machine is.
+            if await drill.next_write() is None:
+                drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s before {fault.name}")
                 return
-            undo = await fault.start(arena, victims)
-            arena.faults += 1
-            if fault.who == "leader":
-                if (leader := await arena.new_leader(besides=tuple(victims))) is None:
-                    arena.fail(f"no new leader after {fault.name} {victims[0]}")
+            undo = await fault.start(drill, victims)
+            drill.faults += 1
+            if fault.target == "leader":
+                if (leader := await drill.new_leader(excluding=tuple(victims))) is None:
+                    drill.fail(f"no new leader after {fault.name} {victims[0]}")
                 else:
-                    arena.say(f"{leader} is the new leader")
-                    if await arena.next_write() is None:
-                        arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
-            await asyncio.sleep(arena.rng.uniform(*fault.hold_s))
-            for node_id in arena.ended():
-                arena.fail(f"{node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}")
+                    drill.say(f"{leader} is the new leader")
+                    if await drill.next_write() is None:
+                        drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
+            await asyncio.sleep(drill.rng.uniform(*fault.duration_s))
+            for node_id in drill.ended():
+                drill.fail(f"{node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}")
             await undo()
-            ended = time.monotonic()
-            wait = await arena.next_write()
-            if wait is None:
-                arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s after {fault.name}")
+            ended_at = time.monotonic()
+            wait_s = await drill.next_write()
+            if wait_s is None:
+                drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s after {fault.name}")
                 return
-            waits.append(time.monotonic() - ended)
-            arena.say(f"ended; writes resumed after {waits[-1]:.2f} s")
-            arena.may_end.clear()
-            if fault.name in GAPS_S_MAX:  # a node that copies a state can't stand in for the next one
-                await asyncio.to_thread(arena.cluster.wait_ready, installed=True)
-            await arena.pause_between(*CALM_S)
-        if waits:
-            arena.notes["writes after the end of a fault"] = (
-                f"p50 {sorted(waits)[len(waits) // 2]:.2f} s, max {max(waits):.2f} s, {len(waits)} times"
+            recovery_times_s.append(time.monotonic() - ended_at)
+            drill.say(f"ended; writes resumed after {recovery_times_s[-1]:.2f} s")
+            drill.may_end.clear()
+            if fault.name in GAPS_S_MAX:  # during a snapshot transfer, a node cannot replace the next victim
+                await asyncio.to_thread(drill.cluster.wait_ready, installed=True)
+            await drill.pause_between(*PAUSE_S)
+        if recovery_times_s:
+            median_s = sorted(recovery_times_s)[len(recovery_times_s) // 2]
+            drill.notes["writes after the end of a fault"] = (
+                f"p50 {median_s:.2f} s, max {max(recovery_times_s):.2f} s, {len(recovery_times_s)} times"
             )
 
     return run
@@ -91,12 +93,12 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
 
 SCENARIOS = tuple(
     Scenario(
-        NAMES.get(fault.name, fault.name),
-        fault.about,
-        again_and_again(fault),
-        ON_DISKS,
-        PADDED,
-        gap_s_max=None if fault.name in NO_PROGRESS else GAPS_S_MAX.get(fault.name, 20.0),
+        SCENARIO_NAMES.get(fault.name, fault.name),
+        fault.description,
+        repeat_faults(fault),
+        DISK_FAULT_SETTINGS,
+        PADDED_WORKLOAD,
+        gap_s_max=None if fault.name in FAULTS_THAT_BLOCK_WRITES else GAPS_S_MAX.get(fault.name, 20.0),
         needs=fault.needs,
     )
     for fault in FAULTS.values()

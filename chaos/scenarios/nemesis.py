@@ -1,7 +1,7 @@
-"""Everything that can be done to a cluster, two faults at a time, at random from a seed, for as long as one likes.
+"""The nemesis scenario, which injects random combinations of all available faults, up to two at a time.
 
-A window of about ten seconds: the faults start one after the other on different nodes, go on together, end; the cluster
-recovers; the clients fall silent for a moment, every node is read, and the window's piece of the history is judged.
+It runs in *windows* of about ten seconds. In each window, the faults start one after the other, overlap and end. When
+the cluster has recovered, the clients pause, every node is read, and the history of that window is checked.
 """
 
 from __future__ import annotations
@@ -15,119 +15,126 @@ from typing import Final
 from lastgood_server.chaos.clients.workload import Shape
 from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault, Undo
-from lastgood_server.chaos.faults.base import victims_of
-from lastgood_server.chaos.scenarios.base import ON_DISKS, Scenario
+from lastgood_server.chaos.faults.base import choose_victims
+from lastgood_server.chaos.scenarios.base import DISK_FAULT_SETTINGS, Scenario
 from lastgood_server.chaos.scenarios.machines import GAPS_S_MAX
 from lastgood_server.chaos.verdict.titles import title_of
 
 WINDOW_S: Final = 10.0
-SINGLE: Final = 0.15  # share of windows with one fault only
+SINGLE_FAULT_PROBABILITY: Final = 0.15
 SHAPE: Final = Shape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
 
 
-def draw(arena: ArenaDrill, possible: Sequence[Fault]) -> list[Fault]:
-    """One or two faults of different kinds."""
-    first = arena.rng.choice(possible)
-    others = [
-        fault
-        for fault in possible
-        if fault.kind != first.kind
-        and not (fault.who == first.who == "all" and {fault.kind, first.kind} <= {"process", "disk"})
-    ]
-    if not others or arena.rng.random() < SINGLE:
+def _can_overlap(first: Fault, second: Fault) -> bool:
+    both_disable_all_nodes = first.target == second.target == "all" and {first.kind, second.kind} <= {"process", "disk"}
+    return first.kind != second.kind and not both_disable_all_nodes
+
+
+def choose_faults(drill: ArenaDrill, available: Sequence[Fault]) -> list[Fault]:
+    """Chooses one random fault, or two of different kinds."""
+    first = drill.rng.choice(available)
+    compatible = [fault for fault in available if _can_overlap(first, fault)]
+    if not compatible or drill.rng.random() < SINGLE_FAULT_PROBABILITY:
         return [first]
-    return [first, arena.rng.choice(others)]
+    return [first, drill.rng.choice(compatible)]
 
 
-async def start(arena: ArenaDrill, faults: list[Fault], leader: str | None) -> tuple[list[Undo], str]:
-    """Starts them a little apart. Returns what ends them and a text for people."""
-    undo: list[Undo] = []
-    told: list[str] = []
-    hurt: list[str] = []
+async def start_faults(drill: ArenaDrill, faults: list[Fault], leader: str | None) -> tuple[list[Undo], str]:
+    """Starts the faults a short time apart. Returns the functions that end them, and a description."""
+    undo_functions: list[Undo] = []
+    descriptions: list[str] = []
+    impaired_nodes: list[str] = []
     for fault in faults:
-        if undo:
-            await asyncio.sleep(arena.rng.uniform(0.0, 1.5))
-        victims = await victims_of(arena, fault, besides=hurt, leader=leader)
+        if undo_functions:
+            await asyncio.sleep(drill.rng.uniform(0.0, 1.5))
+        victims = await choose_victims(drill, fault, excluding=impaired_nodes, leader=leader)
         if not victims:
             continue
-        whole = fault.who == "all"
-        undo.append(await fault.start(arena, victims))
-        arena.faults += 1
+        affects_all = fault.target == "all"
+        undo_functions.append(await fault.start(drill, victims))
+        drill.faults += 1
         if fault.kind in ("process", "disk"):
-            hurt += victims
-        told.append(fault.name if whole else f"{fault.name} {' '.join(victims)}")
-    return undo, " + ".join(told)
+            impaired_nodes += victims
+        descriptions.append(fault.name if affects_all else f"{fault.name} {' '.join(victims)}")
+    return undo_functions, " + ".join(descriptions)
 
 
-async def _recover(arena: ArenaDrill) -> str | None:
-    """Waits for a leader and for a write. Returns how long it took, None when it took too long."""
+async def _wait_for_recovery(drill: ArenaDrill) -> str | None:
+    """Waits for a leader and a write. Returns a description of the recovery, or fails the run and returns None."""
     started = time.monotonic()
-    leader = await arena.new_leader(besides=())
-    led = time.monotonic() - started
+    leader = await drill.new_leader(excluding=())
+    election_s = time.monotonic() - started
     if leader is None:
-        arena.fail(f"no leader {led:.1f} s after all faults have ended")
+        drill.fail(f"no leader {election_s:.1f} s after all faults have ended")
         return None
-    if await arena.next_write() is None:
-        arena.fail(f"no write acknowledged {RECOVERY_S_MAX:g} s after all faults have ended")
+    if await drill.next_write() is None:
+        drill.fail(f"no write acknowledged {RECOVERY_S_MAX:g} s after all faults have ended")
         return None
-    return f"{leader} elected after {led:.2f} s, writes after {time.monotonic() - started:.2f} s"
+    return f"{leader} elected after {election_s:.2f} s, writes after {time.monotonic() - started:.2f} s"
 
 
-async def nemesis(arena: ArenaDrill) -> None:
-    """Windows until the time is over, or until one does not hold."""
-    number, drawn = 0, Counter[str]()
-    while arena.wants_a_fault() and not arena.failures:
+async def nemesis(drill: ArenaDrill) -> None:
+    """Runs windows until the time is over or one of them fails."""
+    number = 0
+    fault_counts = Counter[str]()
+    while drill.should_inject_fault() and not drill.failures:
         number += 1
-        began = time.monotonic()
-        faults = draw(arena, [fault for fault in FAULTS.values() if not fault.needs & arena.missing])
-        drawn.update(fault.name for fault in faults)
-        leader = await arena.new_leader(besides=())
-        arena.timeline.add("window", phase="start", number=number, faults=[fault.name for fault in faults])
-        undo, told = await start(arena, faults, leader)
-        hold = max(arena.rng.uniform(*fault.hold_s) for fault in faults)
-        await asyncio.sleep(hold)
-        silent_s = time.monotonic() - arena.workload.acknowledged_at
-        if [fault.name for fault in faults] == ["disk-full-leader"] and silent_s > GAPS_S_MAX["disk-full-leader"]:
-            arena.fail(f"window {number}: no write for {silent_s:.1f} s, though only the leader's disk was full")
-        for node_id in arena.ended():
-            arena.fail(f"window {number} ({told}): {node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}")
-        arena.rng.shuffle(undo)
-        for act in undo:
-            await act()
-        await arena.make_whole()
-        recovered = await _recover(arena)
-        if recovered is None:
-            arena.failures.append(f"window {number}: {told}")
+        began_at = time.monotonic()
+        faults = choose_faults(
+            drill, [fault for fault in FAULTS.values() if not fault.needs & drill.missing_capabilities]
+        )
+        fault_counts.update(fault.name for fault in faults)
+        leader = await drill.new_leader(excluding=())
+        drill.timeline.add("window", phase="start", number=number, faults=[fault.name for fault in faults])
+        undo_functions, description = await start_faults(drill, faults, leader)
+        duration_s = max(drill.rng.uniform(*fault.duration_s) for fault in faults)
+        await asyncio.sleep(duration_s)
+        write_gap_s = time.monotonic() - drill.workload.acknowledged_at
+        only_leader_disk_is_full = [fault.name for fault in faults] == ["disk-full-leader"]
+        if only_leader_disk_is_full and write_gap_s > GAPS_S_MAX["disk-full-leader"]:
+            drill.fail(f"window {number}: no write for {write_gap_s:.1f} s, though only the leader's disk was full")
+        for node_id in drill.ended():
+            drill.fail(
+                f"window {number} ({description}): {node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}"
+            )
+        drill.rng.shuffle(undo_functions)
+        for undo in undo_functions:
+            await undo()
+        await drill.end_all_faults()
+        recovery = await _wait_for_recovery(drill)
+        if recovery is None:
+            drill.failures.append(f"window {number}: {description}")
             break
-        await asyncio.sleep(max(0.5, WINDOW_S * 0.8 - (time.monotonic() - began)))
-        await _judge(arena, number, told, recovered)
-    arena.notes["windows"] = str(number)
-    arena.notes["leadership moved on request"] = f"{arena.moves} times"
-    arena.notes["faults"] = ", ".join(f"{name} {count}" for name, count in drawn.most_common())
+        await asyncio.sleep(max(0.5, WINDOW_S * 0.8 - (time.monotonic() - began_at)))
+        await _check_window(drill, number, description, recovery)
+    drill.notes["windows"] = str(number)
+    drill.notes["leadership moved on request"] = f"{drill.leadership_transfers} times"
+    drill.notes["faults"] = ", ".join(f"{name} {count}" for name, count in fault_counts.most_common())
 
 
-async def _judge(arena: ArenaDrill, number: int, told: str, recovered: str) -> None:
-    """Cuts the history and says what the window was."""
-    if arena.cut_history is None:
+async def _check_window(drill: ArenaDrill, number: int, description: str, recovery: str) -> None:
+    """Checks the history of the window, and reports the result in the output and the timeline."""
+    if drill.check_history is None:
         raise RuntimeError("the nemesis scenario must be checked after each window")
-    piece = await arena.cut_history()
-    verdict = "; ".join(f"{title_of(row.name)}: {row.detail}" for row in piece.broken) or "holds"
-    arena.say(
-        f"window {number}: {told} | {recovered} | {piece.ops} operations, checked in {piece.seconds:.1f} s: {verdict}"
+    piece = await drill.check_history()
+    verdict = "; ".join(f"{title_of(finding.name)}: {finding.detail}" for finding in piece.failures) or "holds"
+    drill.say(
+        f"window {number}: {description} | {recovery} | "
+        f"{piece.ops} operations, checked in {piece.seconds:.1f} s: {verdict}"
     )
-    arena.timeline.add(
+    drill.timeline.add(
         "window",
         phase="stop",
         number=number,
-        told=told,
-        recovered=recovered,
+        told=description,
+        recovered=recovery,
         operations=piece.ops,
         judged_s=round(piece.seconds, 3),
         carried=piece.carried,
-        holds=not piece.broken,
-        findings=[{"name": row.name, "detail": row.detail} for row in piece.broken],
+        holds=not piece.failures,
+        findings=[{"name": finding.name, "detail": finding.detail} for finding in piece.failures],
     )
-    arena.failures += [f"window {number} ({told}): {title_of(row.name)}" for row in piece.broken]
+    drill.failures += [f"window {number} ({description}): {title_of(finding.name)}" for finding in piece.failures]
 
 
 SCENARIOS = (
@@ -135,7 +142,7 @@ SCENARIOS = (
         "nemesis",
         "all faults at random, two at a time",
         nemesis,
-        {**ON_DISKS, "journal_bytes_max": 2 << 20},
+        {**DISK_FAULT_SETTINGS, "journal_bytes_max": 2 << 20},
         SHAPE,
         gap_s_max=None,
         needs=frozenset({"namespaces"}),

@@ -1,12 +1,13 @@
-"""Is there an order of these operations that explains what the clients saw? Wing & Gong's search with Lowe's memory.
+"""A linearizability checker: Wing and Gong's backtracking search, with Lowe's memoization.
 
-Every operation takes effect at one instant between call and return; one of unknown outcome at any instant after its
-call, or never. Three verdicts: `ok` (such an order was found), `violation` (there is none), `unknown` (the bound on
-steps was reached). Unknown never counts as ok.
+It searches for a sequential order of the operations that explains every response under a `Model`. Each operation takes
+effect at one instant between its call and its return. An operation with an unknown outcome takes effect at any instant
+after its call, or never. The verdict is `ok` if such an order exists, `violation` if none exists, and `unknown` if the
+step limit was reached. An unknown verdict never counts as a pass.
 
-Sequential objects are given by a model: see `Model`. The search is exponential in the number of operations of unknown
-outcome, so a model may say by `ceiling` how far its version may have come before an operation: orders that overshoot
-are left at once.
+The search is exponential in the number of unknown outcomes. To prune it, a model can give each operation a *ceiling*,
+the highest version at which it can take effect. An order that exceeds the ceiling of a pending operation is abandoned
+immediately.
 """
 
 from __future__ import annotations
@@ -21,21 +22,25 @@ STEPS_MAX = 2_000_000
 
 
 class Model(Protocol):
-    """A sequential object. States are hashable; equal states must be equal objects in every respect."""
+    """The sequential specification of an object. Its states are hashable, and equal states must behave identically."""
 
     def step(self, state: Any, op: Op) -> Hashable | None:
-        """The state after `op`, None if `op` can't have had its outcome in `state`."""
+        """Returns the state after `op`, or None if `op` cannot have had its outcome in `state`."""
 
     def version(self, state: Any) -> int:
-        """A number that no operation lowers."""
+        """Returns a number that no operation decreases."""
 
     def ceiling(self, op: Op) -> int | None:
-        """The highest version at which `op`, whose outcome is known, can take effect; None if any."""
+        """Returns the highest version at which an operation with a known outcome can take effect, or None for any."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """`order` is the explanation that was found, or the longest part of one; `stuck` are those that fit nowhere."""
+    """The result of a search.
+
+    `order` is the order that explains the history, or else the longest partial order. `stuck` contains the operations
+    that could not be placed after it.
+    """
 
     verdict: Literal["ok", "violation", "unknown"]
     steps: int
@@ -47,175 +52,198 @@ class Verdict:
         return self.verdict == "ok"
 
 
-class _Entry:
-    """A call or a return in the list of what happened."""
+class _Event:
+    """The call or the return of an operation with a known outcome, in a doubly linked list ordered by time."""
 
-    __slots__ = ("index", "match", "next", "prev")
+    __slots__ = ("index", "next", "prev", "return_event")
 
     def __init__(self, index: int) -> None:
         self.index = index
-        self.match: _Entry | None = None  # of a call: its return, None when the outcome is unknown
-        self.prev: _Entry | None = None
-        self.next: _Entry | None = None
+        self.return_event: _Event | None = None  # set for a call, and None for a return
+        self.prev: _Event | None = None
+        self.next: _Event | None = None
 
 
 class _Search:
-    """One run; see `check`."""
+    """The state of one search.
+
+    `_stack` holds the operations that have been *placed* in the order so far, and `_state` is their result. The event
+    list holds exactly the *pending* operations: those with a known outcome that are not placed. An operation can be
+    placed next only if it was called before the first return in that list.
+    """
 
     def __init__(self, ops: Sequence[Op], model: Model, initial: Hashable, steps_max: int) -> None:
         self._ops = ops
         self._model = model
         self._steps_max = steps_max
         self._state = initial
-        self._done = 0  # bit i: operation i has taken effect
-        self._left = sum(1 for op in ops if op.outcome != "info")
-        self._head = _linked(ops)
-        self._infos = [i for i, op in sorted(enumerate(ops), key=lambda row: row[1].called) if op.outcome == "info"]
-        ceilings = [(model.ceiling(op), i) for i, op in enumerate(ops) if op.outcome != "info"]
-        self._ceilings = sorted((top, i) for top, i in ceilings if top is not None)
-        self._lowest = 0  # position in _ceilings of the first whose operation is still to come
-        self._stack: list[tuple[int, _Entry | None, Hashable, int]] = []
-        self._seen: set[tuple[int, Hashable]] = set()
-        self._best: list[int] = []
+        self._placed_mask = 0  # bit i is set if operation i is placed
+        self._pending_count = sum(1 for op in ops if op.outcome != "info")
+        self._head = _link_events(ops)
+        self._unknown_indexes = [index for index, op in enumerate(ops) if op.outcome == "info"]
+        self._unknown_indexes.sort(key=lambda index: ops[index].called)
+        ceilings = [(model.ceiling(op), index) for index, op in enumerate(ops) if op.outcome != "info"]
+        self._ceilings = sorted((ceiling, index) for ceiling, index in ceilings if ceiling is not None)
+        self._next_ceiling = 0  # the position in `_ceilings` of the first pending operation
+        # Each item is (operation index, call event, previous state, previous `_next_ceiling`).
+        self._stack: list[tuple[int, _Event | None, Hashable, int]] = []
+        self._visited: set[tuple[int, Hashable]] = set()  # (placed mask, state)
+        self._longest_order: list[int] = []
         self._stuck: set[int] = set()
-        self._left_behind: set[int] = set()  # what the last orders overshot
+        self._exceeded_ceilings: set[int] = set()  # the operations whose ceilings the latest attempts exceeded
         self.steps = 0
 
     def run(self) -> Verdict:
-        entry: _Entry | None = self._head.next
-        info = -1  # >= 0: position in _infos of the next one to try, after all with known outcome were tried
-        while self._left:
+        event: _Event | None = self._head.next
+        unknown_position = (
+            -1
+        )  # >= 0: position in _infos of the next one to try, after all with known outcome were tried
+        while self._pending_count:
             if self.steps > self._steps_max:
                 return self._verdict("unknown")
-            if info < 0:
-                if entry is not None and entry.match is not None:
-                    if self._take(entry.index, entry):
-                        entry = self._head.next
+            if unknown_position < 0:
+                if event is not None and event.return_event is not None:
+                    if self._try_place(event.index, event):
+                        event = self._head.next
                     else:
-                        entry = entry.next
+                        event = event.next
                     continue
-                info = 0
+                unknown_position = 0
             # `entry` is the first return: no later call may come before it, and its own operation has not been placed.
-            now = self._horizon(entry)
+            now = self._first_return_time(event)
             moved = False
-            while info < len(self._infos):
-                index = self._infos[info]
+            while unknown_position < len(self._unknown_indexes):
+                index = self._unknown_indexes[unknown_position]
                 if self._ops[index].called > now:
-                    info = len(self._infos)
+                    unknown_position = len(self._unknown_indexes)
                     break
-                info += 1
-                if not self._done >> index & 1 and self._take(index, None):
+                unknown_position += 1
+                if not self._placed_mask >> index & 1 and self._try_place(index, None):
                     moved = True
                     break
             if moved:
-                entry, info = self._head.next, -1
+                event, unknown_position = self._head.next, -1
                 continue
-            self._remember(entry)
+            self._record_dead_end(event)
             if not self._stack:
                 return self._verdict("violation")
-            entry, info = self._undo()
+            event, unknown_position = self._backtrack()
         return self._verdict("ok")
 
-    def _horizon(self, entry: _Entry | None) -> float:
-        """Time of the first return that is still open."""
-        while entry is not None and entry.match is not None:
-            entry = entry.next
-        if entry is None:
+    def _first_return_time(self, event: _Event | None) -> float:
+        """Returns the time of the first return at or after `event`."""
+        while event is not None and event.return_event is not None:
+            event = event.next
+        if event is None:
             return float("inf")
-        returned = self._ops[entry.index].returned
+        returned = self._ops[event.index].returned
         return float("inf") if returned is None else returned
 
-    def _take(self, index: int, entry: _Entry | None) -> bool:
-        """Lets operation `index` take effect now, if it can and if that leads to a situation not seen before."""
+    def _try_place(self, index: int, event: _Event | None) -> bool:
+        """Appends an operation to the order, unless the model or a ceiling forbids it, or the result was visited."""
         self.steps += 1
-        after = self._model.step(self._state, self._ops[index])
-        if after is None:
+        next_state = self._model.step(self._state, self._ops[index])
+        if next_state is None:
             return False
-        done = self._done | 1 << index
-        lowest = self._lowest
-        while lowest < len(self._ceilings) and done >> self._ceilings[lowest][1] & 1:
-            lowest += 1
-        if lowest < len(self._ceilings) and self._model.version(after) > self._ceilings[lowest][0]:
-            self._left_behind.add(self._ceilings[lowest][1])
+        placed_mask = self._placed_mask | 1 << index
+        next_ceiling = self._next_ceiling
+        while next_ceiling < len(self._ceilings):
+            ceiling, limiting_index = self._ceilings[next_ceiling]
+            is_pending = not placed_mask >> limiting_index & 1
+            if is_pending:
+                if self._model.version(next_state) > ceiling:
+                    self._exceeded_ceilings.add(limiting_index)
+                    return False
+                break
+            next_ceiling += 1
+        key = (placed_mask, next_state)
+        if key in self._visited:
             return False
-        key = (done, after)
-        if key in self._seen:
-            return False
-        self._seen.add(key)
-        self._left_behind.clear()
-        self._stack.append((index, entry, self._state, self._lowest))
-        self._state, self._done, self._lowest = after, done, lowest
-        if entry is not None:
-            self._left -= 1
-            _lift(entry)
+        self._visited.add(key)
+        self._exceeded_ceilings.clear()
+        self._stack.append((index, event, self._state, self._next_ceiling))
+        self._state = next_state
+        self._placed_mask = placed_mask
+        self._next_ceiling = next_ceiling
+        if event is not None:
+            self._pending_count -= 1
+            _unlink(event)
         return True
 
-    def _undo(self) -> tuple[_Entry | None, int]:
-        """Takes the last choice back; returns where to go on looking."""
-        index, entry, self._state, self._lowest = self._stack.pop()
-        self._done &= ~(1 << index)
-        if entry is not None:
-            self._left += 1
-            _unlift(entry)
-            return entry.next, -1
-        first = self._head.next
-        while first is not None and first.match is not None:
-            first = first.next
-        return first, self._infos.index(index) + 1
+    def _backtrack(self) -> tuple[_Event | None, int]:
+        """Removes the last placed operation. Returns the `event` and `unknown_position` at which `run` continues."""
+        index, event, self._state, self._next_ceiling = self._stack.pop()
+        self._placed_mask &= ~(1 << index)
+        if event is not None:
+            self._pending_count += 1
+            _relink(event)
+            return event.next, -1
+        first_return = self._head.next
+        while first_return is not None and first_return.return_event is not None:
+            first_return = first_return.next
+        return first_return, self._unknown_indexes.index(index) + 1
 
-    def _remember(self, entry: _Entry | None) -> None:
-        if len(self._stack) >= len(self._best):
-            if len(self._stack) > len(self._best):
+    def _record_dead_end(self, event: _Event | None) -> None:
+        """Retains the longest order so far and the operations that block it, as evidence for a violation."""
+        if len(self._stack) >= len(self._longest_order):
+            if len(self._stack) > len(self._longest_order):
                 self._stuck.clear()
-            self._best = [row[0] for row in self._stack]
-            if self._left_behind:
-                self._stuck |= self._left_behind
-            elif entry is not None:
-                self._stuck.add(entry.index)
-        self._left_behind.clear()
+            self._longest_order = [index for index, _, _, _ in self._stack]
+            if self._exceeded_ceilings:
+                self._stuck |= self._exceeded_ceilings
+            elif event is not None:
+                self._stuck.add(event.index)
+        self._exceeded_ceilings.clear()
 
     def _verdict(self, verdict: Literal["ok", "violation", "unknown"]) -> Verdict:
-        order = [row[0] for row in self._stack] if verdict == "ok" else self._best
-        stuck = () if verdict == "ok" else tuple(self._ops[i] for i in sorted(self._stuck))
-        return Verdict(verdict, self.steps, tuple(self._ops[i] for i in order), stuck)
+        order = [index for index, _, _, _ in self._stack] if verdict == "ok" else self._longest_order
+        stuck = () if verdict == "ok" else tuple(self._ops[index] for index in sorted(self._stuck))
+        return Verdict(verdict, self.steps, tuple(self._ops[index] for index in order), stuck)
 
 
 def check(ops: Sequence[Op], model: Model, initial: Hashable, *, steps_max: int = STEPS_MAX) -> Verdict:
-    """Judges one object's history. Operations that failed must be among `ops` only if the model judges failures."""
+    """Checks the history of one object. `ops` may include failed operations only if the model can explain failures."""
     return _Search(list(ops), model, initial, steps_max).run()
 
 
-def _linked(ops: Sequence[Op]) -> _Entry:
-    """Calls and returns in order of time. At one instant calls come first: the two may overlap, which allows more."""
-    rows: list[tuple[float, int, int, _Entry]] = []
+def _link_events(ops: Sequence[Op]) -> _Event:
+    """Links the calls and returns in time order, and returns the sentinel head of the list.
+
+    At equal times, calls come first. The operations then count as concurrent, which permits more orders.
+    """
+    rows: list[tuple[float, int, int, _Event]] = []  # (time, 0 for a call or 1 for a return, operation index, event)
     for index, op in enumerate(ops):
         if op.outcome == "info":
             continue
         if op.returned is None or op.returned < op.called:
             raise ValueError(f"operation {index} is {op.outcome} but never returned")
-        call, back = _Entry(index), _Entry(index)
-        call.match = back
+        call = _Event(index)
+        return_event = _Event(index)
+        call.return_event = return_event
         rows.append((op.called, 0, index, call))
-        rows.append((op.returned, 1, index, back))
+        rows.append((op.returned, 1, index, return_event))
     rows.sort(key=lambda row: row[:3])
-    head = _Entry(-1)
+    head = _Event(-1)
     last = head
-    for *_, entry in rows:
-        last.next, entry.prev, last = entry, last, entry
+    for *_, event in rows:
+        last.next = event
+        event.prev = last
+        last = event
     return head
 
 
-def _lift(call: _Entry) -> None:
-    for entry in (call, call.match):
-        if entry is not None and entry.prev is not None:
-            entry.prev.next = entry.next
-            if entry.next is not None:
-                entry.next.prev = entry.prev
+def _unlink(call: _Event) -> None:
+    """Removes a call and its return from the list. They keep their own pointers, so that `_relink` can restore them."""
+    for event in (call, call.return_event):
+        if event is not None and event.prev is not None:
+            event.prev.next = event.next
+            if event.next is not None:
+                event.next.prev = event.prev
 
 
-def _unlift(call: _Entry) -> None:
-    for entry in (call.match, call):
-        if entry is not None and entry.prev is not None:
-            entry.prev.next = entry
-            if entry.next is not None:
-                entry.next.prev = entry
+def _relink(call: _Event) -> None:
+    for event in (call.return_event, call):
+        if event is not None and event.prev is not None:
+            event.prev.next = event
+            if event.next is not None:
+                event.next.prev = event

@@ -21,11 +21,18 @@ Kind = Literal["write", "read", "pastread", "snapshot", "snapread", "rollback", 
 class Op:
     """One operation on one space.
 
-    `args`: write {values: {register: value}, if_lvc?, epoch?, tx_id}, pastread {lvc}, snapread {id},
-    rollback {to | lvc, epoch?}, fence {lvc}: many spaces got a new epoch at once, and who had changed went back.
-    `result` when ok: write {lvc, epoch}, read {values, lvc, epoch}, snapshot {id, lvc, epoch, root}, pastread and
-    snapread {values}, rollback {lvc, epoch, from_lvc, to_lvc}, fence {lvc, epoch, from_lvc}; when fail: {code}; when
-    info: {why}.
+    kind      args                                                  result if the outcome is `ok`
+    write     values: {register: value}, tx_id, if_lvc?, epoch?     lvc, epoch
+    read                                                            values, lvc, epoch
+    pastread  lvc                                                   values
+    snapshot  pin                                                   id, lvc, epoch, root
+    snapread  id                                                    values
+    rollback  to (a snapshot ID) or lvc, epoch?                     lvc, epoch, from_lvc, to_lvc
+    fence     lvc                                                   lvc, epoch, from_lvc
+
+    `pastread` reads an earlier version, and `snapread` reads a snapshot. `fence` is a bulk operation that gives many
+    spaces a new epoch, and rolls back those that have changed. The result of a `fail` has the key `code`, and that of
+    an `info` has the key `why`. `called` and `returned` are times. The field names are the keys in `history.jsonl`.
     """
 
     process: int
@@ -41,7 +48,7 @@ class Op:
 
 
 class OperationHistory:
-    """Grows while the workload runs."""
+    """Collects the operations of a running workload."""
 
     def __init__(self) -> None:
         self.ops: list[Op] = []
@@ -51,23 +58,24 @@ class OperationHistory:
         return op
 
     def take(self) -> list[Op]:
-        """All operations so far, which are then forgotten here."""
-        taken, self.ops = self.ops, []
-        return taken
+        """Removes and returns all operations recorded so far."""
+        ops = self.ops
+        self.ops = []
+        return ops
 
     def longest_gap(self, start: float, stop: float) -> float:
-        """Seconds of the longest stretch between `start` and `stop` in which no write was acknowledged."""
+        """Returns the longest time in seconds between `start` and `stop` in which no write was acknowledged."""
         times = sorted(
             op.returned
             for op in self.ops
             if op.outcome == "ok" and op.kind == "write" and op.returned is not None and start <= op.returned <= stop
         )
         edges = [start, *times, stop]
-        return max((b - a for a, b in itertools.pairwise(edges)), default=0.0)
+        return max((later - earlier for earlier, later in itertools.pairwise(edges)), default=0.0)
 
 
-def append(path: Path, ops: Iterable[Op], *, origin: float = 0.0) -> None:
-    """Adds operations to a file, one JSON object a line, in order of call; times count from `origin`."""
+def append_to_file(path: Path, ops: Iterable[Op], *, origin: float = 0.0) -> None:
+    """Appends the operations as JSON lines in call order, with times relative to `origin`."""
     with open(path, "a", encoding="utf-8") as file:
         for op in sorted(ops, key=lambda op: op.called):
             row = asdict(op)

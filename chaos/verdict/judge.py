@@ -1,6 +1,11 @@
 """Judges a run: compares the clients' history with the model, and the nodes with each other.
 
-Each check gives a `Finding`, and a run holds only if all of them do. An inconclusive check counts as failed.
+Each check produces a `Finding`, and a run passes only if all of them hold. An inconclusive check counts as failed.
+
+A long history is checked while it grows, in *pieces* that end when no client has an operation in flight. Every
+operation with a known outcome then lies entirely within one piece, so each piece can be checked from the state in which
+the previous one ended. Only operations with an unknown outcome are *carried* into later pieces, until a response or the
+undo log shows that they took effect. The cost of the search therefore depends on the length of a piece, not of the run.
 """
 
 from __future__ import annotations
@@ -14,21 +19,22 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
-from lastgood_server.chaos.clients.workload import SpaceSeen
+from lastgood_server.chaos.clients.workload import SpaceView
 from lastgood_server.chaos.verdict.history import Op
-from lastgood_server.chaos.verdict.model import PastOperations, SpaceModel, check_from, decode, length_of
+from lastgood_server.chaos.verdict.model import ModelCheckpoint, SpaceModel, check_from, decode, length_of
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 
-# ------------------------------------------------------------------
-# Findings, and what the nodes show.
-
-SETTLE_S = 20.0
+RETRY_TIMEOUT_S = 20.0
 SEARCH_STEPS_MAX = 1_000_000
+# The versions that a later piece can refer to. A rollback reaches ten versions back, or more if it is delayed.
+MOMENTS_MAX: Final = 400
+SNAPSHOTS_MAX: Final = 96
+CARRIED_PIECES_MAX: Final = 4  # after this many pieces, an unknown operation is assumed never to take effect
 
 
 @dataclass(frozen=True)
 class Finding:
-    """`detail` is for people: counts when it holds, the evidence when it does not."""
+    """The result of one check. `detail` contains statistics if the check holds, and the evidence if it does not."""
 
     name: str
     holds: bool
@@ -36,113 +42,107 @@ class Finding:
 
 
 async def patiently(attempt: Callable[[], Awaitable[JudgeReply]]) -> JudgeReply:
-    """The last reply of attempts that go on for `SETTLE_S` while another may do better."""
+    """Retries a request after retryable errors for up to `RETRY_TIMEOUT_S`, and returns the last response."""
     started = time.monotonic()
     while True:
-        reply = await attempt()
-        if reply.outcome == "ok" or not reply.retryable or time.monotonic() - started > SETTLE_S:
-            return reply
+        response = await attempt()
+        if response.outcome == "ok" or not response.retryable or time.monotonic() - started > RETRY_TIMEOUT_S:
+            return response
         await asyncio.sleep(0.1)
 
 
-async def read_log(door: JudgeClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
-    """Every record of before-images from this one on, oldest first, and whether none of those has been dropped."""
-    rows: list[dict[str, Any]] = []
-    node, start = next(iter(door.urls)), from_seq
+async def read_undo_log(client: JudgeClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
+    """Returns the undo records of a space from `from_seq` on, oldest first, and whether they are complete."""
+    records: list[dict[str, Any]] = []
+    node = next(iter(client.urls))
+    next_seq = from_seq
     path = f"/v1/spaces/{space}/wal"
     while True:
-        params = {"from_seq": str(start), "limit": "1000"}
-        reply = await patiently(partial(door.get, node, path, params=params, timeout_s=5))
-        if reply.outcome != "ok" or not isinstance(reply.body, list):
-            return rows, False
-        if not reply.body:
-            return rows, not rows or rows[0]["log_seq"] <= max(1, from_seq)
-        # The bytes themselves are not needed, and there may be many.
-        rows += [{name: value for name, value in row.items() if name != "before"} for row in reply.body]
-        start = rows[-1]["log_seq"] + 1
+        params = {"from_seq": str(next_seq), "limit": "1000"}
+        response = await patiently(partial(client.get, node, path, params=params, timeout_s=5))
+        if response.outcome != "ok" or not isinstance(response.body, list):
+            return records, False
+        if not response.body:
+            return records, not records or records[0]["log_seq"] <= max(1, from_seq)
+        # The before-images are not needed, and may be large.
+        records += [{name: value for name, value in record.items() if name != "before"} for record in response.body]
+        next_seq = records[-1]["log_seq"] + 1
 
 
-def tell(op: Op) -> str:
+def describe_op(op: Op) -> str:
     span = f"{op.called:.3f}-{op.returned:.3f}" if op.returned is not None else f"{op.called:.3f}-?"
     return f"{op.kind} {op.args} by {op.process} at {op.node} in {span}: {op.outcome} {op.result}"
 
 
-# ------------------------------------------------------------------
-# A long history judged while it grows: cut at points where no client has an operation on its way, one piece at a
-# time.
-#
-# At such a point every operation whose outcome is known lies wholly before it, so the pieces can be judged one after
-# the other, each from where the last one led (`PastOperations`). Only operations of unknown outcome reach over:
-# they go on into the next pieces until an answer or the log of before-images shows that they have happened. So memory
-# and time are bounded by the length of a piece, not of the run.
-
-MOMENTS_MAX: Final = 400  # rollbacks to an LVC go back ten; those of unknown outcome some more
-SNAPSHOTS_MAX: Final = 96
-CARRIED_PIECES: Final = 4  # after so many pieces an operation of unknown outcome is given up: it never happened
-
-
 @dataclass
-class _Space:
-    """The known state of one space up to the last cut."""
+class _SpaceProgress:
+    """What the pieces checked so far have established about one space."""
 
-    seen: SpaceSeen
-    past: PastOperations
-    next_seq: int = 1
-    carried: list[tuple[int, Op]] = field(default_factory=list)  # (pieces left, operation)
-    applied: dict[str, int] = field(default_factory=dict)  # tx_id -> LVC, of all pieces
-    refused: set[str] = field(default_factory=set)
+    view: SpaceView
+    checkpoint: ModelCheckpoint
+    next_seq: int = 1  # the first undo record that has not been read
+    carried: list[tuple[int, Op]] = field(default_factory=list)  # (remaining pieces, operation)
+    applied_lvcs: dict[str, int] = field(default_factory=dict)  # by transaction ID
+    refused_tx_ids: set[str] = field(default_factory=set)
     snapshots: list[Op] = field(default_factory=list)
 
 
 @dataclass
 class HistoryPiece:
-    """Result of judging one piece. `broken` is empty if it holds."""
+    """The result of checking one piece, with its numbers of operations, search steps and carried operations."""
 
     ops: int = 0
     steps: int = 0
     carried: int = 0
     seconds: float = 0.0
-    broken: list[Finding] = field(default_factory=list)
+    failures: list[Finding] = field(default_factory=list)
 
 
 class Judge:
-    """Judges a run. Call `cut` at every quiet point, at least once, and `findings` at the end.
+    """Checks a run. Call `check_piece` at least once while the clients are idle, and `findings` at the end.
 
     After a violation in a space, that space is not judged any further, because later findings would mean nothing.
     """
 
-    def __init__(self, door: JudgeClient, spaces: Iterable[SpaceSeen]) -> None:
-        self._door = door
-        self._nodes = list(door.urls)
-        self._seen = list(spaces)
+    def __init__(self, client: JudgeClient, spaces: Iterable[SpaceView]) -> None:
+        self._client = client
+        self._nodes = list(client.urls)
+        self._views = list(spaces)
         self._spaces = {
-            space.name: _Space(space, PastOperations(((space.start_lvc, space.start_values),), space.start_epoch))
-            for space in self._seen
+            space.name: _SpaceProgress(
+                space, ModelCheckpoint(((space.start_lvc, space.start_values),), space.start_epoch)
+            )
+            for space in self._views
         }
-        self._given_up: set[str] = set()
+        self._failed_spaces: set[str] = set()
         self.pieces: list[HistoryPiece] = []
         self.counts: Counter[tuple[str, str]] = Counter()  # (kind, outcome)
         self.refusals: Counter[str] = Counter()
-        self.retried = self.checked = 0
+        self.retried_ops = 0
+        self.checked_writes = 0
 
-    async def cut(self, ops: Sequence[Op]) -> HistoryPiece:
-        """Judges the operations since the last cut. The cluster must be whole and the clients quiet."""
-        started, piece = time.monotonic(), HistoryPiece(ops=len(ops))
+    async def check_piece(self, ops: Sequence[Op]) -> HistoryPiece:
+        """Checks the operations since the previous piece. The cluster must be healthy, and the clients idle."""
+        started = time.monotonic()
+        piece = HistoryPiece(ops=len(ops))
         by_space: dict[str, list[Op]] = defaultdict(list)
         for op in ops:
             by_space[op.space].append(op)
             self.counts[op.kind, op.outcome] += 1
-            self.retried += op.attempts > 1 and op.outcome != "info"
+            if op.attempts > 1 and op.outcome != "info":
+                self.retried_ops += 1
             if op.outcome == "fail":
                 self.refusals[str(op.result.get("code", ""))] += 1
         for name, space in self._spaces.items():
-            if name in self._given_up:
+            if name in self._failed_spaces:
                 continue
-            rows, complete = await read_log(self._door, name, space.next_seq)
-            found = await asyncio.to_thread(self._judge, space, by_space[name], rows, complete, piece)
-            if found:
-                piece.broken += found
-                self._given_up.add(name)
+            records, is_log_complete = await read_undo_log(self._client, name, space.next_seq)
+            failures = await asyncio.to_thread(
+                self._check_space, space, by_space[name], records, is_log_complete, piece
+            )
+            if failures:
+                piece.failures += failures
+                self._failed_spaces.add(name)
         piece.carried = sum(len(space.carried) for space in self._spaces.values())
         piece.seconds = time.monotonic() - started
         self.pieces.append(piece)
@@ -150,136 +150,162 @@ class Judge:
 
     # ------------------------------------------------------------------ one space
 
-    def _judge(
-        self, space: _Space, ops: list[Op], rows: list[dict[str, Any]], complete: bool, piece: HistoryPiece
+    def _check_space(
+        self,
+        space: _SpaceProgress,
+        ops: list[Op],
+        records: list[dict[str, Any]],
+        is_log_complete: bool,
+        piece: HistoryPiece,
     ) -> list[Finding]:
-        if rows:
-            space.next_seq = rows[-1]["log_seq"] + 1
-        lvcs: dict[str, list[int]] = defaultdict(list)
-        for row in rows:
-            if row.get("tx_id") and row["lvc"] not in lvcs[row["tx_id"]]:
-                lvcs[row["tx_id"]].append(row["lvc"])
-        broken = self._once(space, ops, lvcs) or self._there(space, ops, lvcs, complete)
-        for tx_id, found in lvcs.items():
-            space.applied[tx_id] = found[0]
-        carried = [op for _, op in space.carried]
-        claimed = {op.result["lvc"] for op in ops if op.kind == "rollback" and op.outcome == "ok"}
-        unclaimed = [row for row in rows if row.get("kind") == "rollback" and row["lvc"] not in claimed]
-        judged = ops
-        if complete and not unclaimed:  # then no rollback of unknown outcome has happened
-            carried = [op for op in carried if op.kind != "rollback"]
-            judged = [op for op in ops if op.kind != "rollback" or op.outcome != "info"]
-        hint = {tx_id: found[0] for tx_id, found in lvcs.items()}
+        """Checks one space's operations against its new undo records and the model. Returns the failed checks."""
+        if records:
+            space.next_seq = records[-1]["log_seq"] + 1
+        lvcs_by_tx: dict[str, list[int]] = defaultdict(list)
+        for record in records:
+            if record.get("tx_id") and record["lvc"] not in lvcs_by_tx[record["tx_id"]]:
+                lvcs_by_tx[record["tx_id"]].append(record["lvc"])
+        failures = self._check_exactly_once(space, ops, lvcs_by_tx)
+        if not failures:
+            failures = self._check_durability(space, ops, lvcs_by_tx, is_log_complete)
+        for tx_id, lvcs in lvcs_by_tx.items():
+            space.applied_lvcs[tx_id] = lvcs[0]
+        carried_ops = [op for _, op in space.carried]
+        acknowledged_rollback_lvcs = {op.result["lvc"] for op in ops if op.kind == "rollback" and op.outcome == "ok"}
+        unexplained_rollbacks = [
+            record
+            for record in records
+            if record.get("kind") == "rollback" and record["lvc"] not in acknowledged_rollback_lvcs
+        ]
+        new_ops = ops
+        if is_log_complete and not unexplained_rollbacks:  # then no rollback of unknown outcome has happened
+            carried_ops = [op for op in carried_ops if op.kind != "rollback"]
+            new_ops = [op for op in ops if op.kind != "rollback" or op.outcome != "info"]
+        committed_lvcs = {tx_id: lvcs[0] for tx_id, lvcs in lvcs_by_tx.items()}
         verdict = check_from(
-            [*carried, *judged],
-            space.past,
-            committed=hint if complete else None,
-            rolled_back=_claims(unclaimed, [*carried, *judged]),
+            [*carried_ops, *new_ops],
+            space.checkpoint,
+            committed=committed_lvcs if is_log_complete else None,
+            rolled_back=_match_unknown_rollbacks(unexplained_rollbacks, [*carried_ops, *new_ops]),
             steps_max=SEARCH_STEPS_MAX,
         )
         piece.steps += verdict.steps
         if not verdict.ok:
-            text = "; ".join(tell(op) for op in verdict.stuck[:3]) or "no single operation is responsible"
-            before = "; ".join(tell(op) for op in verdict.order[-3:])
-            detail = f"{verdict.verdict} in {space.seen.name}: {text} (after {before})"
-            return [*broken, Finding("linearizable", False, detail)]
-        self._carry_on(space, ops, verdict.order)
-        return broken
+            stuck_ops = "; ".join(describe_op(op) for op in verdict.stuck[:3]) or "no single operation is responsible"
+            preceding_ops = "; ".join(describe_op(op) for op in verdict.order[-3:])
+            detail = f"{verdict.verdict} in {space.view.name}: {stuck_ops} (after {preceding_ops})"
+            return [*failures, Finding("linearizable", False, detail)]
+        self._advance(space, ops, verdict.order)
+        return failures
 
-    def _carry_on(self, space: _Space, ops: list[Op], order: Sequence[Op]) -> None:
-        """Replays the order that explains the piece. Operations that are not in that order may still take effect
-        later."""
+    def _advance(self, space: _SpaceProgress, ops: list[Op], order: Sequence[Op]) -> None:
+        """Replays the order that explains the piece, to obtain the starting state of the next piece.
+
+        Unknown operations that are not in that order are carried, because they may still take effect.
+        """
         model = SpaceModel()
-        state = model.resume(space.past)
-        happened = set()
+        state = model.resume(space.checkpoint)
+        placed_ops = set()
         for op in order:
-            after = model.step(state, op)
-            if after is not None:
-                state = after
-            happened.add(_name(op))
-        space.past = model.past(state, moments_max=MOMENTS_MAX, snapshots_max=SNAPSHOTS_MAX)
-        fresh = [(CARRIED_PIECES, op) for op in ops if op.outcome == "info" and op.kind in ("write", "rollback")]
-        space.carried = [
-            (left - 1, op) for left, op in [*space.carried, *fresh] if left > 1 and _name(op) not in happened
+            next_state = model.step(state, op)
+            if next_state is not None:
+                state = next_state
+            placed_ops.add(_identity(op))
+        space.checkpoint = model.checkpoint(state, moments_max=MOMENTS_MAX, snapshots_max=SNAPSHOTS_MAX)
+        new_unknown_ops = [
+            (CARRIED_PIECES_MAX, op) for op in ops if op.outcome == "info" and op.kind in ("write", "rollback")
         ]
-        made = [op for op in ops if op.kind == "snapshot" and op.outcome == "ok"]
-        pinned = [op for op in space.snapshots if op.args.get("pin")]
-        newest = [op for op in [*space.snapshots, *made] if op not in pinned]
-        space.snapshots = [*pinned, *newest[-SNAPSHOTS_MAX:]]
+        space.carried = [
+            (remaining_pieces - 1, op)
+            for remaining_pieces, op in [*space.carried, *new_unknown_ops]
+            if remaining_pieces > 1 and _identity(op) not in placed_ops
+        ]
+        new_snapshots = [op for op in ops if op.kind == "snapshot" and op.outcome == "ok"]
+        pinned_snapshots = [op for op in space.snapshots if op.args.get("pin")]
+        other_snapshots = [op for op in [*space.snapshots, *new_snapshots] if op not in pinned_snapshots]
+        space.snapshots = [*pinned_snapshots, *other_snapshots[-SNAPSHOTS_MAX:]]
 
-    def _there(self, space: _Space, ops: list[Op], lvcs: dict[str, list[int]], complete: bool) -> list[Finding]:
-        """Every acknowledged write is in the log at the LVC that its client was told."""
+    def _check_durability(
+        self, space: _SpaceProgress, ops: list[Op], lvcs_by_tx: dict[str, list[int]], is_log_complete: bool
+    ) -> list[Finding]:
+        """Checks that every acknowledged write is in the undo log, at the LVC that its response reported."""
         for op in ops:
             if op.kind != "write" or op.outcome != "ok":
                 continue
-            found = lvcs.get(op.args["tx_id"])
-            if found is None and not complete:
+            logged_lvcs = lvcs_by_tx.get(op.args["tx_id"])
+            if logged_lvcs is None and not is_log_complete:
                 continue
-            self.checked += 1
-            if found is None or op.result["lvc"] not in found:
-                return [Finding("acknowledged writes are there", False, f"{tell(op)} is in the log at {found}")]
+            self.checked_writes += 1
+            if logged_lvcs is None or op.result["lvc"] not in logged_lvcs:
+                return [
+                    Finding("acknowledged writes are there", False, f"{describe_op(op)} is in the log at {logged_lvcs}")
+                ]
         return []
 
     @staticmethod
-    def _once(space: _Space, ops: list[Op], lvcs: dict[str, list[int]]) -> list[Finding]:
-        """No transaction is in the log twice, in this piece or in two; none that was refused is in it."""
-        refused = {op.args["tx_id"]: op for op in ops if op.kind == "write" and op.outcome == "fail"}
-        space.refused |= set(refused)
-        for tx_id, found in lvcs.items():
-            before = space.applied.get(tx_id)
-            if len(found) > 1 or (before is not None and before not in found):
-                where = found if before is None else [before, *found]
-                return [Finding("exactly once", False, f"{tx_id} in {space.seen.name} was applied at {where}")]
-            if tx_id in space.refused:
+    def _check_exactly_once(space: _SpaceProgress, ops: list[Op], lvcs_by_tx: dict[str, list[int]]) -> list[Finding]:
+        """Checks that no transaction was applied twice, even in different pieces, and that no refused one was
+        applied.
+        """
+        refused_writes = {op.args["tx_id"]: op for op in ops if op.kind == "write" and op.outcome == "fail"}
+        space.refused_tx_ids |= set(refused_writes)
+        for tx_id, lvcs in lvcs_by_tx.items():
+            earlier_lvc = space.applied_lvcs.get(tx_id)
+            if len(lvcs) > 1 or (earlier_lvc is not None and earlier_lvc not in lvcs):
+                all_lvcs = lvcs if earlier_lvc is None else [earlier_lvc, *lvcs]
+                return [Finding("exactly once", False, f"{tx_id} in {space.view.name} was applied at {all_lvcs}")]
+            if tx_id in space.refused_tx_ids:
+                return [Finding("exactly once", False, f"{tx_id} in {space.view.name}: refused, but applied at {lvcs}")]
+        for tx_id, op in refused_writes.items():
+            if tx_id in space.applied_lvcs:
                 return [
-                    Finding("exactly once", False, f"{tx_id} in {space.seen.name}: refused, but applied at {found}")
+                    Finding("exactly once", False, f"{describe_op(op)}, but applied at {space.applied_lvcs[tx_id]}")
                 ]
-        for tx_id, op in refused.items():
-            if tx_id in space.applied:
-                return [Finding("exactly once", False, f"{tell(op)}, but applied at {space.applied[tx_id]}")]
         return []
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ the whole run
 
-    async def _of_history(self) -> list[Finding]:
+    async def _history_findings(self) -> list[Finding]:
         """Returns the findings about the clients' history of the whole run."""
-        broken = {row.name: row for piece in reversed(self.pieces) for row in piece.broken}
-        ops, steps = sum(self.counts.values()), sum(piece.steps for piece in self.pieces)
-        whole = f"{ops} operations on {len(self._spaces)} spaces, checked in {steps} search steps"
-        again = await self._still_there()
+        failures = {finding.name: finding for piece in reversed(self.pieces) for finding in piece.failures}
+        ops = sum(self.counts.values())
+        steps = sum(piece.steps for piece in self.pieces)
+        summary = f"{ops} operations on {len(self._spaces)} spaces, checked in {steps} search steps"
+        durability_failure = await self._recheck_durability()
         return [
-            broken.get("linearizable") or Finding("linearizable", True, whole),
-            broken.get("acknowledged writes are there")
-            or again
-            or Finding("acknowledged writes are there", True, f"{self.checked} of {self.checked}"),
-            broken.get("exactly once")
-            or Finding("exactly once", True, f"{self.retried} operations completed after a retry"),
+            failures.get("linearizable") or Finding("linearizable", True, summary),
+            failures.get("acknowledged writes are there")
+            or durability_failure
+            or Finding("acknowledged writes are there", True, f"{self.checked_writes} of {self.checked_writes}"),
+            failures.get("exactly once")
+            or Finding("exactly once", True, f"{self.retried_ops} operations completed after a retry"),
         ]
 
     async def findings(self) -> list[Finding]:
-        """All judgements, in an order in which the first that fails says the most. Asks the nodes once more."""
-        return [*await self._of_history(), await self.equal_nodes(), await self.unchanged_snapshots()]
+        """Runs the final checks against the nodes, and returns all findings with the most informative first."""
+        return [*await self._history_findings(), await self.compare_replicas(), await self.check_snapshots()]
 
-    async def _still_there(self) -> Finding | None:
+    async def _recheck_durability(self) -> Finding | None:
         """Checks that the log still has the records that earlier pieces saw, as far back as it reaches."""
         for name, space in self._spaces.items():
-            rows, _ = await read_log(self._door, name, 0)
-            now = {row["tx_id"]: row["lvc"] for row in rows if row.get("tx_id")}
-            first = min(now.values(), default=0)
-            for tx_id, lvc in space.applied.items():
-                if lvc > first and now.get(tx_id) != lvc:
+            records, _ = await read_undo_log(self._client, name, 0)
+            current_lvcs = {record["tx_id"]: record["lvc"] for record in records if record.get("tx_id")}
+            oldest_lvc = min(current_lvcs.values(), default=0)
+            for tx_id, lvc in space.applied_lvcs.items():
+                if lvc > oldest_lvc and current_lvcs.get(tx_id) != lvc:
                     return Finding(
                         "acknowledged writes are there",
                         False,
-                        f"{tx_id} was in the log of {name} at {lvc}, now at {now.get(tx_id)}",
+                        f"{tx_id} was in the log of {name} at {lvc}, now at {current_lvcs.get(tx_id)}",
                     )
         return None
 
     # ------------------------------------------------------------------ nodes
 
-    async def equal_nodes(self) -> Finding:
+    async def compare_replicas(self) -> Finding:
         """Compares every space of the cluster on all nodes, including the spaces that the workload does not use."""
-        name, replicas = "nodes are equal", Replicas(self._door, SETTLE_S)
+        name = "nodes are equal"
+        replicas = Replicas(self._client, RETRY_TIMEOUT_S)
         try:
             spaces = sorted({*self._spaces, *await replicas.space_names()})
             sizes = [await replicas.compare(space, keep_snapshot=space in self._spaces) for space in spaces]
@@ -289,65 +315,72 @@ class Judge:
             name, True, f"{len(spaces)} spaces, {sum(sizes):,} bytes compared on each of {len(self._nodes)} nodes"
         )
 
-    async def unchanged_snapshots(self) -> Finding:
-        """Snapshots that still live show on every node what the model says they hold, under the root given then."""
+    async def check_snapshots(self) -> Finding:
+        """Checks that each unexpired snapshot has its original root and the model's values on every node."""
         name = "snapshots are unchanged"
-        count = 0
+        verified_count = 0
         for space in self._spaces.values():
-            held = {number: values for number, _, values in space.past.snapshots}
+            expected_values = {snapshot_id: values for snapshot_id, _, values in space.checkpoint.snapshots}
             for op in space.snapshots:
-                looks = await asyncio.gather(*(self._look(node, space.seen, op) for node in self._nodes))
-                for node, (problem, values) in zip(self._nodes, looks, strict=True):
+                readings = await asyncio.gather(*(self._read_snapshot(node, space.view, op) for node in self._nodes))
+                for node, (problem, values) in zip(self._nodes, readings, strict=True):
                     if problem:
                         return Finding(name, False, problem)
-                    number = op.result["id"]
-                    if values is not None and held.setdefault(number, values) != values:
-                        return Finding(
-                            name, False, f"{space.seen.name}@{number} on {node}: {values}, not {held[number]}"
-                        )
-                    count += values is not None
-        return Finding(name, True, f"{count} verified again")
+                    snapshot_id = op.result["id"]
+                    if values is None:
+                        continue
+                    expected = expected_values.setdefault(snapshot_id, values)
+                    if expected != values:
+                        detail = f"{space.view.name}@{snapshot_id} on {node}: {values}, not {expected}"
+                        return Finding(name, False, detail)
+                    verified_count += 1
+        return Finding(name, True, f"{verified_count} verified again")
 
-    async def _look(self, node: str, space: SpaceSeen, op: Op) -> tuple[str, tuple[int, ...] | None]:
+    async def _read_snapshot(self, node: str, space: SpaceView, op: Op) -> tuple[str, tuple[int, ...] | None]:
         """Reads a snapshot. Returns (error or "", its values or None if it has expired)."""
-        number = op.result["id"]
-        path = f"/v1/spaces/{space.name}/snapshots/{number}"
-        shown = await self._on(node, path)
-        if shown.status == 404:
-            return (f"{space.name}@{number} was pinned and is gone on {node}" if op.args.get("pin") else ""), None
-        frozen = await self._on(node, f"{path}/data", {"offset": "0", "length": str(length_of(space.registers))})
-        if shown.outcome != "ok" or frozen.outcome != "ok":
-            bad = shown if shown.outcome != "ok" else frozen
-            return f"{space.name}@{number} on {node}: {bad.status} {bad.code}", None
-        if shown.body["root"] != op.result["root"] or shown.body["lvc"] != op.result["lvc"]:
-            return f"{space.name}@{number} on {node}: root {shown.body['root']}, was {op.result['root']}", None
-        return "", decode(frozen.raw, space.registers)
+        snapshot_id = op.result["id"]
+        path = f"/v1/spaces/{space.name}/snapshots/{snapshot_id}"
+        metadata = await self._stale_read(node, path)
+        if metadata.status == 404:
+            return (f"{space.name}@{snapshot_id} was pinned and is gone on {node}" if op.args.get("pin") else ""), None
+        content = await self._stale_read(
+            node, f"{path}/data", {"offset": "0", "length": str(length_of(space.registers))}
+        )
+        if metadata.outcome != "ok" or content.outcome != "ok":
+            failed_response = metadata if metadata.outcome != "ok" else content
+            return f"{space.name}@{snapshot_id} on {node}: {failed_response.status} {failed_response.code}", None
+        if metadata.body["root"] != op.result["root"] or metadata.body["lvc"] != op.result["lvc"]:
+            return f"{space.name}@{snapshot_id} on {node}: root {metadata.body['root']}, was {op.result['root']}", None
+        return "", decode(content.raw, space.registers)
 
-    # ------------------------------------------------------------------ asking
-
-    async def _on(self, node: str, path: str, params: Mapping[str, str] | None = None) -> JudgeReply:
-        """A stale read from exactly this node, tried again while the node catches its breath after the faults."""
+    async def _stale_read(self, node: str, path: str, params: Mapping[str, str] | None = None) -> JudgeReply:
+        """Reads this node's own state, with retries while the node recovers from the faults."""
         params = {**(params or {}), "consistency": "stale"}
-        return await patiently(lambda: self._door.get(node, path, params=params, timeout_s=5))
+        return await patiently(lambda: self._client.get(node, path, params=params, timeout_s=5))
 
 
-def _claims(rows: Iterable[dict[str, Any]], ops: Iterable[Op]) -> dict[int, dict[str, int]]:
-    """Matches rollback records of the log to rollbacks of unknown outcome, by `id()`: the earliest with the same
-    target.
+def _match_unknown_rollbacks(records: Iterable[dict[str, Any]], ops: Iterable[Op]) -> dict[int, dict[str, int]]:
+    """Matches each rollback record to the earliest unmatched rollback with an unknown outcome and the same target.
 
-    Without this, a later piece could start from a state that never existed and that no client had read. Two rollbacks
-    of unknown outcome explain one LVC equally well until a client reads (tests/unit/chaos/test_rolling.py).
+    The result is keyed by the `id()` of the operation. Two unknown rollbacks can explain an LVC equally well until a
+    client reads it, so without this match, a later piece could start from a state that never existed.
     """
-    open_ops = sorted((op for op in ops if op.kind == "rollback" and op.outcome == "info"), key=lambda op: op.called)
-    claims: dict[int, dict[str, int]] = {}
-    for row in rows:
-        for op in open_ops:
-            same = op.args["to"] == row.get("snapshot") if "to" in op.args else op.args["lvc"] == row.get("to_lvc")
-            if same and id(op) not in claims:
-                claims[id(op)] = {"lvc": row["lvc"], "to_lvc": row["to_lvc"]}
+    unknown_rollbacks = sorted(
+        (op for op in ops if op.kind == "rollback" and op.outcome == "info"), key=lambda op: op.called
+    )
+    matches: dict[int, dict[str, int]] = {}
+    for record in records:
+        for op in unknown_rollbacks:
+            if "to" in op.args:
+                has_same_target = op.args["to"] == record.get("snapshot")
+            else:
+                has_same_target = op.args["lvc"] == record.get("to_lvc")
+            if has_same_target and id(op) not in matches:
+                matches[id(op)] = {"lvc": record["lvc"], "to_lvc": record["to_lvc"]}
                 break
-    return claims
+    return matches
 
 
-def _name(op: Op) -> tuple[object, ...]:
+def _identity(op: Op) -> tuple[object, ...]:
+    """Returns a key that identifies an operation even after `check_from` has copied it."""
     return (op.process, op.kind, op.called)

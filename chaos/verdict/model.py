@@ -1,8 +1,10 @@
-"""Sequential model of one space as a client sees it: registers, an LVC, an epoch, snapshots, rollbacks.
+"""A sequential model of one space as a client sees it: its registers, LVC, epoch, snapshots and rollbacks.
 
-A register is a run of bytes that crosses a page boundary and repeats one number, so that a torn write shows. A state is
-(moment, epoch, catalogue). `moment` stands for the whole past of (LVC, registers), because a rollback may go to any
-LVC. `catalogue` stands for the snapshots. Both are interned, so a state is three small numbers.
+A *register* is a range of bytes that crosses a page boundary and repeats one number, so that a torn write is visible.
+
+A state is (moment, epoch, catalogue). `moment` is the head of a linked list of all versions, because a rollback can
+target any LVC. `catalogue` is the head of a linked list of the snapshots. The list items are interned, so a state
+consists of three small integers and is cheap to hash.
 """
 
 from __future__ import annotations
@@ -14,11 +16,11 @@ from typing import Any, NamedTuple
 from lastgood_server.chaos.verdict.checker import STEPS_MAX, Verdict, check
 from lastgood_server.chaos.verdict.history import Op
 
-PAGE = 4096
-COPIES = 40
-SPAN = COPIES * 8
-FIRST = PAGE - SPAN // 2  # half of a register lies on the next page
-TORN = -1
+PAGE = 4096  # the page size in bytes
+COPIES = 40  # how often a register repeats its 8-byte value
+SPAN = COPIES * 8  # the size of a register in bytes
+FIRST = PAGE - SPAN // 2  # the offset of the first register, half of which lies on the next page
+TORN = -1  # the value of a register whose copies differ
 
 
 def offset_of(register: int) -> int:
@@ -26,7 +28,7 @@ def offset_of(register: int) -> int:
 
 
 def length_of(registers: int) -> int:
-    """Bytes to read so that all registers are in."""
+    """Returns how many bytes must be read from offset 0 to cover this many registers."""
     return offset_of(registers - 1) + SPAN
 
 
@@ -35,7 +37,7 @@ def encode(value: int) -> bytes:
 
 
 def decode(page_bytes: bytes, registers: int) -> tuple[int, ...]:
-    """Values of all registers; never-written bytes are 0; `TORN` where the copies differ."""
+    """Returns the value of each register: 0 if it was never written, and `TORN` if its copies differ."""
     raw = page_bytes.ljust(length_of(registers), b"\0")
     values = []
     for register in range(registers):
@@ -51,11 +53,11 @@ class ModelState(NamedTuple):
     catalogue: int
 
 
-class PastOperations(NamedTuple):
-    """Starting point for the next piece of a history. Operations must not refer to anything older.
+class ModelCheckpoint(NamedTuple):
+    """The starting point for the next piece of a history. Its operations must not refer to anything older.
 
-    `moments`: the newest ones as (LVC, registers), the present one last. `snapshots`: the newest ones as (id, LVC,
-    registers).
+    `moments` contains the recent versions as (LVC, values), ending with the current one. `snapshots` contains the
+    recent snapshots as (ID, LVC, values).
     """
 
     moments: tuple[tuple[int, tuple[int, ...]], ...]
@@ -64,43 +66,47 @@ class PastOperations(NamedTuple):
 
 
 class SpaceModel:
-    """Model of one space for `checker.check`. One object a search: it interns."""
+    """The model of one space for `checker.check`. Use one instance per search, because it retains every state."""
 
     def __init__(self) -> None:
-        self._moments: list[tuple[int, int, tuple[int, ...]]] = []  # (moment before, lvc, values)
-        self._catalogues: list[tuple[int, int, int, tuple[int, ...]]] = [(-1, -1, -1, ())]  # (rest, id, lvc, values)
-        self._ids: dict[Hashable, int] = {}
+        # Each item is (previous moment or -1, LVC, values).
+        self._moments: list[tuple[int, int, tuple[int, ...]]] = []
+        # Each item is (previous catalogue, snapshot ID, LVC, values). Item 0 is the empty catalogue.
+        self._catalogues: list[tuple[int, int, int, tuple[int, ...]]] = [(-1, -1, -1, ())]
+        self._interned_indexes: dict[Hashable, int] = {}
 
     def start(self, *, values: tuple[int, ...], lvc: int, epoch: int) -> ModelState:
-        return ModelState(self._moment(-1, lvc, values), epoch, 0)
+        return ModelState(self._intern_moment(-1, lvc, values), epoch, 0)
 
-    def resume(self, past: PastOperations) -> ModelState:
-        """The state that `past` describes."""
+    def resume(self, checkpoint: ModelCheckpoint) -> ModelState:
+        """Returns the state that the checkpoint describes."""
         moment = -1
-        for lvc, values in past.moments:
-            moment = self._moment(moment, lvc, values)
+        for lvc, values in checkpoint.moments:
+            moment = self._intern_moment(moment, lvc, values)
         catalogue = 0
-        for number, lvc, values in past.snapshots:
-            catalogue = self._intern(self._catalogues, (catalogue, number, lvc, values))
-        return ModelState(moment, past.epoch, catalogue)
+        for snapshot_id, lvc, values in checkpoint.snapshots:
+            catalogue = self._intern(self._catalogues, (catalogue, snapshot_id, lvc, values))
+        return ModelState(moment, checkpoint.epoch, catalogue)
 
-    def past(self, state: ModelState, *, moments_max: int, snapshots_max: int) -> PastOperations:
+    def checkpoint(self, state: ModelState, *, moments_max: int, snapshots_max: int) -> ModelCheckpoint:
         """Returns the input for `resume`, with at most these numbers of the newest moments and snapshots."""
         moments: list[tuple[int, tuple[int, ...]]] = []
         snapshots: list[tuple[int, int, tuple[int, ...]]] = []
-        moment, catalogue = state.moment, state.catalogue
+        moment = state.moment
+        catalogue = state.catalogue
         while moment >= 0 and len(moments) < moments_max:
             moment, lvc, values = self._moments[moment]
             moments.append((lvc, values))
         while catalogue > 0 and len(snapshots) < snapshots_max:
-            catalogue, number, lvc, values = self._catalogues[catalogue]
-            snapshots.append((number, lvc, values))
-        return PastOperations(tuple(reversed(moments)), state.epoch, tuple(reversed(snapshots)))
+            catalogue, snapshot_id, lvc, values = self._catalogues[catalogue]
+            snapshots.append((snapshot_id, lvc, values))
+        return ModelCheckpoint(tuple(reversed(moments)), state.epoch, tuple(reversed(snapshots)))
 
     # ------------------------------------------------------------------ for the checker
 
     def version(self, state: ModelState) -> int:
-        return self._moments[state.moment][1]
+        _, lvc, _ = self._moments[state.moment]
+        return lvc
 
     def ceiling(self, op: Op) -> int | None:
         if op.outcome != "ok" or "lvc" not in op.result:
@@ -119,114 +125,127 @@ class SpaceModel:
             return self._fence(state, op)
         _, lvc, values = self._moments[state.moment]
         if op.kind == "read":
-            seen = (tuple(op.result["values"]), op.result["lvc"], op.result["epoch"])
-            return state if seen == (values, lvc, state.epoch) else None
+            observed = (tuple(op.result["values"]), op.result["lvc"], op.result["epoch"])
+            return state if observed == (values, lvc, state.epoch) else None
         if op.kind == "snapshot":
             return self._snapshot(state, op)
         if op.kind == "pastread":
-            at = self._at(state.moment, op.args["lvc"])
-            return state if at is not None and at[1] == tuple(op.result["values"]) else None
-        found = self._find(state.catalogue, op.args["id"])
-        return state if found is not None and found[1] == tuple(op.result["values"]) else None
+            version = self._find_version(state.moment, op.args["lvc"])
+        else:
+            version = self._find_snapshot(state.catalogue, op.args["id"])
+        if version is None:
+            return None
+        _, expected_values = version
+        return state if expected_values == tuple(op.result["values"]) else None
 
     # ------------------------------------------------------------------ operations
 
     def _write(self, state: ModelState, op: Op) -> ModelState | None:
         _, lvc, values = self._moments[state.moment]
-        if not self._admitted(state, op):
-            return state if op.outcome == "fail" else None
-        if op.outcome == "fail":
+        if not self._conditions_match_outcome(state, op):
             return None
+        if op.outcome == "fail":
+            return state
         if op.result.get("lvc", lvc + 1) != lvc + 1 or op.result.get("epoch", state.epoch) != state.epoch:
             return None
-        after = list(values)
+        new_values = list(values)
         for register, value in op.args["values"].items():
-            after[int(register)] = value
-        return ModelState(self._moment(state.moment, lvc + 1, tuple(after)), state.epoch, state.catalogue)
+            new_values[int(register)] = value
+        return ModelState(self._intern_moment(state.moment, lvc + 1, tuple(new_values)), state.epoch, state.catalogue)
 
-    def _admitted(self, state: ModelState, op: Op) -> bool:
-        """Whether the conditions hold; for a failure, whether they hold that would have failed with another code."""
-        stale = op.args.get("epoch") is not None and op.args["epoch"] != state.epoch
-        moved = op.args.get("if_lvc") is not None and op.args["if_lvc"] != self._moments[state.moment][1]
-        if op.outcome == "fail":
-            code = op.result.get("code")
-            return not (stale if code == "stale_epoch" else moved and not stale)
-        return not (stale or moved)
+    def _conditions_match_outcome(self, state: ModelState, op: Op) -> bool:
+        """Returns whether the conditions of a change hold in `state`, or for a failure, fail with its error code."""
+        has_stale_epoch = op.args.get("epoch") is not None and op.args["epoch"] != state.epoch
+        has_conflict = op.args.get("if_lvc") is not None and op.args["if_lvc"] != self.version(state)
+        if op.outcome != "fail":
+            return not (has_stale_epoch or has_conflict)
+        if op.result.get("code") == "stale_epoch":
+            return has_stale_epoch
+        return has_conflict and not has_stale_epoch
 
     def _snapshot(self, state: ModelState, op: Op) -> ModelState | None:
         _, lvc, values = self._moments[state.moment]
         if op.result["lvc"] != lvc or op.result["epoch"] != state.epoch:
             return None
-        if self._find(state.catalogue, op.result["id"]) is not None:
+        if self._find_snapshot(state.catalogue, op.result["id"]) is not None:
             return None
         row = (state.catalogue, op.result["id"], lvc, values)
         return ModelState(state.moment, state.epoch, self._intern(self._catalogues, row))
 
     def _rollback(self, state: ModelState, op: Op) -> ModelState | None:
         _, lvc, _ = self._moments[state.moment]
-        if not self._admitted(state, op):
-            return state if op.outcome == "fail" else None
+        if not self._conditions_match_outcome(state, op):
+            return None
         if op.outcome == "fail":
+            return state
+        if "to" in op.args:
+            target = self._find_snapshot(state.catalogue, op.args["to"])
+        else:
+            target = self._find_version(state.moment, op.args["lvc"])
+        if target is None:
             return None
-        to = self._find(state.catalogue, op.args["to"]) if "to" in op.args else self._at(state.moment, op.args["lvc"])
-        if to is None:
-            return None
-        expected = {"lvc": lvc + 1, "epoch": state.epoch + 1, "from_lvc": lvc, "to_lvc": to[0]}
+        target_lvc, target_values = target
+        expected = {"lvc": lvc + 1, "epoch": state.epoch + 1, "from_lvc": lvc, "to_lvc": target_lvc}
         if any(op.result.get(name, value) != value for name, value in expected.items()):
             return None
-        return ModelState(self._moment(state.moment, lvc + 1, to[1]), state.epoch + 1, state.catalogue)
+        return ModelState(self._intern_moment(state.moment, lvc + 1, target_values), state.epoch + 1, state.catalogue)
 
     def _fence(self, state: ModelState, op: Op) -> ModelState | None:
         """Applies a bulk operation: raises the epoch, and rolls back to an LVC if the space has changed since."""
         _, lvc, _ = self._moments[state.moment]
-        epoch, to_lvc = op.result["epoch"], op.args["lvc"]
+        epoch = op.result["epoch"]
+        to_lvc = op.args["lvc"]
         if epoch <= state.epoch or op.result["from_lvc"] != lvc:
             return None
         if to_lvc == lvc:
             return state._replace(epoch=epoch) if op.result["lvc"] == lvc else None
-        to = self._at(state.moment, to_lvc)
-        if to is None or op.result["lvc"] != lvc + 1:
+        target = self._find_version(state.moment, to_lvc)
+        if target is None or op.result["lvc"] != lvc + 1:
             return None
-        return ModelState(self._moment(state.moment, lvc + 1, to[1]), epoch, state.catalogue)
+        _, target_values = target
+        return ModelState(self._intern_moment(state.moment, lvc + 1, target_values), epoch, state.catalogue)
 
-    # ------------------------------------------------------------------ the past
+    # ------------------------------------------------------------------ versions and snapshots
 
-    def filed(self, state: ModelState, identity: int, lvc: int) -> ModelState | None:
-        """The state with one more snapshot, which the store took by itself at `lvc`; None if there was no such LVC."""
-        at = self._at(state.moment, lvc)
-        if at is None:
+    def filed(self, state: ModelState, snapshot_id: int, lvc: int) -> ModelState | None:
+        """Returns the state plus a snapshot that the store took automatically at `lvc`, or None for an unknown LVC."""
+        version = self._find_version(state.moment, lvc)
+        if version is None:
             return None
-        row = (state.catalogue, identity, lvc, at[1])
+        _, values = version
+        row = (state.catalogue, snapshot_id, lvc, values)
         return ModelState(state.moment, state.epoch, self._intern(self._catalogues, row))
 
     def values(self, state: ModelState) -> tuple[int, ...]:
-        """The registers now."""
-        return self._moments[state.moment][2]
+        """Returns the current values of the registers."""
+        _, _, values = self._moments[state.moment]
+        return values
 
-    def _moment(self, before: int, lvc: int, values: tuple[int, ...]) -> int:
-        return self._intern(self._moments, (before, lvc, values))
+    def _intern_moment(self, previous_moment: int, lvc: int, values: tuple[int, ...]) -> int:
+        return self._intern(self._moments, (previous_moment, lvc, values))
 
     def _intern(self, rows: list[Any], row: tuple[Any, ...]) -> int:
+        """Returns the index of `row` in `rows`, appending it if it is new."""
         key = (id(rows), row)
-        if key not in self._ids:
+        if key not in self._interned_indexes:
             rows.append(row)
-            self._ids[key] = len(rows) - 1
-        return self._ids[key]
+            self._interned_indexes[key] = len(rows) - 1
+        return self._interned_indexes[key]
 
-    def _at(self, moment: int, lvc: int) -> tuple[int, tuple[int, ...]] | None:
+    def _find_version(self, moment: int, lvc: int) -> tuple[int, tuple[int, ...]] | None:
         while moment >= 0:
-            before, at, values = self._moments[moment]
-            if at == lvc:
-                return at, values
-            moment = before
+            previous_moment, moment_lvc, values = self._moments[moment]
+            if moment_lvc == lvc:
+                return moment_lvc, values
+            moment = previous_moment
         return None
 
-    def _find(self, catalogue: int, snapshot: int) -> tuple[int, tuple[int, ...]] | None:
+    def _find_snapshot(self, catalogue: int, snapshot_id: int) -> tuple[int, tuple[int, ...]] | None:
         while catalogue > 0:
-            rest, found, lvc, values = self._catalogues[catalogue]
-            if found == snapshot:
+            previous_catalogue, candidate_id, lvc, values = self._catalogues[catalogue]
+            if candidate_id == snapshot_id:
                 return lvc, values
-            catalogue = rest
+            catalogue = previous_catalogue
         return None
 
 
@@ -234,9 +253,9 @@ JUDGED_FAILURES = frozenset({"conflict", "stale_epoch"})
 
 
 def judged(ops: Iterable[Op]) -> list[Op]:
-    """The operations that an order must explain: known outcomes that say something about the state, unknown changes.
+    """Selects the operations that an order must explain: successes, failed conditions and unknown changes.
 
-    Reads and snapshots of unknown outcome, and refusals for other reasons, had no effect that anyone can see.
+    Reads and snapshots with an unknown outcome, and refusals for other reasons, have no observable effect.
     """
     return [
         op
@@ -256,51 +275,57 @@ def check_space(
     committed: Mapping[str, int] | None = None,
     steps_max: int = STEPS_MAX,
 ) -> Verdict:
-    """Judges the history of one space that began with `values` at `lvc` and `epoch`.
+    """Checks the history of one space that began with `values` at `lvc` and `epoch`.
 
-    `committed` maps tx_id to LVC for every transaction that the node's own log of before-images names. It is a hint:
-    an order in which exactly those unknown writes took effect is a proof; if there is none, all is open again.
+    `committed` maps the ID of each transaction in the node's undo log to its LVC. It is only a hint. The first search
+    considers just the unknown writes that it lists; if that finds no order, a second search considers all of them.
     """
-    return check_from(ops, PastOperations(((lvc, values),), epoch), committed=committed, steps_max=steps_max)
+    return check_from(ops, ModelCheckpoint(((lvc, values),), epoch), committed=committed, steps_max=steps_max)
 
 
 def check_from(
     ops: Iterable[Op],
-    past: PastOperations,
+    checkpoint: ModelCheckpoint,
     *,
     committed: Mapping[str, int] | None = None,
     rolled_back: Mapping[int, Mapping[str, int]] | None = None,
     steps_max: int = STEPS_MAX,
 ) -> Verdict:
-    """The same for a history that goes on from `past`.
+    """Like `check_space`, but for a history that continues from a checkpoint.
 
-    `rolled_back`, with `committed`, says of rollbacks of unknown outcome (by `id()`) what the log has: `lvc` and
-    `to_lvc`. Those that are not in it are left out of the hinted search.
+    `rolled_back` extends the hint in `committed`. It maps the `id()` of an unknown rollback to the `lvc` and `to_lvc`
+    of its undo record. If it is given, the first search omits all other unknown rollbacks.
     """
-    every = judged(ops)
+    relevant_ops = judged(ops)
     if committed is not None:
-        undone = {} if rolled_back is None else rolled_back
-        known = [
-            op for op in every if op.outcome != "info" or _in(op, committed, undone, everything=rolled_back is None)
+        logged_rollbacks = {} if rolled_back is None else rolled_back
+        logged_ops = [
+            op
+            for op in relevant_ops
+            if op.outcome != "info"
+            or _is_in_log(op, committed, logged_rollbacks, include_all_rollbacks=rolled_back is None)
         ]
-        hinted = [_with_hint(op, committed, undone) for op in known]
+        hinted_ops = [_with_hint(op, committed, logged_rollbacks) for op in logged_ops]
         model = SpaceModel()
-        found = check(hinted, model, model.resume(past), steps_max=steps_max)
-        if found.ok:
-            return found
+        verdict = check(hinted_ops, model, model.resume(checkpoint), steps_max=steps_max)
+        if verdict.ok:
+            return verdict
     model = SpaceModel()
-    return check(every, model, model.resume(past), steps_max=steps_max)
+    return check(relevant_ops, model, model.resume(checkpoint), steps_max=steps_max)
 
 
-def _in(op: Op, committed: Mapping[str, int], undone: Mapping[int, object], *, everything: bool) -> bool:
+def _is_in_log(
+    op: Op, committed: Mapping[str, int], logged_rollbacks: Mapping[int, object], *, include_all_rollbacks: bool
+) -> bool:
     if op.kind == "rollback":
-        return everything or id(op) in undone
+        return include_all_rollbacks or id(op) in logged_rollbacks
     return op.args.get("tx_id") in committed
 
 
-def _with_hint(op: Op, committed: Mapping[str, int], undone: Mapping[int, Mapping[str, int]]) -> Op:
+def _with_hint(op: Op, committed: Mapping[str, int], logged_rollbacks: Mapping[int, Mapping[str, int]]) -> Op:
+    """Returns an operation with an unknown outcome as a copy that has the result from the undo log."""
     if op.outcome != "info":
         return op
     if op.kind == "rollback":
-        return replace(op, result=dict(undone.get(id(op), {})))
+        return replace(op, result=dict(logged_rollbacks.get(id(op), {})))
     return replace(op, result={"lvc": committed[op.args["tx_id"]]})

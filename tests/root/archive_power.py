@@ -7,7 +7,7 @@ from pathlib import Path
 
 import lastgood.sync
 from lastgood_server.chaos.machines.disks import NodeDisk
-from lastgood_server.chaos.machines.namespaces import furnish
+from lastgood_server.chaos.machines.namespaces import set_up_namespaces
 from lastgood_server.tools.local import LocalCluster
 from tests.system.histories import SHORT_JOURNAL, Rooms, history_of, outrun_the_journal
 from tests.waiting import PATIENT, until
@@ -41,5 +41,5 @@ def every_change_survives():
 
 
 if __name__ == "__main__":
-    furnish()
+    set_up_namespaces()
     globals()[sys.argv[1]]()

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from lastgood.arena import ArenaFull, LocalArena, Settings
-from lastgood_server.chaos.machines.namespaces import furnish, sh
+from lastgood_server.chaos.machines.namespaces import set_up_namespaces, sh
 from lastgood_server.wal.disk import RealDisk
 
 PAGE = 4096
@@ -68,5 +68,5 @@ def an_arena() -> None:
 
 
 if __name__ == "__main__":
-    furnish()
+    set_up_namespaces()
     globals()[sys.argv[1]]()

@@ -10,20 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.machines.namespaces import MARK, way_in
+from lastgood_server.chaos.machines.namespaces import MARKER_VARIABLE, unshare_command
 
 ROOT = Path(__file__).resolve().parents[2]
-ASK = "import json; from lastgood_server.chaos.machines.namespaces import furnish; "
-ASK += "from lastgood_server.chaos.capabilities import missing; furnish(); print(json.dumps(missing()))"
+ASK = "import json; from lastgood_server.chaos.machines.namespaces import set_up_namespaces; "
+ASK += "from lastgood_server.chaos.capabilities import missing; set_up_namespaces(); print(json.dumps(missing()))"
 
 
 @cache
 def missing() -> dict[str, str]:
     """What can't be done on this machine, as seen from inside."""
-    way, reason = way_in()
+    way, reason = unshare_command()
     if not way:
         return {"namespaces": reason}
-    command = [*way, "env", f"{MARK}=1", sys.executable, "-c", ASK]
+    command = [*way, "env", f"{MARKER_VARIABLE}=1", sys.executable, "-c", ASK]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=ROOT)
     if done.returncode != 0:
         return {"namespaces": done.stderr.strip()[-300:]}
@@ -48,7 +48,7 @@ def inside(possible):
 
     def run(module: str, name: str, *capabilities: str, timeout_s: float = 400) -> None:
         possible(*capabilities)
-        command = [*way_in()[0], "env", f"{MARK}=1", sys.executable, "-m", module, name]
+        command = [*unshare_command()[0], "env", f"{MARKER_VARIABLE}=1", sys.executable, "-m", module, name]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s, cwd=ROOT)
         assert done.returncode == 0, done.stdout + done.stderr
 

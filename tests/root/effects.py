@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lastgood_server.chaos.machines.disks import NodeDisk
-from lastgood_server.chaos.machines.namespaces import furnish, sh
+from lastgood_server.chaos.machines.namespaces import set_up_namespaces, sh
 from lastgood_server.chaos.machines.netns import NamespaceFabric
-from lastgood_server.chaos.machines.shim import ShimPage, build
+from lastgood_server.chaos.machines.shim import ShimPage, build_shim
 
 PORT = 9000
 COUNTER = """
@@ -173,7 +173,7 @@ def full_frozen_and_read_only():
             raise AssertionError("there is room on a full disk")
         except OSError as error:
             assert error.errno == errno.ENOSPC, error
-        made.empty()
+        made.remove_filler()
         (made.mount / "more").write_bytes(bytes(1 << 20))
         made.freeze()
         writer = threading.Thread(target=lambda: (made.mount / "late").write_bytes(b"x"))
@@ -217,7 +217,7 @@ def the_shim_lies_where_it_should():
         folder, data = Path(name), Path(name) / "data"
         data.mkdir()
         page = ShimPage(folder / "page")
-        environ = {**os.environ, **page.environment(build(folder), str(data))}
+        environ = {**os.environ, **page.environment(build_shim(folder), str(data))}
         command = [sys.executable, "-c", SHIMMED, str(data / "file"), str(folder / "other")]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, env=environ, stdin=pipe, stdout=pipe, text=True) as process:
@@ -252,6 +252,6 @@ def the_shim_lies_where_it_should():
 
 
 if __name__ == "__main__":
-    furnish()
+    set_up_namespaces()
     assert sh("ip", "-br", "link", "show", "dev", "lo")
     globals()[sys.argv[1]]()

@@ -19,7 +19,7 @@ from typing import Any
 
 import yaml
 
-from lastgood_server.chaos.machines.namespaces import furnish, sh
+from lastgood_server.chaos.machines.namespaces import set_up_namespaces, sh
 from lastgood_server.chaos.machines.netns import NamespaceFabric
 from lastgood_server.tools.local import NODE_COMMAND
 from lastgood_server.tools.probe import leader_of, ready, ready_checks
@@ -153,6 +153,6 @@ def pods_come_back_elsewhere() -> None:
 
 
 if __name__ == "__main__":
-    furnish()
+    set_up_namespaces()
     known: Any = globals()[sys.argv[1]]
     known()

@@ -18,9 +18,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import lastgood
-from lastgood_server.chaos.machines.namespaces import furnish
+from lastgood_server.chaos.machines.namespaces import set_up_namespaces
 from lastgood_server.chaos.machines.netns import NamespaceFabric
-from lastgood_server.chaos.scenarios.base import SMALL
+from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import cluster_view
 
@@ -176,7 +176,7 @@ def world(link):
         fabric.start()
         cluster = LocalCluster.create(
             Path(name),
-            settings={**SMALL, "insecure": True},
+            settings={**SMALL_SETTINGS, "insecure": True},
             peers_of=fabric.peers_of,
             host_of=fabric.host_of,
             launch=lambda node_id, command, environ: (fabric.command_of(node_id, command), environ),
@@ -253,5 +253,5 @@ def packed(mib=32):
 
 
 if __name__ == "__main__":
-    furnish()
+    set_up_namespaces()
     globals()[sys.argv[1]](*(int(word) for word in sys.argv[2:3]))

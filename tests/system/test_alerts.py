@@ -19,7 +19,7 @@ from urllib.parse import quote
 import pytest
 
 import lastgood
-from lastgood_server.chaos.machines.shim import ShimPage, build
+from lastgood_server.chaos.machines.shim import ShimPage, build_shim
 from lastgood_server.tools import certs
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.probe import ask
@@ -46,7 +46,7 @@ class Watched:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        library = build(folder)
+        library = build_shim(folder)
         self.pages = {f"n{at}": ShimPage(folder / f"n{at}.page") for at in (1, 2, 3)}
         self.old = set(self.pages)  # run as the release before
 

@@ -60,7 +60,7 @@ def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypat
     """The disks hang before the first client writes, and all are killed after an acknowledgement."""
     # A planted node may never come back. These waits follow the first write after the restart.
     monkeypatch.setattr("lastgood_server.chaos.run.RECOVERY_S_MAX", 5)
-    monkeypatch.setattr("lastgood_server.chaos.verdict.judge.SETTLE_S", 2)
+    monkeypatch.setattr("lastgood_server.chaos.verdict.judge.RETRY_TIMEOUT_S", 2)
     sign = tmp_path / "hangs"
 
     def hear(line):

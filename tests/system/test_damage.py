@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.chaos.damage.bench import Bench
+from lastgood_server.chaos.damage.bench import DamageBench
 from lastgood_server.chaos.damage.kinds import KINDS, resolve
 
 pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="integrity")]
@@ -21,9 +21,9 @@ CASES = (
 
 @pytest.fixture(scope="module")
 def bench(tmp_path_factory):
-    made = Bench(tmp_path_factory.mktemp("damage"), seed=3)
+    made = DamageBench(tmp_path_factory.mktemp("damage"), seed=3)
     try:
-        made.keep_older("n2")
+        made.save_older_copy("n2")
         made.write(40)
         yield made
     finally:
@@ -33,9 +33,9 @@ def bench(tmp_path_factory):
 @pytest.mark.parametrize(
     ("file", "kind", "right"), CASES, ids=[f"{file or 'folder'}-{kind}" for file, kind, _ in CASES]
 )
-def test_a_damaged_file(bench: Bench, file: str, kind: str, right: set[str]) -> None:
-    result = bench.case("n2", file, kind)
-    assert result.outcome in right, (result.how, result.said[-3000:])
+def test_a_damaged_file(bench: DamageBench, file: str, kind: str, right: set[str]) -> None:
+    result = bench.run_case("n2", file, kind)
+    assert result.outcome in right, (result.description, result.log[-3000:])
 
 
 def test_every_kind_changes_the_file(tmp_path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.demo.story import TRY
+from lastgood_server.chaos.demo.story import SUGGESTED_COMMANDS
 from lastgood_server.tools.local import LocalCluster
 from tests.waiting import until
 
@@ -95,7 +95,7 @@ def test_what_it_says_to_type_next_works_as_typed(lastgood_cluster, tmp_path):
     }
     environ.pop("LASTGOOD_ENDPOINTS", None)
     done = subprocess.run(
-        ["bash", "-e"], input=TRY, env=environ, capture_output=True, text=True, timeout=300, check=False
+        ["bash", "-e"], input=SUGGESTED_COMMANDS, env=environ, capture_output=True, text=True, timeout=300, check=False
     )
     lastgood_cluster.start()
     assert done.returncode == 0, done.stderr

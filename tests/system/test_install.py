@@ -54,7 +54,7 @@ async def lagging(world, kind=Lag):
         lastgood.connect(cluster.endpoints) as store,
     ):
         said = []
-        arena = ArenaDrill(cluster, fabric, Workload(door, seed=1), door=door, seconds=0, seed=1, out=said.append)
+        arena = ArenaDrill(cluster, fabric, Workload(door, seed=1), client=door, seconds=0, seed=1, out=said.append)
         yield kind(arena, store, (await arena.followers())[0])
         assert not arena.failures, said
 

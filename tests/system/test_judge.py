@@ -61,8 +61,8 @@ async def run(door, pieces=1, writes=200):
             await workload.pause()
             assert await workload.read_everywhere(within_s=60) == []
             ops += workload.history.ops
-            await judge.cut(workload.history.take())
-            workload.go_on() if left else workload.stop()
+            await judge.check_piece(workload.history.take())
+            workload.resume() if left else workload.stop()
         await clients
         return ops, judge, {finding.name: finding for finding in await judge.findings()}
 
@@ -75,7 +75,7 @@ def broken(findings):
 async def test_a_correct_store_holds(running, pieces):
     ops, judge, findings = await run(Lying(running), pieces)
     assert broken(findings) == set(), findings
-    assert len(judge.pieces) == pieces and judge.checked == judge.counts["write", "ok"]
+    assert len(judge.pieces) == pieces and judge.checked_writes == judge.counts["write", "ok"]
     assert {op.kind for op in ops} == {"write", "read", "snapshot", "snapread", "rollback"}
     assert sum(op.outcome == "fail" for op in ops) > 10, "conditions must fail now and then"
 
@@ -111,11 +111,11 @@ async def test_spaces_outside_the_workload_are_compared_to_the_last_byte(started
         for name in ("empty", "large"):
             await door.put("n1", f"/v1/spaces/{name}", {})
         await door.post("n1", "/v1/spaces/large/tx", {"writes": [{"offset": CHUNK_BYTES, "data": b"the end"}]})
-        finding = await Judge(door, []).equal_nodes()
+        finding = await Judge(door, []).compare_replicas()
         assert finding.holds and f"2 spaces, {CHUNK_BYTES + 7:,} bytes" in finding.detail
         assert (await door.get("n1", "/v1/spaces/large/snapshots")).body == []
         door.bug = "differs_at_end"
-        finding = await Judge(door, []).equal_nodes()
+        finding = await Judge(door, []).compare_replicas()
         assert not finding.holds and f"large: bytes {CHUNK_BYTES:,} to" in finding.detail
 
 

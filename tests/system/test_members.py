@@ -109,7 +109,7 @@ async def _grow_and_shrink(cluster: LocalCluster) -> None:
     left = {node_id: cluster.node(node_id).http for node_id in ("n3", "n4", "n5")}
     async with JudgeClient(left, timeout_s=3) as door:
         judge = Judge(door, workload.spaces)
-        await judge.cut(workload.history.ops)
+        await judge.check_piece(workload.history.ops)
         findings = await judge.findings()
     assert all(finding.holds for finding in findings), findings
 

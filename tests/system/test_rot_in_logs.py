@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from lastgood_server.chaos.damage.bench import Bench
+from lastgood_server.chaos.damage.bench import DamageBench
 from lastgood_server.tools.cli.main import cli
 from tests.system.users import metric
 from tests.waiting import until
@@ -24,26 +24,26 @@ NODE = "n2"  # follows: a leader that loses its state first hands over
 
 
 @pytest.fixture(scope="module")
-def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DamageBench]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LASTGOOD_SCRUB_BYTES_PER_S", "0")  # only on request: each test decides who finds the damage
-        with closing(Bench(tmp_path_factory.mktemp("rot"), seed=5)) as made:
+        with closing(DamageBench(tmp_path_factory.mktemp("rot"), seed=5)) as made:
             made.store.move_leader("n1")
             made.write(30)
             yield made
 
 
-def verify(bench: Bench) -> tuple[int, dict]:
+def verify(bench: DamageBench) -> tuple[int, dict]:
     done = CliRunner().invoke(cli, ["verify", "--endpoints", bench.cluster.node(NODE).http, "--json"])
     return done.exit_code, json.loads(done.stdout)
 
 
-def segments(bench: Bench, log: str) -> list[Path]:
-    return sorted((bench.data(NODE) / log).glob("*.seg"))
+def segments(bench: DamageBench, log: str) -> list[Path]:
+    return sorted((bench.data_directory(NODE) / log).glob("*.seg"))
 
 
 @contextmanager
-def at_rest(bench: Bench) -> Iterator[None]:
+def at_rest(bench: DamageBench) -> Iterator[None]:
     """Pauses the node after its next checkpoint. A running one writes to its segments, and deletes old ones."""
     index = bench.store.cluster().commit_index
     until(lambda: metric(bench.cluster.node(NODE).http, "checkpoint_index") >= index)
@@ -66,7 +66,7 @@ def rot(path: Path) -> None:
         file.write(content)
 
 
-def test_a_closed_journal_segment_of_a_running_node(bench: Bench) -> None:
+def test_a_closed_journal_segment_of_a_running_node(bench: DamageBench) -> None:
     bench.write(20)
     with at_rest(bench):
         closed = segments(bench, "journal")[2]  # older ones may be about to go
@@ -77,26 +77,26 @@ def test_a_closed_journal_segment_of_a_running_node(bench: Bench) -> None:
     until(lambda: not closed.exists())
     until(lambda: verify(bench)[0] == 0)
     bench.write(5)
-    bench.check_answers(NODE)
+    bench.check_reads(NODE)
 
 
-def test_undo_segments_of_a_running_node(bench: Bench) -> None:
+def test_undo_segments_of_a_running_node(bench: DamageBench) -> None:
     """A read of the past comes upon it: it is refused by name, and answered when another node's state has come."""
     bench.write(20)
     begun = bench.log_bytes(NODE)
     with at_rest(bench):
         for segment in segments(bench, "undo"):
             rot(segment)
-    bench.check_answers(NODE)  # states of the window among them
-    until(lambda: '"state.fetched"' in bench.said(NODE, begun))
-    said = bench.said(NODE, begun)
+    bench.check_reads(NODE)  # states of the window among them
+    until(lambda: '"state.fetched"' in bench.read_log(NODE, begun))
+    said = bench.read_log(NODE, begun)
     assert '"read.damaged"' in said and '"undo.rotten"' in said
     until(lambda: verify(bench)[0] == 0)
     bench.write(5)
-    bench.check_answers(NODE)
+    bench.check_reads(NODE)
 
 
-def test_undo_segments_of_a_killed_node(bench: Bench) -> None:
+def test_undo_segments_of_a_killed_node(bench: DamageBench) -> None:
     """Nobody reads the past: the scrub comes upon it."""
     bench.write(20)
     with at_rest(bench):
@@ -107,6 +107,6 @@ def test_undo_segments_of_a_killed_node(bench: Bench) -> None:
     bench.cluster.start([NODE])
     bench.cluster.wait_ready(timeout_s=60)
     verify(bench)
-    until(lambda: '"state.fetched"' in bench.said(NODE, begun))
+    until(lambda: '"state.fetched"' in bench.read_log(NODE, begun))
     until(lambda: verify(bench)[0] == 0)
-    bench.check_answers(NODE)
+    bench.check_reads(NODE)

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 import lastgood
 from lastgood_server.chaos.network.proxied import Fabric
-from lastgood_server.chaos.scenarios.base import SMALL
+from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS
 from lastgood_server.tools.cli.main import cli as main
 from tests.system.contract_client import Client, get_json
 from tests.system.users import metric
@@ -26,7 +26,7 @@ CODECS = ("raw", "lz4", "zstd")
 
 @pytest.fixture
 def world(tmp_path):
-    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT | SMALL).up() as cluster:
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT | SMALL_SETTINGS).up() as cluster:
         yield cluster, fabric
 
 

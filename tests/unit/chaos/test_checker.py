@@ -1,4 +1,4 @@
-"""The checker knows good histories from bad ones. Every bad one here is a bug that some store has shipped."""
+"""The linearizability checker accepts valid histories and rejects those with known kinds of bugs."""
 
 import itertools
 import random
@@ -142,16 +142,16 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_good_histories(name):
+def test_valid_history_is_accepted(name):
     assert verdict(*GOOD[name]) == "ok"
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_histories(name):
+def test_invalid_history_is_a_violation(name):
     assert verdict(*BAD[name]) == "violation"
 
 
-def test_the_bound_gives_unknown_and_unknown_is_not_ok():
+def test_step_limit_gives_unknown_verdict_that_does_not_pass():
     ops = [write(0, 1, {0: n + 1}, outcome="info") for n in range(12)]
     ops += [read(100, 101, (99, 0), 12)]
     found = check_space(ops, values=ZERO, lvc=0, epoch=7, steps_max=1000)
@@ -159,7 +159,7 @@ def test_the_bound_gives_unknown_and_unknown_is_not_ok():
     assert not found.ok
 
 
-def test_a_violation_names_what_fits_nowhere():
+def test_violation_reports_unplaceable_operations():
     found = check_space(BAD["stale read"], values=ZERO, lvc=0, epoch=7)
     assert [op.kind for op in found.stuck] == ["read"]
     found = check_space(BAD["a snapshot that moved"], values=ZERO, lvc=0, epoch=7)
@@ -167,7 +167,7 @@ def test_a_violation_names_what_fits_nowhere():
     assert [op.kind for op in found.order] == ["write", "snapshot", "write"]
 
 
-def test_a_hint_helps_but_never_hides():
+def test_hint_shortens_search_without_changing_verdict():
     late = [write(0, 1, {0: n + 1}, outcome="info") for n in range(14)]
     late += [read(100 + n, 100.5 + n, (n + 1, 0), n + 1) for n in range(14)]
     committed = {f"t{n + 1}": n + 1 for n in range(14)}
@@ -200,7 +200,7 @@ def sequential_run(rng, count, clients):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_random_correct_histories_pass_and_a_changed_read_does_not(seed):
+def test_random_valid_history_passes_until_a_read_is_altered(seed):
     rng = random.Random(seed)
     ops = sequential_run(rng, 300, clients=6)
     assert verdict(*ops) == "ok"
@@ -210,7 +210,7 @@ def test_random_correct_histories_pass_and_a_changed_read_does_not(seed):
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_agrees_with_trying_every_order(seed):
+def test_verdict_matches_exhaustive_search(seed):
     """The naive twin: all permutations of small histories, right and wrong ones."""
     rng = random.Random(seed)
     ops = sequential_run(rng, 5, clients=3)
@@ -246,7 +246,7 @@ def explains(order):
     return True
 
 
-def test_the_checker_takes_any_model():
+def test_checker_accepts_custom_model():
     class Counter:
         def step(self, state, op):
             if op.kind == "read":
@@ -264,7 +264,7 @@ def test_the_checker_takes_any_model():
     assert not check([*ops, Op(0, "read", "s", {}, 6, 7, "ok", {"values": 1})], Counter(), 0).ok
 
 
-def test_registers_cross_pages_and_show_tearing():
+def test_registers_span_pages_and_reveal_torn_writes():
     raw = bytearray(length_of(2))
     raw[offset_of(1) : offset_of(1) + 320] = encode(77)
     assert decode(bytes(raw), 2) == (0, 77)
@@ -274,7 +274,7 @@ def test_registers_cross_pages_and_show_tearing():
     assert decode(bytes(raw), 2) == (0, TORN)
 
 
-def test_longest_gap():
+def test_longest_gap_measures_time_without_acknowledged_writes():
     history = OperationHistory()
     for at in (1.0, 2.0, 5.5, 6.0):
         history.add(write(at - 0.5, at, {0: 1}, 1))

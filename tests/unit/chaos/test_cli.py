@@ -1,4 +1,4 @@
-"""`lastgood chaos list`: every scenario, with what it does and needs."""
+"""`lastgood chaos list` shows every scenario with its requirements."""
 
 import json
 
@@ -8,7 +8,7 @@ from lastgood_server.chaos.cli import chaos
 from lastgood_server.chaos.scenarios import SCENARIOS
 
 
-def test_each_scenario_is_listed_once_under_its_needs():
+def test_each_scenario_is_listed_once_under_its_requirements():
     rows = {row["name"]: row for row in json.loads(CliRunner().invoke(chaos, ["list", "--json"]).output)}
     assert rows.keys() == SCENARIOS.keys()
     assert rows["partition-leader"]["needs"] == []

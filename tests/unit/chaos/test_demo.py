@@ -1,4 +1,4 @@
-"""The demo's parts: its game, the damage that it does to a file, and when a step holds."""
+"""The demo's game, its corruption of a file, and the results of its steps."""
 
 import copy
 import os
@@ -7,11 +7,11 @@ import random
 import pytest
 
 from lastgood_server.chaos.demo.game import PRICE, Game
-from lastgood_server.chaos.demo.stage import DemoStage, Shown
-from lastgood_server.chaos.demo.steps import PAGE, ROUNDS, garbage
+from lastgood_server.chaos.demo.stage import DemoStage, StepResult
+from lastgood_server.chaos.demo.steps import PAGE, ROUNDS, corrupting_writes
 
 
-def test_only_the_bad_version_makes_debts_and_always_the_same():
+def test_game_is_deterministic_and_only_v3_creates_debts():
     played = []
     for _ in range(2):
         game = Game()
@@ -33,10 +33,10 @@ def test_only_the_bad_version_makes_debts_and_always_the_same():
 
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 300_000, 3_000_000])
-def test_any_file_is_damaged_within_its_pages(tmp_path, size):
+def test_corrupting_writes_change_file_within_its_size(tmp_path, size):
     path = tmp_path / "file"
     path.write_bytes(random.Random(size).randbytes(size))
-    writes = garbage(size, random.Random(1))
+    writes = corrupting_writes(size, random.Random(1))
     with open(path, "r+b") as file:
         for offset, chunk in writes:
             assert offset % PAGE == 0 and 0 < len(chunk) <= PAGE
@@ -46,20 +46,20 @@ def test_any_file_is_damaged_within_its_pages(tmp_path, size):
     assert len(writes) <= 201
 
 
-def test_a_step_without_checks_does_not_hold():
-    good, bad = Shown("a"), Shown("b")
-    good.claim("it holds", True)
+def test_step_passes_only_if_it_has_checks_and_all_pass():
+    good, bad = StepResult("a"), StepResult("b")
+    good.add_check("it holds", True)
     for held in (True, False):
-        bad.claim("all of them", held)
-    assert (good.holds, bad.holds, Shown("nothing").holds) == (True, False, False)
+        bad.add_check("all of them", held)
+    assert (good.holds, bad.holds, StepResult("nothing").holds) == (True, False, False)
 
 
-async def test_a_step_that_fails_is_told_and_counts(tmp_path):
+async def test_exception_in_step_is_printed_and_fails_demo(tmp_path):
     lines = []
     stage = DemoStage(tmp_path, None, None, None, None, lines.append)
 
     async def act(_stage, shown):
-        shown.claim("this is so", True)
+        shown.add_check("this is so", True)
         assert lines == ["\n1. It begins."]  # said before anything is done
         raise RuntimeError("the node is gone")
 

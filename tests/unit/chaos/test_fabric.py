@@ -1,4 +1,4 @@
-"""The proxies do to bytes what they say: cut one way, hold, refuse, delay, limit, reset, count, cut at a byte."""
+"""The TCP proxies cut, buffer, delay, throttle, reset and count traffic as configured."""
 
 import socket
 import threading
@@ -109,7 +109,7 @@ def test_bytes_pass_and_are_counted_by_direction(fabric, dial):
 
 
 @pytest.mark.parametrize("way", [("a", "b"), ("b", "a")])
-def test_one_way_cut_holds_bytes_until_the_heal(fabric, dial, way):
+def test_one_way_cut_buffers_bytes_until_heal(fabric, dial, way):
     sock = dial()
     ping(sock)
     fabric.cut(*way, listeners=["raft"])
@@ -124,7 +124,7 @@ def test_one_way_cut_holds_bytes_until_the_heal(fabric, dial, way):
     assert exactly(sock, 4) == b"held"
 
 
-def test_a_cut_of_one_listener_leaves_the_others(fabric, dial):
+def test_cut_of_one_listener_does_not_affect_others(fabric, dial):
     bulk, raft = dial("bulk"), dial("raft")
     ping(raft)  # the cut would reset a connection that the proxy has not accepted yet
     fabric.isolate("b", listeners=["raft"])
@@ -133,7 +133,7 @@ def test_a_cut_of_one_listener_leaves_the_others(fabric, dial):
     assert silent(raft)
 
 
-def test_connects_are_refused_while_cut_and_work_again(fabric, dial):
+def test_connections_are_refused_until_heal(fabric, dial):
     fabric.cut("b", "a")
     with pytest.raises(ConnectionRefusedError):
         dial()
@@ -143,7 +143,7 @@ def test_connects_are_refused_while_cut_and_work_again(fabric, dial):
     ping(dial())
 
 
-def test_a_cut_port_is_kept(net, fabric):
+def test_port_stays_reserved_during_cut(net, fabric):
     port = int(next(peer for peer in net[1]["a"] if peer.id == "b").raft.split(":")[1])
     for _ in range(3):
         fabric.cut("b", "a")
@@ -154,7 +154,7 @@ def test_a_cut_port_is_kept(net, fabric):
         fabric.heal()
 
 
-def test_the_end_of_a_connection_is_held_too(fabric, dial):
+def test_connection_close_is_delayed_until_heal(fabric, dial):
     sock = dial()
     ping(sock)
     fabric.isolate("b")
@@ -164,7 +164,7 @@ def test_the_end_of_a_connection_is_held_too(fabric, dial):
     assert sock.recv(1) == b""
 
 
-def test_held_bytes_are_bounded_so_that_the_sender_feels_the_cut(fabric, dial):
+def test_cut_applies_backpressure_to_sender(fabric, dial):
     sock = dial("bulk")
     ping(sock)
     fabric.cut("a", "b")
@@ -179,7 +179,7 @@ def test_held_bytes_are_bounded_so_that_the_sender_feels_the_cut(fabric, dial):
     assert len(exactly(sock, sent)) == sent
 
 
-def test_delay_is_a_line_not_a_brake(fabric, dial):
+def test_delay_adds_latency_without_limiting_throughput(fabric, dial):
     sock = dial()
     fabric.shape("a", "b", delay_ms=300)
     assert ping(sock) > 0.29
@@ -191,13 +191,13 @@ def test_delay_is_a_line_not_a_brake(fabric, dial):
     assert time.monotonic() - started < 50  # 200 delays one after the other would be 60 s
 
 
-def test_rate(fabric, dial):
+def test_rate_limit_slows_transfer(fabric, dial):
     sock = dial("bulk")
     fabric.shape("a", "b", rate=1_000_000)
     assert 0.2 < ping(sock, b"r" * 400_000) < 20
 
 
-def test_reset(fabric, dial):
+def test_reset_aborts_open_connection(fabric, dial):
     sock = dial()
     ping(sock)
     fabric.reset("a", "b")
@@ -208,7 +208,7 @@ def test_reset(fabric, dial):
                 raise AssertionError("an orderly end is not a reset")
 
 
-def test_cut_at_an_exact_byte(fabric, dial):
+def test_cut_after_stops_at_exact_byte(fabric, dial):
     sock = dial("bulk")
     ping(sock)
     before = fabric.sent("a", "b", "bulk")
@@ -225,7 +225,7 @@ def test_cut_at_an_exact_byte(fabric, dial):
     exactly(sock, 200_000)
 
 
-def test_a_target_that_is_not_there_resets_the_dialler(fabric, net):
+def test_unreachable_target_resets_dialer(fabric, net):
     with Fabric() as lonely:
         gone = LocalNode("g", None, "http://127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:1", "/nowhere")
         me = LocalNode("m", None, "http://127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:1", "/nowhere")

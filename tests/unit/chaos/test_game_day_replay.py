@@ -1,4 +1,4 @@
-"""The verdict of the game day, on small records that contain one fault each."""
+"""The checks of the game day scenario, tested on small records with at most one fault each."""
 
 import copy
 import time
@@ -52,7 +52,7 @@ class Game:
         ("ab", "a", "info", {replay.TRADES}),
     ],
 )
-def test_operations_take_effect_as_their_outcomes_say(names, stored_in, outcome, expected):
+def test_stored_effects_must_match_reported_outcomes(names, stored_in, outcome, expected):
     game = Game()
     game.play(names, stored_in=stored_in, outcome=outcome)
     game.play("a")
@@ -61,7 +61,7 @@ def test_operations_take_effect_as_their_outcomes_say(names, stored_in, outcome,
 
 @pytest.mark.parametrize("field", rules.FIELDS)
 @pytest.mark.parametrize("error", [0, 1, None], ids=["exact", "inexact", "omitted"])
-def test_a_remedy_must_be_exact(field, error):
+def test_inexact_or_missing_remedy_fails(field, error):
     game = Game()
     deploy = game.record.deploys["bad"] = Deploy("bad", field)
     game.play("a", "bad")
@@ -77,7 +77,7 @@ def test_a_remedy_must_be_exact(field, error):
 
 
 @pytest.mark.parametrize(("lvc", "program", "is_right"), [(2, "good", True), (1, "good", False), (2, "other", False)])
-def test_an_old_version_needs_the_right_content_and_author(lvc, program, is_right):
+def test_old_version_must_have_correct_content_and_author(lvc, program, is_right):
     game = Game()
     game.play("a")
     sighting = game.sighting("a", 2)
@@ -96,7 +96,7 @@ def test_an_old_version_needs_the_right_content_and_author(lvc, program, is_righ
         ({"a": 3}, False),
     ],
 )
-def test_a_backup_needs_states_that_existed_together(lvcs, is_consistent):
+def test_backup_must_be_consistent_across_rooms(lvcs, is_consistent):
     game = Game()
     began = time.monotonic()
     for names in ("a", "b", "ab"):

@@ -1,4 +1,4 @@
-"""The page of a run says what the run's files say, and names what is missing."""
+"""The HTML report reflects the result files of a run, and invalid files produce clear errors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from lastgood_server.chaos.cli import chaos
 from lastgood_server.chaos.report.page import render
-from lastgood_server.chaos.report.reading import NoRun, read_run
+from lastgood_server.chaos.report.reading import InvalidRunDirectory, read_run
 
 RUN = {
     "format": 1,
@@ -89,7 +89,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_what_the_files_say_is_read(folder):
+def test_read_run_parses_faults_leaders_windows_and_history(folder):
     run = read_run(folder)
     assert run.nodes == ["n1", "n2", "n3"]
     assert [(span.label, span.lane, span.start, span.stop) for span in run.faults] == [
@@ -99,10 +99,10 @@ def test_what_the_files_say_is_read(folder):
     assert [(span.label, span.start, span.stop) for span in run.leaders] == [("n1", 0.5, 4), ("n3", 4, 8)]
     assert run.outcomes["write", "info"] == 1 and run.unknown_at == [2.0]
     assert [round(op["took"], 3) for op in run.slowest] == [0.25, 0.001]
-    assert run.windows[0].broken == "replicas are identical: n2 <differs>"
+    assert run.windows[0].failure == "replicas are identical: n2 <differs>"
 
 
-def test_the_page_shows_the_verdict_the_command_and_every_mark(folder):
+def test_page_shows_verdict_command_and_timeline(folder):
     page = render(read_run(folder))
     assert "DOES NOT HOLD" in page and RUN["again"] in page
     assert "n2 &lt;differs&gt;" in page and "<differs>" not in page
@@ -131,27 +131,27 @@ def test_page_shows_deploys_and_does_not_report_a_replaced_node_as_unresponsive(
     assert "<p>3 nodes," in page
 
 
-def test_a_run_that_holds_says_so(folder):
+def test_page_shows_passing_verdict(folder):
     (folder / "run.json").write_text(json.dumps({**RUN, "holds": True}))
     page = render(read_run(folder))
     assert ">HOLDS<" in page and "DOES NOT HOLD" not in page
 
 
 @pytest.mark.parametrize("name, content", [("run.json", None), ("run.json", '{"format": 9}'), ("timeline.jsonl", "")])
-def test_what_is_missing_is_named(folder, name, content):
+def test_error_names_missing_or_invalid_file(folder, name, content):
     (folder / name).unlink() if content is None else (folder / name).write_text(content)
-    with pytest.raises(NoRun, match=name):
+    with pytest.raises(InvalidRunDirectory, match=name):
         read_run(folder)
 
 
-def test_the_command_writes_the_page_beside_the_run(folder):
+def test_command_writes_page_into_result_directory(folder):
     done = CliRunner().invoke(chaos, ["report", str(folder), "--json"])
     assert done.exit_code == 0, done.output
     target = folder / "report.html"
     assert json.loads(done.stdout) == {"report": str(target), "bytes": target.stat().st_size}
 
 
-def test_a_folder_without_a_run_is_refused(tmp_path):
+def test_directory_without_run_is_rejected(tmp_path):
     done = CliRunner().invoke(chaos, ["report", str(tmp_path)])
     assert done.exit_code == 2 and "run.json does not exist" in done.stderr
     assert not (tmp_path / "report.html").exists()

@@ -1,4 +1,4 @@
-"""The simulated loop and network: virtual time, pauses, deaths, and what connections do when things go wrong."""
+"""The simulated event loop and network: virtual time, paused and killed processes, and connection faults."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_asyncio_runs_in_virtual_time():
     assert place.do("a", work()) == pytest.approx(4.0, abs=0.01)
 
 
-def test_a_fast_clock_is_early():
+def test_fast_clock_fires_timers_early():
     place = Place(())
     place.begin("fast", rate=1.05)
 
@@ -107,7 +107,7 @@ def test_a_fast_clock_is_early():
     assert place.do("fast", work()) == pytest.approx(10.0, abs=0.01)
 
 
-def test_a_paused_process_does_all_that_waited_when_it_goes_on():
+def test_resumed_process_runs_overdue_callbacks():
     place, seen = Place(), []
     life = place.lives["a"]
     life.after(1.0, lambda: seen.append(("one", place.timeline.now)))
@@ -121,7 +121,7 @@ def test_a_paused_process_does_all_that_waited_when_it_goes_on():
     assert seen == [("one", 5.5), ("two", 5.5)]
 
 
-def test_a_dead_process_does_nothing_and_its_coroutines_unwind():
+def test_killed_process_only_unwinds_its_coroutines():
     place, seen = Place(), []
 
     async def work():
@@ -142,7 +142,7 @@ def test_a_dead_process_does_nothing_and_its_coroutines_unwind():
     assert seen == ["unwound"]
 
 
-def test_the_process_dies_right_before_the_effect_that_was_named():
+def test_process_is_killed_before_chosen_side_effect():
     place = Place()
     life, deaths = place.lives["a"], []
     life._die = lambda: deaths.append(place.timeline.now)
@@ -154,7 +154,7 @@ def test_the_process_dies_right_before_the_effect_that_was_named():
     assert len(deaths) == 1
 
 
-def test_bytes_arrive_in_order_and_wait_behind_a_cut():
+def test_cut_delays_bytes_in_one_direction_and_preserves_order():
     place = Place()
     mine, theirs = joined(place)
     mine.transport.write(b"one ")
@@ -172,7 +172,7 @@ def test_bytes_arrive_in_order_and_wait_behind_a_cut():
     assert theirs[0].ended == "closed" and mine.ended == "closed"
 
 
-def test_loss_makes_bytes_late_and_never_lost():
+def test_packet_loss_delays_bytes_without_losing_them():
     place = Place()
     mine, theirs = joined(place)
     place.network.lose("a", "b", 0.9)
@@ -184,7 +184,7 @@ def test_loss_makes_bytes_late_and_never_lost():
     assert theirs[0].got == b"x" * 10 + b"y" * 10 and late == b""
 
 
-def test_an_old_connection_still_delivers_after_a_new_one_is_up():
+def test_old_connection_delivers_after_new_one_opens():
     place = Place()
     mine, theirs = joined(place)
     place.network.delay("a", "b", (1.0, 1.0))
@@ -202,7 +202,7 @@ def test_an_old_connection_still_delivers_after_a_new_one_is_up():
     assert theirs[0].got == b"old"
 
 
-def test_a_reset_is_heard_by_both_ends():
+def test_reset_reaches_both_ends():
     place = Place()
     mine, theirs = joined(place)
     place.network.reset("a", "b")
@@ -210,7 +210,7 @@ def test_a_reset_is_heard_by_both_ends():
     assert (mine.ended, theirs[0].ended) == ("reset", "reset")
 
 
-def test_a_dead_process_closes_and_a_machine_without_power_is_silent():
+def test_kill_closes_connections_but_power_cut_does_not():
     for power in (False, True):
         place = Place()
         mine, theirs = joined(place)
@@ -229,7 +229,7 @@ def test_a_dead_process_closes_and_a_machine_without_power_is_silent():
         assert mine.ended == ("reset" if power else "closed"), "a machine that came back knows nothing of it"
 
 
-def test_nobody_listens():
+def test_connection_without_listener_is_refused():
     place = Place()
 
     async def dial():
@@ -280,7 +280,7 @@ def test_blocking_sockets_send_wait_and_time_out():
     assert seen == [("a", 300_000, b"abc"), 3, 0, "done"]
 
 
-def test_clocks_never_go_backwards_and_a_spin_is_noticed() -> None:
+def test_clock_is_monotonic_and_detects_busy_loops() -> None:
     timeline = Timeline()
     clock = NodeClock(timeline, origin_s=5.0, rate=0.95)
     looks: list[float] = []
@@ -297,7 +297,7 @@ def test_clocks_never_go_backwards_and_a_spin_is_noticed() -> None:
             clock.monotonic()
 
 
-def test_time_leaps_only_where_nothing_happens_meanwhile() -> None:
+def test_time_skips_ahead_only_if_no_event_intervenes() -> None:
     timeline = Timeline()
     seen: list[tuple[str, float, bool]] = []
 

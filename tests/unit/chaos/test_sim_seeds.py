@@ -1,4 +1,4 @@
-"""Ranges of seeds, and the hash seed that makes runs repeat."""
+"""Seed ranges, and the fixed hash seed that makes simulation runs reproducible."""
 
 import os
 import sys
@@ -6,12 +6,12 @@ import sys
 from lastgood_server.chaos.sim.cluster.seeds import pin_hashes, seed_range
 
 
-def test_ranges_of_seeds():
+def test_seed_range_parses_ranges_and_single_seeds():
     assert list(seed_range("3:6")) == [3, 4, 5]
     assert list(seed_range("7")) == [7]
 
 
-def test_hashes_are_pinned_by_starting_anew(monkeypatch):
+def test_pin_hashes_restarts_interpreter_once(monkeypatch):
     calls = []
     monkeypatch.setattr(os, "execv", lambda _path, command: calls.append(command))
     monkeypatch.setenv("PYTHONHASHSEED", "random")

@@ -1,4 +1,4 @@
-"""The judgement of a cut install: a good one holds, and each thing that may not happen is found."""
+"""The checks of an interrupted snapshot transfer pass a correct outcome and detect each violation."""
 
 import pytest
 
@@ -27,5 +27,5 @@ def findings(*, state="done", resumes=1, twice=MIB, first=0.2, after=95.0):
         ({"after": None}, {"the rate comes back"}),
     ],
 )
-def test_what_may_not_happen_is_found(change, found):
+def test_each_violation_fails_its_check(change, found):
     assert findings(**change) == found

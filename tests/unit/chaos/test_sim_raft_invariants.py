@@ -1,4 +1,7 @@
-"""The simulation's judge of elections convicts: each rule is broken by hand, as planted bugs break others first."""
+"""The simulation detects violations of Raft's election invariants.
+
+These tests violate each invariant directly, because planted bugs trigger other checks first.
+"""
 
 from types import SimpleNamespace
 
@@ -39,7 +42,7 @@ class Place:
         node.replica.core.on_role_change()
 
 
-def test_two_leaders_of_one_term():
+def test_two_leaders_in_one_term_are_detected():
     place = Place()
     first, second = place.node("a", 1), place.node("b", 1)
     place.lead(first, 3)
@@ -49,7 +52,7 @@ def test_two_leaders_of_one_term():
     assert place.found == ["1 one leader"]
 
 
-def test_two_votes_in_one_term():
+def test_two_votes_in_one_term_are_detected():
     place = Place()
     send = place.node("a", 1).replica.core.io.send
     for term, to in ((2, "b"), (2, "b"), (3, "c")):
@@ -59,7 +62,7 @@ def test_two_votes_in_one_term():
     assert place.found == ["1 one vote"]
 
 
-def test_an_append_in_the_term_of_another_leader():
+def test_append_in_another_leaders_term_is_detected():
     place = Place()
     deposed, leader = place.node("a", 1), place.node("b", 1)
     place.lead(deposed, 2)
@@ -72,7 +75,7 @@ def test_an_append_in_the_term_of_another_leader():
     assert place.found == ["1 one leader"]
 
 
-def test_a_leader_without_what_was_applied_before():
+def test_leader_missing_applied_entry_is_detected():
     for log, held in (((1,), 3), ((1, 2), 3), ((1, 1), 3), ((1,), 1)):
         place = Place()
         node = place.node("a", 1, 1)

@@ -1,4 +1,4 @@
-"""State between two pieces of a history that is judged in pieces, with the cuts that the arena noted meanwhile."""
+"""The parts of a long fault run: checking a history in pieces, partition topologies, and the timeline."""
 
 import json
 from collections import Counter
@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood_server.chaos.clients.workload import SpaceSeen
+from lastgood_server.chaos.clients.workload import SpaceView
 from lastgood_server.chaos.network.links import BaseFabric
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.history import Op
-from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge, _Space
-from lastgood_server.chaos.verdict.model import PastOperations, SpaceModel
+from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge, _SpaceProgress
+from lastgood_server.chaos.verdict.model import ModelCheckpoint, SpaceModel
 
 
 def write(value, lvc=None, **args):
@@ -19,16 +19,16 @@ def write(value, lvc=None, **args):
     return Op(1, "write", "s", {"values": {0: value}, "tx_id": f"t{value}", **args}, 1.0, **outcome)
 
 
-def test_a_past_goes_on_where_a_state_was():
+def test_model_resumes_from_checkpoint_and_forgets_older_versions():
     model = SpaceModel()
-    state = model.resume(PastOperations(((3, (1, 0)), (4, (2, 0))), 7, ((1, 3, (1, 0)),)))
+    state = model.resume(ModelCheckpoint(((3, (1, 0)), (4, (2, 0))), 7, ((1, 3, (1, 0)),)))
     state = model.step(state, write(9, 5))
     snapshot = Op(1, "snapshot", "s", {}, 1.0, 2.0, "ok", {"id": 2, "lvc": 5, "epoch": 7})
     state = model.step(state, snapshot)
-    past = model.past(state, moments_max=2, snapshots_max=1)
-    assert past == PastOperations(((4, (2, 0)), (5, (9, 0))), 7, ((2, 5, (9, 0)),))
+    checkpoint = model.checkpoint(state, moments_max=2, snapshots_max=1)
+    assert checkpoint == ModelCheckpoint(((4, (2, 0)), (5, (9, 0))), 7, ((2, 5, (9, 0)),))
     fresh = SpaceModel()
-    state = fresh.resume(past)
+    state = fresh.resume(checkpoint)
     back = Op(1, "rollback", "s", {"lvc": 4}, 1.0, 2.0, "ok", {"lvc": 6, "epoch": 8, "from_lvc": 5, "to_lvc": 4})
     assert fresh.step(state, back) is not None
     too_far = Op(1, "rollback", "s", {"lvc": 3}, 1.0, 2.0, "ok", {"lvc": 6, "epoch": 8, "from_lvc": 5, "to_lvc": 3})
@@ -55,7 +55,7 @@ class Pairs(BaseFabric):
 
 
 @pytest.mark.parametrize("count", [3, 5, 7])
-def test_in_a_ring_everybody_hears_another_majority(count):
+def test_ring_gives_each_node_a_different_majority(count):
     fabric = Pairs(count)
     fabric.majority_ring(fabric.nodes)
     heard = {dst: {src for src in fabric.nodes if (src, dst) not in fabric.silent} for dst in fabric.nodes}
@@ -65,13 +65,13 @@ def test_in_a_ring_everybody_hears_another_majority(count):
         assert all(one in heard[other] for other in heard for one in heard[other] if other in heard[one])
 
 
-def test_a_chain_leaves_neighbours_only():
+def test_chain_connects_only_neighbours():
     fabric = Pairs(3)
     fabric.chain(["n1", "n0", "n2"])
     assert fabric.silent == {("n1", "n2"), ("n2", "n1")}
 
 
-def test_the_timeline_closes_what_it_opened(tmp_path):
+def test_timeline_starts_and_ends_each_fault_once(tmp_path):
     now = [10.0]
     timeline = FaultTimeline(tmp_path / "t.jsonl", clock=lambda: now[0])
     timeline.begin("killed", ["n1", "n2"])
@@ -86,7 +86,7 @@ def test_the_timeline_closes_what_it_opened(tmp_path):
     assert {row["number"] for row in rows if row["phase"] == "start"} == {row["number"] for row in rows[2:]}
 
 
-def test_the_log_says_which_rollback_of_unknown_outcome_it_was():
+def test_undo_log_identifies_which_unknown_rollback_was_applied():
     """Two explain LVC 6 equally well, and nobody reads before a snapshot is taken of it; the next piece reads that."""
 
     def unknown(process, **target):
@@ -97,12 +97,12 @@ def test_the_log_says_which_rollback_of_unknown_outcome_it_was():
         unknown(2, lvc=4),
         Op(3, "snapshot", "s", {"pin": False}, 5.0, 6.0, "ok", {"id": 2, "lvc": 6, "epoch": 8, "root": "r"}),
     ]
-    past = PastOperations(((3, (1, 0)), (4, (2, 0)), (5, (3, 0))), 7, ())
+    checkpoint = ModelCheckpoint(((3, (1, 0)), (4, (2, 0)), (5, (3, 0))), 7, ())
     look = [Op(4, "snapread", "s", {"id": 2}, 7.0, 8.0, "ok", {"values": (2, 0)})]
     rows = [{"log_seq": 9, "kind": "rollback", "lvc": 6, "from_lvc": 5, "to_lvc": 4, "snapshot": None}]
     for told, holds in ((rows, True), ([{**rows[0], "to_lvc": 3}], False)):
         judge = Judge(SimpleNamespace(urls={}), [])
-        space = _Space(None, past)
-        assert judge._judge(space, ops, told, True, HistoryPiece()) == []
-        space.seen = SpaceSeen("s", 2, 3, 7, (1, 0))
-        assert (judge._judge(space, look, [], True, HistoryPiece()) == []) is holds
+        space = _SpaceProgress(None, checkpoint)
+        assert judge._check_space(space, ops, told, True, HistoryPiece()) == []
+        space.view = SpaceView("s", 2, 3, 7, (1, 0))
+        assert (judge._check_space(space, look, [], True, HistoryPiece()) == []) is holds
