@@ -22,7 +22,8 @@ from lastgood_server.chaos.machines.namespaces import NamespaceError
 from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.network.links import LISTENERS, BaseFabric
 from lastgood_server.chaos.timeline import FaultTimeline
-from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece
+from lastgood_server.chaos.verdict.findings import Finding
+from lastgood_server.chaos.verdict.judge import HistoryPiece
 from lastgood_server.cluster.storage.halt_file import HALTED
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask, cluster_view

@@ -28,8 +28,9 @@ from lastgood_server.chaos.network.links import BaseFabric, FabricError
 from lastgood_server.chaos.network.proxied import Fabric, SharedFabric
 from lastgood_server.chaos.scenarios.base import Scenario
 from lastgood_server.chaos.timeline import FaultTimeline
+from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.history import append_to_file
-from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece, Judge
+from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge
 from lastgood_server.tools.cli.output import counted
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
@@ -128,11 +129,8 @@ def run_scenario(
         result.mkdir(parents=True, exist_ok=True)
     timeline = FaultTimeline(None if result is None else result / "timeline.jsonl")
     try:
-        with _create_cluster(scenario, root, create, nodes=nodes, seed=seed, report=report) as (
-            cluster,
-            fabric,
-            machines,
-        ):
+        cluster_setup = _create_cluster(scenario, root, create, nodes=nodes, seed=seed, report=report)
+        with cluster_setup as (cluster, fabric, machines):
             history_path = (cluster.folder if result is None else result) / "history.jsonl"
             history_path.unlink(missing_ok=True)
             context = _RunContext(

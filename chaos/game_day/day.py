@@ -24,7 +24,8 @@ from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import Deploy, Record, Sighting
 from lastgood_server.chaos.game_day.traffic import BUSY, PREFIX, REQUEST_TIMEOUT_S, TOURNAMENT, Traffic
 from lastgood_server.chaos.timeline import SERVICE
-from lastgood_server.chaos.verdict.judge import Finding, patiently
+from lastgood_server.chaos.verdict.findings import Finding
+from lastgood_server.chaos.verdict.judge import patiently
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.localfiles import TOKENS

@@ -45,6 +45,17 @@ SCENARIO_NAMES: Final = {
 }
 
 
+async def _check_failover(drill: ArenaDrill, fault: Fault, victims: list[str]) -> None:
+    """Checks that another node becomes the leader and acknowledges writes while the fault lasts."""
+    leader = await drill.new_leader(excluding=tuple(victims))
+    if leader is None:
+        drill.fail(f"no new leader after {fault.name} {victims[0]}")
+        return
+    drill.say(f"{leader} is the new leader")
+    if await drill.next_write() is None:
+        drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
+
+
 def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
     """Returns a scenario that injects these faults in rotation, and waits for writes to resume after each."""
 
@@ -61,12 +72,7 @@ def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
             undo = await fault.start(drill, victims)
             drill.faults += 1
             if fault.target == "leader":
-                if (leader := await drill.new_leader(excluding=tuple(victims))) is None:
-                    drill.fail(f"no new leader after {fault.name} {victims[0]}")
-                else:
-                    drill.say(f"{leader} is the new leader")
-                    if await drill.next_write() is None:
-                        drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
+                await _check_failover(drill, fault, victims)
             await asyncio.sleep(drill.rng.uniform(*fault.duration_s))
             for node_id in drill.ended():
                 drill.fail(f"{node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}")

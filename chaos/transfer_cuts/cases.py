@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from lastgood_server.chaos.transfer_cuts.lag import Lag, arrived, resent_bytes_max
-from lastgood_server.chaos.verdict.judge import Finding
+from lastgood_server.chaos.verdict.findings import Finding
 
 CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
 FLAP_S: Final = 0.2

@@ -25,7 +25,7 @@ from typing import Any, Final
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
-from lastgood_server.chaos.verdict.judge import Finding
+from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.localfiles import Secrets
 

@@ -94,41 +94,35 @@ class _Search:
         self.steps = 0
 
     def run(self) -> Verdict:
-        event: _Event | None = self._head.next
-        unknown_position = (
-            -1
-        )  # >= 0: position in _infos of the next one to try, after all with known outcome were tried
+        """At each depth, tries the operations with a known outcome, then the unknown ones, and then backtracks."""
+        event: _Event | None = self._head.next  # the next call to try, or the first return if all have been tried
+        unknown_position = 0  # the next position in `_unknown_indexes` to try
         while self._pending_count:
             if self.steps > self._steps_max:
                 return self._verdict("unknown")
-            if unknown_position < 0:
-                if event is not None and event.return_event is not None:
-                    if self._try_place(event.index, event):
-                        event = self._head.next
-                    else:
-                        event = event.next
-                    continue
+            if event is not None and event.return_event is not None:
+                was_placed = self._try_place(event.index, event)
+                event = self._head.next if was_placed else event.next
+            elif self._try_place_unknown(unknown_position, self._first_return_time(event)):
+                event = self._head.next
                 unknown_position = 0
-            # `entry` is the first return: no later call may come before it, and its own operation has not been placed.
-            now = self._first_return_time(event)
-            moved = False
-            while unknown_position < len(self._unknown_indexes):
-                index = self._unknown_indexes[unknown_position]
-                if self._ops[index].called > now:
-                    unknown_position = len(self._unknown_indexes)
-                    break
-                unknown_position += 1
-                if not self._placed_mask >> index & 1 and self._try_place(index, None):
-                    moved = True
-                    break
-            if moved:
-                event, unknown_position = self._head.next, -1
-                continue
-            self._record_dead_end(event)
-            if not self._stack:
-                return self._verdict("violation")
-            event, unknown_position = self._backtrack()
+            else:
+                self._record_dead_end(event)
+                if not self._stack:
+                    return self._verdict("violation")
+                event, unknown_position = self._backtrack()
         return self._verdict("ok")
+
+    def _try_place_unknown(self, first_position: int, latest_call: float) -> bool:
+        """Places the first possible unknown operation from `first_position` on that was called by `latest_call`."""
+        for position in range(first_position, len(self._unknown_indexes)):
+            index = self._unknown_indexes[position]
+            if self._ops[index].called > latest_call:
+                break
+            is_placed = self._placed_mask >> index & 1
+            if not is_placed and self._try_place(index, None):
+                return True
+        return False
 
     def _first_return_time(self, event: _Event | None) -> float:
         """Returns the time of the first return at or after `event`."""
@@ -177,7 +171,7 @@ class _Search:
         if event is not None:
             self._pending_count += 1
             _relink(event)
-            return event.next, -1
+            return event.next, 0
         first_return = self._head.next
         while first_return is not None and first_return.return_event is not None:
             first_return = first_return.next

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.clients.workload import SpaceView
+from lastgood_server.chaos.verdict.checker import Verdict
+from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.history import Op
 from lastgood_server.chaos.verdict.model import ModelCheckpoint, SpaceModel, check_from, decode, length_of
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
@@ -30,15 +32,6 @@ SEARCH_STEPS_MAX = 1_000_000
 MOMENTS_MAX: Final = 400
 SNAPSHOTS_MAX: Final = 96
 CARRIED_PIECES_MAX: Final = 4  # after this many pieces, an unknown operation is assumed never to take effect
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The result of one check. `detail` contains statistics if the check holds, and the evidence if it does not."""
-
-    name: str
-    holds: bool
-    detail: str
 
 
 async def patiently(attempt: Callable[[], Awaitable[JudgeReply]]) -> JudgeReply:
@@ -161,34 +154,13 @@ class Judge:
         """Checks one space's operations against its new undo records and the model. Returns the failed checks."""
         if records:
             space.next_seq = records[-1]["log_seq"] + 1
-        lvcs_by_tx: dict[str, list[int]] = defaultdict(list)
-        for record in records:
-            if record.get("tx_id") and record["lvc"] not in lvcs_by_tx[record["tx_id"]]:
-                lvcs_by_tx[record["tx_id"]].append(record["lvc"])
+        lvcs_by_tx = _lvcs_by_transaction(records)
         failures = self._check_exactly_once(space, ops, lvcs_by_tx)
         if not failures:
             failures = self._check_durability(space, ops, lvcs_by_tx, is_log_complete)
         for tx_id, lvcs in lvcs_by_tx.items():
             space.applied_lvcs[tx_id] = lvcs[0]
-        carried_ops = [op for _, op in space.carried]
-        acknowledged_rollback_lvcs = {op.result["lvc"] for op in ops if op.kind == "rollback" and op.outcome == "ok"}
-        unexplained_rollbacks = [
-            record
-            for record in records
-            if record.get("kind") == "rollback" and record["lvc"] not in acknowledged_rollback_lvcs
-        ]
-        new_ops = ops
-        if is_log_complete and not unexplained_rollbacks:  # then no rollback of unknown outcome has happened
-            carried_ops = [op for op in carried_ops if op.kind != "rollback"]
-            new_ops = [op for op in ops if op.kind != "rollback" or op.outcome != "info"]
-        committed_lvcs = {tx_id: lvcs[0] for tx_id, lvcs in lvcs_by_tx.items()}
-        verdict = check_from(
-            [*carried_ops, *new_ops],
-            space.checkpoint,
-            committed=committed_lvcs if is_log_complete else None,
-            rolled_back=_match_unknown_rollbacks(unexplained_rollbacks, [*carried_ops, *new_ops]),
-            steps_max=SEARCH_STEPS_MAX,
-        )
+        verdict = _search_for_order(space, ops, records, lvcs_by_tx, is_log_complete)
         piece.steps += verdict.steps
         if not verdict.ok:
             stuck_ops = "; ".join(describe_op(op) for op in verdict.stuck[:3]) or "no single operation is responsible"
@@ -357,6 +329,44 @@ class Judge:
         """Reads this node's own state, with retries while the node recovers from the faults."""
         params = {**(params or {}), "consistency": "stale"}
         return await patiently(lambda: self._client.get(node, path, params=params, timeout_s=5))
+
+
+def _lvcs_by_transaction(records: list[dict[str, Any]]) -> dict[str, list[int]]:
+    """Maps each transaction ID to the distinct LVCs of its undo records."""
+    lvcs_by_tx: dict[str, list[int]] = defaultdict(list)
+    for record in records:
+        if record.get("tx_id") and record["lvc"] not in lvcs_by_tx[record["tx_id"]]:
+            lvcs_by_tx[record["tx_id"]].append(record["lvc"])
+    return lvcs_by_tx
+
+
+def _search_for_order(
+    space: _SpaceProgress,
+    ops: list[Op],
+    records: list[dict[str, Any]],
+    lvcs_by_tx: dict[str, list[int]],
+    is_log_complete: bool,
+) -> Verdict:
+    """Runs the linearizability check on the new and carried operations, with hints from the undo log."""
+    carried_ops = [op for _, op in space.carried]
+    acknowledged_rollback_lvcs = {op.result["lvc"] for op in ops if op.kind == "rollback" and op.outcome == "ok"}
+    unexplained_rollbacks = [
+        record
+        for record in records
+        if record.get("kind") == "rollback" and record["lvc"] not in acknowledged_rollback_lvcs
+    ]
+    new_ops = ops
+    if is_log_complete and not unexplained_rollbacks:  # then no rollback of unknown outcome has happened
+        carried_ops = [op for op in carried_ops if op.kind != "rollback"]
+        new_ops = [op for op in ops if op.kind != "rollback" or op.outcome != "info"]
+    committed_lvcs = {tx_id: lvcs[0] for tx_id, lvcs in lvcs_by_tx.items()}
+    return check_from(
+        [*carried_ops, *new_ops],
+        space.checkpoint,
+        committed=committed_lvcs if is_log_complete else None,
+        rolled_back=_match_unknown_rollbacks(unexplained_rollbacks, [*carried_ops, *new_ops]),
+        steps_max=SEARCH_STEPS_MAX,
+    )
 
 
 def _match_unknown_rollbacks(records: Iterable[dict[str, Any]], ops: Iterable[Op]) -> dict[int, dict[str, int]]:
