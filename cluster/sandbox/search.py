@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from lastgood_server.cluster.sandbox.judges import OlderStates, Question
+from lastgood_server.cluster.sandbox.judges import Criteria, OlderVersionJudge
 from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.cluster.sandbox.where import Binding
 from lastgood_server.node.archive.step import SearchStep
@@ -13,11 +13,11 @@ from lastgood_server.node.archive.step import SearchStep
 class Search:
     """Examines the steps of a job until each bad group of members has a good version, or the time is up.
 
-    Every version is judged, because a value can be good between two bad versions. For `used`, `good` and `paused_at`,
-    see `Made`.
+    Every version is judged, because a value can be good between two bad versions. The constructor runs the search, and
+    the attributes hold its results.
     """
 
-    def __init__(self, job: Job, question: Question, bad: list[Binding], until_s: float) -> None:
+    def __init__(self, job: Job, criteria: Criteria, bad_bindings: list[Binding], until_s: float) -> None:
         self.good_contents: dict[Binding, bytes] = {}  # the newest one of each group
         self.used: list[int] = []
         self.good: dict[int, list[int]] = {}
@@ -25,56 +25,58 @@ class Search:
         # The contents before and after each earlier rollback of a part that spans one of the good versions.
         self.spanning_rollbacks: list[tuple[bytes, bytes]] = []
         self.waypoints: dict[int, bytes] = {}  # by step: the contents that a continuation of this search needs
-        self._run(job, question, bad, until_s)
+        self._run(job, criteria, bad_bindings, until_s)
 
-    def _run(self, job: Job, question: Question, bad: list[Binding], until_s: float) -> None:
-        older_states = OlderStates(question, job.content, bad)
-        wanted = question.groups(dict.fromkeys(bad, True))
-        groups = list(wanted)
+    def _run(self, job: Job, criteria: Criteria, bad_bindings: list[Binding], until_s: float) -> None:
+        judge = OlderVersionJudge(criteria, job.content, bad_bindings)
+        pending_groups = criteria.group_verdicts(dict.fromkeys(bad_bindings, True))
+        groups = list(pending_groups)
         positions = {group: position for position, group in enumerate(groups)}
-        rollbacks_ahead = sorted(job.parts)
+        rollbacks_ahead = sorted(job.parts)  # the resulting and the target version of each partial rollback
         rollbacks_passed: list[tuple[int, bytes, bytes]] = []  # the target version, and the contents before and after
-        last_number = -1
+        last_index = -1
         last_content = job.content
-        for number, (step, content) in enumerate(zip(job.steps, job.older(), strict=True)):
-            if number > job.known and perf_counter() > until_s:
-                self.paused_at = number
+        for index, (step, content) in enumerate(zip(job.steps, job.older_contents(), strict=True)):
+            if index > job.known and perf_counter() > until_s:
+                self.paused_at = index
                 break
             while rollbacks_ahead and rollbacks_ahead[-1][0] > step.lvc:
                 _, target_lvc = rollbacks_ahead.pop()
                 rollbacks_passed.append((target_lvc, content, last_content))
-                self.waypoints |= {last_number: last_content, number: content}
-            last_number = number
+                self.waypoints |= {last_index: last_content, index: content}
+            last_index = index
             last_content = content
 
-            if number < job.known:  # judging these again could use up the time of every task
-                good = [groups[position] for position in job.good.get(step.lvc, ()) if groups[position] in wanted]
+            if index < job.known:  # judging these again could use up the time of every task
+                good_groups = [
+                    groups[position] for position in job.good.get(step.lvc, ()) if groups[position] in pending_groups
+                ]
             else:
-                good = older_states.good(content, wanted) if job.counts(step.lvc) else []
-            if not good:
+                good_groups = judge.good_groups(content, pending_groups) if job.is_in_effect(step.lvc) else []
+            if not good_groups:
                 continue
-            self.good[step.lvc] = [positions[group] for group in good]
-            self.good_contents |= dict.fromkeys(good, content)
-            self.used.append(number)
-            self.waypoints[number] = content
+            self.good[step.lvc] = [positions[group] for group in good_groups]
+            self.good_contents |= dict.fromkeys(good_groups, content)
+            self.used.append(index)
+            self.waypoints[index] = content
             self.spanning_rollbacks += [(before, after) for lvc, before, after in rollbacks_passed if lvc < step.lvc]
             rollbacks_passed = [(lvc, before, after) for lvc, before, after in rollbacks_passed if lvc >= step.lvc]
-            for group in good:
-                del wanted[group]
-            if not wanted:
+            for group in good_groups:
+                del pending_groups[group]
+            if not pending_groups:
                 break
-        if wanted and job.may_continue:
-            self.paused_at = last_number + 1
-        self.waypoints[last_number] = last_content
-        self.waypoints.pop(-1, None)  # the present content
+        if pending_groups and job.may_continue:
+            self.paused_at = last_index + 1
+        self.waypoints[last_index] = last_content
+        self.waypoints.pop(-1, None)  # -1 stands for the current content, which needs no step
 
 
 def trail_to(job: Job, waypoints: dict[int, bytes]) -> list[SearchStep]:
     """Returns one step for each waypoint, which replaces all steps of the job since the previous waypoint."""
     trail = []
     newer = job.content
-    for number, content in sorted(waypoints.items()):
-        step = job.steps[number]
+    for index, content in sorted(waypoints.items()):
+        step = job.steps[index]
         pages = differing_pages(newer, content, job.page_size)
         trail.append(SearchStep(step.newer_lvc, step.newer_ms, None, step.lvc, len(content), pages, step.author))
         newer = content
@@ -84,7 +86,7 @@ def trail_to(job: Job, waypoints: dict[int, bytes]) -> list[SearchStep]:
 def differing_pages(base: bytes, content: bytes, page_size: int) -> list[tuple[int, bytes]]:
     """Returns the number and the bytes of each page of `content` that differs from `base`."""
     return [
-        (start // page_size, page)
-        for start in range(0, len(content), page_size)
-        if (page := content[start : start + page_size]) != base[start : start + page_size]
+        (offset // page_size, page)
+        for offset in range(0, len(content), page_size)
+        if (page := content[offset : offset + page_size]) != base[offset : offset + page_size]
     ]

@@ -20,7 +20,7 @@ if "lastgood_server.cluster.sandbox" not in sys.orig_argv:
     import asyncio, pathlib
     from lastgood_server.cluster.service.rollback import submit
     submit.INLINE_BYTES_MAX = 0
-    commit = submit.Switches._commit
+    commit = submit.PlanCommitter._commit
 
     async def prolonged(self, plan, deferral):
         while pathlib.Path({hold!r}).exists():
@@ -28,7 +28,7 @@ if "lastgood_server.cluster.sandbox" not in sys.orig_argv:
             await asyncio.sleep(0.05)
         return await commit(self, plan, deferral)
 
-    submit.Switches._commit = prolonged
+    submit.PlanCommitter._commit = prolonged
 """
 
 

@@ -2,7 +2,7 @@
 
 one_space.py handles a single space. For many spaces, many.py runs these steps: parse the request (ask.py), resolve its
 target (node/rollback/resolve.py), select the spaces (`Selection`), compute their new content (`Plan`), submit it
-(`Switches`) and build the response (`Reports`). A dry run omits the submission. Planning happens outside apply, which
-must neither decode user data nor read the archive. One log entry then switches all spaces; if a space has changed since
-it was planned, the entry is refused and that space is planned again.
+(`PlanCommitter`) and build the response (`ReportBuilder`). A dry run omits the submission. Planning happens outside
+apply, which must neither decode user data nor read the archive. One log entry then switches all spaces; if a space has
+changed since it was planned, the entry is refused and that space is planned again.
 """

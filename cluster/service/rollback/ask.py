@@ -1,4 +1,4 @@
-"""Parses a request to roll back many spaces: checks its members, and settles whether it names a label or a time."""
+"""Validates a request to roll back many spaces, and determines whether its target is a label or a time."""
 
 from __future__ import annotations
 
@@ -20,25 +20,24 @@ LAST_GOOD: Final = "the last good state"
 T = TypeVar("T")
 
 
-class Ask(NamedTuple):
-    """A request as it is meant. `moment` has exactly one member; None: each space's last good state. `only`: also if an
-    undo has not named it."""
+class RollbackRequest(NamedTuple):
+    """A validated request to roll back many spaces."""
 
     args: requests.PostRollbacks
-    moment: Moment | None
-    names: list[str] | None = None
-    where: str | None = None
-    only: str | None = None
-    by: str | None = None
+    moment: Moment | None  # has exactly one field set; None means the last good state of each space
+    names: list[str] | None = None  # the spaces to roll back
+    where: str | None = None  # the condition that bad states satisfy
+    only: str | None = None  # the part to roll back; an undo inherits it from the rollback that it reverses
+    changed_by: str | None = None  # the program or token that must have changed a space
 
     @property
-    def chooses(self) -> bool:
-        """True if it is about chosen spaces or parts, and not about everything below a prefix."""
-        return (self.names, self.where, self.only, self.by) != (None,) * 4 or self.args.group is not UNSET
+    def is_selective(self) -> bool:
+        """Whether the request selects certain spaces or parts, rather than everything under a prefix."""
+        return (self.names, self.where, self.only, self.changed_by) != (None,) * 4 or self.args.group is not UNSET
 
     @property
     def to(self) -> str:
-        """The moment as answers and events show it."""
+        """The target as it appears in responses and events."""
         if self.moment is None:
             return LAST_GOOD
         snapshot, lvc, at_ms = self.moment
@@ -62,54 +61,63 @@ class Ask(NamedTuple):
             detail = f"{self.to} was reassigned at {rfc3339(assigned_ms)}, after this rollback had started"
             raise ProblemError("conflict", f"{detail}; undo the completed groups and specify a time instead")
 
-    def switch(self, then: ops.PastMoment | None = None) -> ops.RollbackSpacesOp:
-        """Makes the operation that rolls back everything below the prefix."""
+    def to_operation(self, past_moment: ops.PastMoment | None = None) -> ops.RollbackSpacesOp:
+        """Builds the log operation that rolls back everything under the prefix."""
         steps = conditions.steps(self.args.steps)
-        return conditions.operation_of(ops.RollbackSpacesOp, self.args, to=self.to, steps=steps, then=then)
+        return conditions.operation_of(ops.RollbackSpacesOp, self.args, to=self.to, steps=steps, then=past_moment)
 
 
-async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.PostRollbacks) -> Ask:
-    """Raises ProblemError."""
-    ask = Ask(args, None, _given(args.names), _given(args.where), _given(args.only), _given(args.changed_by))
+async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.PostRollbacks) -> RollbackRequest:
+    """Validates the arguments and resolves their moment. Raises ProblemError."""
+    request = RollbackRequest(
+        args,
+        None,
+        _unset_to_none(args.names),
+        _unset_to_none(args.where),
+        _unset_to_none(args.only),
+        _unset_to_none(args.changed_by),
+    )
     update = None if args.update is UNSET else f"{UPDATE}{args.update}"
-    named = [text for text in (args.to, _given(args.at), update) if text is not None]
-    if ask.chooses and (args.steps or args.fence is not None or args.keep_new):
+    targets = [text for text in (args.to, _unset_to_none(args.at), update) if text is not None]
+    if request.is_selective and (args.steps or args.fence is not None or args.keep_new):
         raise ProblemError(
             "bad_request", "where, only, changed_by, names and group cannot be combined with steps, fence or keep_new"
         )
-    if len(named) != 1 and not ask.chooses:
+    if len(targets) != 1 and not request.is_selective:
         raise ProblemError("bad_request", "exactly one of to, update and at is needed")
-    if len(named) > 1:
+    if len(targets) > 1:
         raise ProblemError("bad_request", "at most one of to, update and at may be given")
-    if not named and ask.where is None:
+    if not targets and request.where is None:
         raise ProblemError("bad_request", "specify a moment to roll back to, or a condition with where")
-    if named:
-        ask = ask._replace(moment=_settled(rollbacks, timeline, ask, await timeline.with_time(named[0])))
-    if args.group is not UNSET and ask.at_ms is None:
-        ask.check_label_time(rollbacks.time_of(ask.to, args.prefix))
-    if ask.only is None and (only := rollbacks.part_undone(ask.to)) is not None:
+    if targets:
+        request = request._replace(
+            moment=_resolve_moment(rollbacks, timeline, request, await timeline.with_time(targets[0]))
+        )
+    if args.group is not UNSET and request.at_ms is None:
+        request.check_label_time(rollbacks.time_of(request.to, args.prefix))
+    if request.only is None and (only := rollbacks.part_undone(request.to)) is not None:
         if args.fence is not None:
-            raise ProblemError("bad_request", f"{ask.to} undoes a rollback of {only!r}, which takes no fence")
-        ask = ask._replace(only=only)
-    return ask
+            raise ProblemError("bad_request", f"{request.to} undoes a rollback of {only!r}, which takes no fence")
+        request = request._replace(only=only)
+    return request
 
 
-def _given(member: T | UnsetType) -> T | None:
-    return None if isinstance(member, UnsetType) else member
+def _unset_to_none(value: T | UnsetType) -> T | None:
+    return None if isinstance(value, UnsetType) else value
 
 
-def _settled(rollbacks: RollbackReader, timeline: Timeline, ask: Ask, text: str) -> Moment:
+def _resolve_moment(rollbacks: RollbackReader, timeline: Timeline, request: RollbackRequest, text: str) -> Moment:
     """Reads a moment. One that is both a label and a time means the label if the spaces know it."""
-    moment, prefix = conditions.moment_of(text), ask.args.prefix
+    moment, prefix = conditions.moment_of(text), request.args.prefix
     label = moment.snapshot
     if moment.at_ms is None:
-        is_of_one = label is None or label.isdigit()
-        if moment == Moment() or (is_of_one and len(ask.names or ()) != 1):
+        is_specific_to_space = label is None or label.isdigit()  # a version or a snapshot number
+        if moment == Moment() or (is_specific_to_space and len(request.names or ()) != 1):
             detail = f"multiple spaces can be rolled back to a time, @label or update:LABEL, not to {text!r}"
             raise ProblemError("bad_request", detail)
         return moment
-    if prefix is None and ask.names is None:
+    if prefix is None and request.names is None:
         raise ProblemError("bad_request", "a rollback to a time needs a prefix to select the spaces")
-    if label is not None and rollbacks.knows_label(label, prefix, ask.names):
+    if label is not None and rollbacks.knows_label(label, prefix, request.names):
         return Moment(snapshot=label)
     return Moment(at_ms=timeline.check_past(moment.at_ms))

@@ -20,22 +20,23 @@ class ReportDeadline:
         self._loop = asyncio.get_running_loop()
         self.until_s = None if is_dry_run else self._loop.time() + REPORT_S_MAX
 
-    async def read(self, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def read(self, start_read: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Returns the result of a read, or raises ProblemError at the deadline.
 
         A late read is abandoned but not cancelled, because it may be writing a period of the archive.
         """
         if self.until_s is None:
-            return await start()
-        if (left_s := self.until_s - self._loop.time()) > 0:
-            task = self._loop.create_task(start())
+            return await start_read()
+        if (remaining_s := self.until_s - self._loop.time()) > 0:
+            task = self._loop.create_task(start_read())
             task.add_done_callback(_ignore_error)
-            await asyncio.wait([task], timeout=left_s)
+            await asyncio.wait([task], timeout=remaining_s)
             if task.done():
                 return task.result()
         raise ProblemError("too_large", f"the report took more than {REPORT_S_MAX:g} s")
 
 
 def _ignore_error(task: asyncio.Task[Any]) -> None:
+    """Retrieves the exception of an abandoned task, so that asyncio does not log it."""
     if not task.cancelled():
         task.exception()

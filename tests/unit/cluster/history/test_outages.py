@@ -18,7 +18,7 @@ from lastgood_server.cluster.history import peers
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.history.messages import GetAuthors, GetSamples
 from lastgood_server.cluster.service.conditions import Moment
-from lastgood_server.cluster.service.rollback.ask import Ask
+from lastgood_server.cluster.service.rollback.ask import RollbackRequest
 from lastgood_server.cluster.service.rollback.plan import Plan
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import DAY_S, with_gap
@@ -179,11 +179,13 @@ async def test_rollback_by_author_is_incomplete_if_the_request_for_authors_fails
     members = cluster_of({"room": 20_000}, count=2)
     lagging = members.all[1]
     await with_gap(members, lagging, turns=3)
-    ask = Ask(PostRollbacks(prefix="room"), Moment(at_ms=members.versions["room"][3].at_ms), by="deploy")
+    ask = RollbackRequest(
+        PostRollbacks(prefix="room"), Moment(at_ms=members.versions["room"][3].at_ms), changed_by="deploy"
+    )
 
     async def incomplete_spaces():
         plan = Plan(lagging.reads, SimpleNamespace(memory=lagging.reads.memory), ask, machine=lagging.rig.machine)
-        await plan.make()
+        await plan.build()
         return plan.incomplete
 
     assert not await incomplete_spaces()

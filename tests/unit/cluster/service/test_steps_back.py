@@ -28,7 +28,7 @@ async def test_the_undo_log_gives_only_the_steps_that_the_archive_lacks(tmp_path
             await leader.archivist.finish()
     for newest, oldest in ((105, 100), (100, 0)):
         steps = await leader.reads.back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
-        assert [*Job(contents[newest], PAGE, steps).older()] == contents[oldest:newest][::-1]
+        assert [*Job(contents[newest], PAGE, steps).older_contents()] == contents[oldest:newest][::-1]
     leader.close()
 
 
