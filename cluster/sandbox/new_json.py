@@ -17,17 +17,17 @@ import msgspec
 from lastgood.memento.comparison import DEPTH_MAX
 from lastgood_server.cluster.units import check_names
 
-SHORT_BYTES_MAX: Final = 4096
-BLOCK_BYTES: Final = 500  # an integer with twice as many digits fills one of these, and takes long to convert
-ON_LOOP_BYTES_MAX: Final = 6 << 10  # the usual text of this length takes 0.05 ms; the slowest, of `5e-324`, 5 ms
-ERROR_SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
-DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
+# The event loop validates text up to this size. That typically takes 0.05 ms, and 5 ms at worst (for many `5e-324`).
+ON_LOOP_BYTES_MAX: Final = 6 << 10
+ERROR_SEARCH_BYTES_MAX: Final = 16 << 20  # locating the field of an error takes seconds at this size
+DIGITS_MAX: Final = 4_300  # Python refuses to parse longer integers
 TOO_MANY_DIGITS: Final = (
     f"the state contains an integer of more than {DIGITS_MAX:,} digits, which cannot be converted to JSON; "
     "load the state with the Python SDK, and save the integer as bytes or a string"
 )
 
-_HIGH, _LOW = rb"[dD][89abAB][0-9a-fA-F]{2}", rb"[dD][c-fC-F][0-9a-fA-F]{2}"
+_HIGH: Final = rb"[dD][89abAB][0-9a-fA-F]{2}"  # the hex digits of a high surrogate
+_LOW: Final = rb"[dD][c-fC-F][0-9a-fA-F]{2}"  # the hex digits of a low surrogate
 _replace_surrogates: Final = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LOW, _HIGH, _LOW)).sub
 _find_tokens: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{},:]|[^\[\]{},:"\s]+', re.DOTALL).finditer
 _parse_error_message: Final = re.compile(r"(?:JSON is malformed: )?(.*) \(byte (\d+)\)").fullmatch
@@ -82,6 +82,7 @@ def without_halves(json: bytes) -> bytes:
 def _is_too_deep(json: bytes, value: Any) -> bool:
     if len(json) <= 2 * DEPTH_MAX:
         return False
+    # `get_referents` lists the children of all containers at one depth in a single call.
     values_at_depth = [value]
     return all(values_at_depth := get_referents(*values_at_depth) for _ in range(DEPTH_MAX))
 
@@ -108,14 +109,17 @@ def _decoding_error(json: bytes, error: ValueError) -> ValueError:
     if isinstance(error, msgspec.ValidationError):
         location = _error_location(json, lambda token, _: _is_out_of_range(token[0]))
         return ValueError(f"a number is out of range{location}: at most 1.8e308, or an integer of {DIGITS_MAX} digits")
-    reason, offset = "unexpected end of input", len(json)
-    if (told := _parse_error_message(str(error))) is not None:
-        reason, offset = told[1], int(told[2])
+    reason = "unexpected end of input"
+    offset = len(json)
+    if (message := _parse_error_message(str(error))) is not None:
+        reason = message[1]
+        offset = int(message[2])
     elif isinstance(error, UnicodeDecodeError):
         try:
-            json.decode()  # that error counts from the beginning of a string
-        except UnicodeDecodeError as first:
-            reason, offset = "it is not UTF-8", first.start
+            json.decode()  # the offset in `error` is relative to one string, not to the whole text
+        except UnicodeDecodeError as text_error:
+            reason = "it is not UTF-8"
+            offset = text_error.start
     location = _error_location(json, lambda token, _: token.end() > offset)
     return ValueError(f"the JSON is malformed{location} (byte {offset}): {reason}")
 

@@ -18,11 +18,11 @@ class Search:
     """
 
     def __init__(self, job: Job, criteria: Criteria, bad_bindings: list[Binding], until_s: float) -> None:
-        self.good_contents: dict[Binding, bytes] = {}  # the newest one of each group
-        self.used: list[int] = []
-        self.good: dict[int, list[int]] = {}
-        self.paused_at: int | None = None
-        # The contents before and after each earlier rollback of a part that spans one of the good versions.
+        self.good_contents: dict[Binding, bytes] = {}  # the newest good content of each group
+        self.source_steps: list[int] = []  # indexes of the steps that lead to these contents
+        self.good_groups_by_lvc: dict[int, list[int]] = {}  # as positions in the list of bad groups
+        self.paused_at: int | None = None  # the step at which an unfinished search has to continue
+        # The contents before and after each earlier partial rollback that spans one of the good versions.
         self.spanning_rollbacks: list[tuple[bytes, bytes]] = []
         self.waypoints: dict[int, bytes] = {}  # by step: the contents that a continuation of this search needs
         self._run(job, criteria, bad_bindings, until_s)
@@ -55,9 +55,9 @@ class Search:
                 good_groups = judge.good_groups(content, pending_groups) if job.is_in_effect(step.lvc) else []
             if not good_groups:
                 continue
-            self.good[step.lvc] = [positions[group] for group in good_groups]
+            self.good_groups_by_lvc[step.lvc] = [positions[group] for group in good_groups]
             self.good_contents |= dict.fromkeys(good_groups, content)
-            self.used.append(index)
+            self.source_steps.append(index)
             self.waypoints[index] = content
             self.spanning_rollbacks += [(before, after) for lvc, before, after in rollbacks_passed if lvc < step.lvc]
             rollbacks_passed = [(lvc, before, after) for lvc, before, after in rollbacks_passed if lvc >= step.lvc]

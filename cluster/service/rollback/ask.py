@@ -33,7 +33,8 @@ class RollbackRequest(NamedTuple):
     @property
     def is_selective(self) -> bool:
         """Whether the request selects certain spaces or parts, rather than everything under a prefix."""
-        return (self.names, self.where, self.only, self.changed_by) != (None,) * 4 or self.args.group is not UNSET
+        filters = (self.names, self.where, self.only, self.changed_by)
+        return any(value is not None for value in filters) or self.args.group is not UNSET
 
     @property
     def to(self) -> str:
@@ -107,8 +108,9 @@ def _unset_to_none(value: T | UnsetType) -> T | None:
 
 
 def _resolve_moment(rollbacks: RollbackReader, timeline: Timeline, request: RollbackRequest, text: str) -> Moment:
-    """Reads a moment. One that is both a label and a time means the label if the spaces know it."""
-    moment, prefix = conditions.moment_of(text), request.args.prefix
+    """Parses a moment. Text that could be either a label or a time is a label if the spaces have that label."""
+    moment = conditions.moment_of(text)
+    prefix = request.args.prefix
     label = moment.snapshot
     if moment.at_ms is None:
         is_specific_to_space = label is None or label.isdigit()  # a version or a snapshot number

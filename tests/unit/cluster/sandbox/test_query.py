@@ -1,4 +1,4 @@
-"""SQL in a sandboxed process, on the pages of a database that somebody else has made."""
+"""SQL queries on untrusted databases in a sandbox process."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def ask(reader: Sandbox, content: bytes) -> Ask:
     return ask
 
 
-async def test_rows_of_a_query(ask: Ask) -> None:
+async def test_query_returns_columns_and_rows_up_to_the_limit(ask: Ask) -> None:
     found = await ask("select id, name from items where price > ? order by id desc", [9998])
     assert found == {
         "columns": ["id", "name"],
@@ -86,7 +86,7 @@ REFUSED: Final = {
 }
 
 
-async def test_texts_that_are_no_utf_8_and_rows_that_fill_an_answer(ask: Ask) -> None:
+async def test_invalid_utf8_is_replaced_and_response_size_is_limited(ask: Ask) -> None:
     query = "with a(x, y) as (values (?, 'é'), (2, cast(x'636166e9' as text))) select * from a -- all"
     assert (await ask(query, [1]))["rows"] == [[1, "é"], [2, "caf\N{REPLACEMENT CHARACTER}"]]
     large = "select zeroblob(iif(id = 2, 7000000, 1)) from items where id"
@@ -100,7 +100,7 @@ async def test_texts_that_are_no_utf_8_and_rows_that_fill_an_answer(ask: Ask) ->
     assert raised.value.code == "too_large"
 
 
-async def test_what_does_not_only_read_is_refused(ask: Ask) -> None:
+async def test_statements_other_than_reads_are_rejected(ask: Ask) -> None:
     for query, words in REFUSED.items():
         with pytest.raises(StateRefusal, match=words) as raised:
             await ask(query)
@@ -108,14 +108,14 @@ async def test_what_does_not_only_read_is_refused(ask: Ask) -> None:
     assert (await ask("select count(*) from items"))["rows"] == [[20000]]
 
 
-async def test_what_is_no_database_is_refused(ask: Ask, content: bytes) -> None:
+async def test_invalid_database_is_rejected(ask: Ask, content: bytes) -> None:
     for wrong in (b"no database at all, " * 300, content[:4096] + bytes(len(content) - 4096)):
         with pytest.raises(StateRefusal) as raised:
             await ask("select * from items", content=wrong)
         assert raised.value.code == "unsupported_media_type"
 
 
-async def test_a_query_that_takes_too_much_ends_only_its_process(ask: Ask, reader: Sandbox) -> None:
+async def test_query_beyond_a_limit_kills_only_its_sandbox(ask: Ask, reader: Sandbox) -> None:
     with pytest.raises(StateRefusal, match="this query takes more than 60 s or 300 MiB") as raised:
         await ask("select length(group_concat(zeroblob(1 << 20))) from items")
     assert raised.value.code == "too_large"
@@ -136,7 +136,9 @@ async def test_a_query_that_takes_too_much_ends_only_its_process(ask: Ask, reade
         ("geopoly()", "'[[0,0],[1,0],[1,1],[0,0]]'", "select rowid from t where geopoly_overlap(_shape, _shape)"),
     ],
 )
-async def test_tables_of_modules_are_read(ask: Ask, tmp_path: Path, table: str, row: str, query: str) -> None:
+async def test_virtual_tables_are_readable_but_not_writable(
+    ask: Ask, tmp_path: Path, table: str, row: str, query: str
+) -> None:
     """Some prepare their changes before they are read, or ask the database for its form."""
     db = apsw.Connection(str(tmp_path / "map.db"))
     db.execute(f"create virtual table t using {table}")

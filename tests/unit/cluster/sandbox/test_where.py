@@ -1,4 +1,4 @@
-"""Conditions: what they say of a state, beside Python's own idea of it, and where a wrong one goes wrong."""
+"""Parsing and evaluation of conditions, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def draw(rng: random.Random, names: list[str], depth: int = 0):
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_as_python_sees_it(seed: int) -> None:
+def test_random_conditions_match_evaluation_in_python(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(100):
         text, judge = draw(rng, ["gold", "level", "hp"])
@@ -80,7 +80,9 @@ def test_as_python_sees_it(seed: int) -> None:
         ("turn = ann", {"turn": "ann", "ann": 3}, True),
     ],
 )
-def test_values(text: str, state: object, wanted: bool | None) -> None:
+def test_comparisons_give_the_expected_verdict_for_each_value_type(
+    text: str, state: object, wanted: bool | None
+) -> None:
     assert parse(text).judge(state).get(()) is wanted
 
 
@@ -100,7 +102,7 @@ def test_values(text: str, state: object, wanted: bool | None) -> None:
         ("x" * 5_000, "the limit is 4096"),
     ],
 )
-def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
+def test_syntax_error_reports_its_location(text: str, told: str) -> None:
     with pytest.raises(ConditionError, match=told.replace("(", r"\(").replace(")", r"\)")):
         parse(text)
 
@@ -108,11 +110,11 @@ def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
 @pytest.mark.parametrize(
     "text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit", "fw != wanted", "fw != p/bob/fw"]
 )
-def test_a_field_is_not_taken_for_a_text(text: str) -> None:
+def test_comparison_with_a_field_name_is_rejected(text: str) -> None:
     with pytest.raises(ConditionError, match="is a field"):
         parse(text).judge({"p": {"ann": {"hp": 5, "most": 5}}, "limit": 5, "fw": "v1", "wanted": "v1"})
 
 
-def test_queries_are_told_from_conditions() -> None:
+def test_sql_queries_are_distinguished_from_conditions() -> None:
     assert is_query("select * from players where gold < 0") and is_query(" WITH x AS (select 1) select * from x")
     assert not any(map(is_query, ["selected < 3", "select < 3", "with = 4", "gold < 0"]))

@@ -1,4 +1,4 @@
-"""The slow, obvious way to find last good values: it looks at whole states."""
+"""A slow reference implementation that finds last good values by examining whole states."""
 
 from __future__ import annotations
 

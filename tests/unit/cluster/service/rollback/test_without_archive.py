@@ -45,7 +45,7 @@ def contents(leader: Leader) -> list[bytes]:
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-async def test_a_change_that_the_undo_log_has_lost_is_no_reason_to_skip_a_space(leader, dry_run):
+async def test_rollback_fails_if_the_undo_log_has_evicted_a_needed_change(leader, dry_run):
     at = shown(leader.wall_ms)
     write(leader, "a0", b"bad!")
     crowd_out(leader)
@@ -57,7 +57,7 @@ async def test_a_change_that_the_undo_log_has_lost_is_no_reason_to_skip_a_space(
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-async def test_the_answer_warns_of_deleted_rooms_that_are_gone_for_good(leader, dry_run):
+async def test_response_warns_of_purged_rooms(leader, dry_run):
     before = shown(leader.wall_ms)
     leader.now_ms += 1_000
     leader.one(ops.DeleteSpaceOp("a0"))
@@ -73,7 +73,7 @@ async def test_the_answer_warns_of_deleted_rooms_that_are_gone_for_good(leader, 
     assert done.restored == 0 and "are not restored" in done.notice
 
 
-async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
+async def test_undo_warns_of_purged_rooms(leader):
     at = shown(leader.wall_ms)
     leader.now_ms += 1_000
     leader.one(ops.CreateSpaceOp("a-new"))
@@ -85,7 +85,7 @@ async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
     assert not (await leader.ask(to=done.undo)).notice
 
 
-async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(leader):
+async def test_idle_rooms_are_unchanged_and_recently_deleted_rooms_are_restored(leader):
     for number in range(40):  # fill the undo log, and are deleted long before the bad deploy
         leader.one(ops.CreateSpaceOp(f"old{number}"))
         for _ in range(2):
@@ -106,7 +106,7 @@ async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(
 
 
 @pytest.mark.parametrize("is_deleted_again", [False, True])
-async def test_a_room_that_comes_back_and_changes_during_a_rollback_is_not_skipped(leader, is_deleted_again):
+async def test_room_restored_and_changed_during_a_rollback_is_not_skipped(leader, is_deleted_again):
     at = shown(leader.wall_ms)
     write(leader, "a1", b"bad!")
     leader.one(ops.DeleteSpaceOp("a0"))
