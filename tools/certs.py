@@ -30,19 +30,21 @@ CA_DAYS: Final = 3650
 DAYS: Final = 365
 DAYS_MAX: Final = 3650
 APPLE_DAYS: Final = 825  # macOS and iOS refuse a node's certificate that is valid for so long or longer
-BACKDATED: Final = timedelta(days=1)  # for machines whose clocks are behind
-_DNS: Final = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_-]{1,63})*")
+CLOCK_SKEW_MARGIN: Final = timedelta(days=1)  # for machines whose clocks are behind
+_DNS_NAME_PATTERN: Final = re.compile(
+    r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_-]{1,63})*"
+)
 
 Key = ec.EllipticCurvePrivateKey
 
 
 class CertsError(Exception):
-    """Nothing was changed. The text says what is in the way."""
+    """The request was rejected, and no file was changed. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Issued:
-    """Certificate and key made for a node. `names` are hosts and addresses; `expires` is UTC."""
+    """Describes a new node certificate. `names` are its host names and IP addresses, and `expires` is in UTC."""
 
     id: str
     cert: Path
@@ -55,108 +57,116 @@ def utc_now() -> datetime:
     return datetime.now(UTC).replace(microsecond=0)
 
 
-def make(folder: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAYS, now: datetime) -> list[Issued]:
-    """Makes certificates for `nodes` (hosts by id), and a CA if the folder has none. Raises CertsError rather than
-    overwrite files."""
+def make(directory: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAYS, now: datetime) -> list[Issued]:
+    """Issues a certificate for each node, and creates a CA if the directory has none.
+
+    `nodes` maps node IDs to their hosts. Raises CertsError instead of overwriting a file.
+    """
     for node_id, hosts in nodes.items():
         _check_node(node_id, hosts)
-    paths = [folder / f"{node_id}{end}" for node_id in nodes for end in (".pem", ".key")]
-    has_ca = (folder / CA_KEY).exists()
+    paths = [directory / f"{node_id}{suffix}" for node_id in nodes for suffix in (".pem", ".key")]
+    has_ca = (directory / CA_KEY).exists()
     if not has_ca:
-        paths += [folder / CA_CERT]
-    there = [path.name for path in paths if path.exists()]
-    if there:
+        paths += [directory / CA_CERT]
+    existing_files = [path.name for path in paths if path.exists()]
+    if existing_files:
         raise CertsError(
-            f"{folder} already has {', '.join(there)}; run `lastgood certs renew {quote(str(folder))}` to renew node "
+            f"{directory} already has {', '.join(existing_files)}; run `lastgood certs renew {quote(str(directory))}` to renew node "
             "certificates for the same hosts, or delete them first to change the hosts"
         )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if has_ca:
-        ca, key = _load_ca(folder)
+        ca, ca_key = _load_ca(directory)
     else:
-        ca, key = make_ca(now)
-        _write_key(folder / CA_KEY, key)
-        write_atomically(folder / CA_CERT, _pem(ca))
-    return [_issue(folder, node_id, hosts, ca, key, days=days, now=now) for node_id, hosts in nodes.items()]
+        ca, ca_key = make_ca(now)
+        _write_key(directory / CA_KEY, ca_key)
+        write_atomically(directory / CA_CERT, _pem(ca))
+    return [_issue(directory, node_id, hosts, ca, ca_key, days=days, now=now) for node_id, hosts in nodes.items()]
 
 
-def renew(folder: Path, node_ids: Sequence[str] = (), *, days: int = DAYS, now: datetime) -> list[Issued]:
-    """Makes new keys and certificates, with the old names, for these nodes. Without `node_ids`: for all that have
-    one."""
-    ca, key = _load_ca(folder)
-    here = sorted(path.stem for path in folder.glob("*.pem") if path.name != CA_CERT)
-    missing = [node_id for node_id in node_ids if node_id not in here]
-    if missing or not here:
-        raise CertsError(f"{folder} has no certificate for {', '.join(missing) or 'a node'}")
-    hosts = {node_id: hosts_of(_load_cert(folder / f"{node_id}.pem")[0], node_id) for node_id in node_ids or here}
-    return [_issue(folder, node_id, names, ca, key, days=days, now=now) for node_id, names in hosts.items()]
+def renew(directory: Path, node_ids: Sequence[str] = (), *, days: int = DAYS, now: datetime) -> list[Issued]:
+    """Issues new keys and certificates for the same hosts. By default, it renews every node in the directory."""
+    ca, ca_key = _load_ca(directory)
+    existing_ids = sorted(path.stem for path in directory.glob("*.pem") if path.name != CA_CERT)
+    missing_ids = [node_id for node_id in node_ids if node_id not in existing_ids]
+    if missing_ids or not existing_ids:
+        raise CertsError(f"{directory} has no certificate for {', '.join(missing_ids) or 'a node'}")
+    hosts_by_node = {
+        node_id: hosts_of(_load_certificates(directory / f"{node_id}.pem")[0], node_id)
+        for node_id in node_ids or existing_ids
+    }
+    return [
+        _issue(directory, node_id, names, ca, ca_key, days=days, now=now) for node_id, names in hosts_by_node.items()
+    ]
 
 
-def add_ca(folder: Path, *, now: datetime) -> int:
-    """Adds a new authority to ca.pem, which signs certificates from now on. Returns the number of authorities."""
-    _load_ca(folder)
-    known = _load_cert(folder / CA_CERT)
+def add_ca(directory: Path, *, now: datetime) -> int:
+    """Adds a new CA to ca.pem, which signs all future certificates. Returns the number of CAs in the file."""
+    _load_ca(directory)
+    trusted_cas = _load_certificates(directory / CA_CERT)
     ca, key = make_ca(now)
     # The bundle comes first: a key is useless without its certificate.
-    write_atomically(folder / CA_CERT, "".join(_pem(one) for one in (ca, *known)))
-    _write_key(folder / CA_KEY, key)
-    return len(known) + 1
+    write_atomically(directory / CA_CERT, "".join(_pem(certificate) for certificate in (ca, *trusted_cas)))
+    _write_key(directory / CA_KEY, key)
+    return len(trusted_cas) + 1
 
 
-def drop_old_cas(folder: Path) -> int:
-    """Removes all authorities but the newest from ca.pem. Returns how many. CertsError if a node's certificate needs
-    an old one."""
-    ca, _ = _load_ca(folder)
-    known = _load_cert(folder / CA_CERT)
-    for path in sorted(folder.glob("*.pem")):
-        if path.name != CA_CERT and _load_cert(path)[0].issuer != ca.subject:
-            raise CertsError(f"{path} is signed by an old CA; run `lastgood certs renew {quote(str(folder))}` first")
-    write_atomically(folder / CA_CERT, _pem(ca))
-    return len(known) - 1
+def drop_old_cas(directory: Path) -> int:
+    """Removes all CAs except the newest from ca.pem, and returns how many it removed.
+
+    Raises CertsError if a node's certificate is still signed by an old CA.
+    """
+    ca, _ = _load_ca(directory)
+    trusted_cas = _load_certificates(directory / CA_CERT)
+    for path in sorted(directory.glob("*.pem")):
+        if path.name != CA_CERT and _load_certificates(path)[0].issuer != ca.subject:
+            raise CertsError(f"{path} is signed by an old CA; run `lastgood certs renew {quote(str(directory))}` first")
+    write_atomically(directory / CA_CERT, _pem(ca))
+    return len(trusted_cas) - 1
 
 
 def make_ca(now: datetime) -> tuple[x509.Certificate, Key]:
-    """Makes a self-signed authority that may only sign node certificates."""
+    """Creates a self-signed CA that can sign node certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     serial = x509.random_serial_number()
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"lastgood CA {serial & 0xFFFFFFFF:08x}")])
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-    made = (
+    certificate = (
         x509.CertificateBuilder(name, name, key.public_key(), serial)
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - CLOCK_SKEW_MARGIN)
         .not_valid_after(now + timedelta(days=CA_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return made, key
+    return certificate, key
 
 
 def sign(
     node_id: str, hosts: Sequence[str], ca: x509.Certificate, ca_key: Key, *, start: datetime, end: datetime
 ) -> tuple[x509.Certificate, Key]:
-    """Makes a key and a certificate for node `node_id`, for both sides of a connection."""
+    """Creates a key and a certificate that a node can use both as a TLS server and as a client."""
     key = ec.generate_private_key(ec.SECP256R1())
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(f"{NODE_URI}{node_id}")]
-    names += [_general_name(host) for host in dict.fromkeys((node_id, *hosts)) if _is_host(host)]
+    alternative_names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(f"{NODE_URI}{node_id}")]
+    alternative_names += [_general_name(host) for host in dict.fromkeys((node_id, *hosts)) if _is_host(host)]
     usage = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
-    both = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-    signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
-    made = (
-        x509.CertificateBuilder(ca.subject, name, key.public_key(), x509.random_serial_number())
+    extended_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+    authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
+    certificate = (
+        x509.CertificateBuilder(ca.subject, subject, key.public_key(), x509.random_serial_number())
         .not_valid_before(start)
         .not_valid_after(min(end, ca.not_valid_after_utc))
-        .add_extension(x509.SubjectAlternativeName(names), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(usage, critical=True)
-        .add_extension(both, critical=False)
+        .add_extension(extended_usage, critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(signer, critical=False)
+        .add_extension(authority_key_id, critical=False)
         .sign(ca_key, hashes.SHA256())
     )
-    return made, key
+    return certificate, key
 
 
 def hosts_of(certificate: x509.Certificate, node_id: str) -> tuple[str, ...]:
@@ -171,14 +181,18 @@ def hosts_of(certificate: x509.Certificate, node_id: str) -> tuple[str, ...]:
 
 
 def _issue(
-    folder: Path, node_id: str, hosts: Sequence[str], ca: x509.Certificate, key: Key, *, days: int, now: datetime
+    directory: Path, node_id: str, hosts: Sequence[str], ca: x509.Certificate, ca_key: Key, *, days: int, now: datetime
 ) -> Issued:
-    made, own = sign(node_id, hosts, ca, key, start=now - BACKDATED, end=now + timedelta(days=days))
+    certificate, node_key = sign(
+        node_id, hosts, ca, ca_key, start=now - CLOCK_SKEW_MARGIN, end=now + timedelta(days=days)
+    )
     # A node that reads between the two writes finds a pair that does not match. It keeps the old pair, and tries again.
-    _write_key(folder / f"{node_id}.key", own)
-    write_atomically(folder / f"{node_id}.pem", _pem(made))
-    names = hosts_of(made, node_id)
-    return Issued(node_id, folder / f"{node_id}.pem", folder / f"{node_id}.key", names, made.not_valid_after_utc)
+    _write_key(directory / f"{node_id}.key", node_key)
+    write_atomically(directory / f"{node_id}.pem", _pem(certificate))
+    names = hosts_of(certificate, node_id)
+    return Issued(
+        node_id, directory / f"{node_id}.pem", directory / f"{node_id}.key", names, certificate.not_valid_after_utc
+    )
 
 
 def _check_node(node_id: str, hosts: Sequence[str]) -> None:
@@ -192,7 +206,7 @@ def _check_node(node_id: str, hosts: Sequence[str]) -> None:
 
 
 def _is_host(host: str) -> bool:
-    return isinstance(_general_name(host), x509.IPAddress) or _DNS.fullmatch(host) is not None
+    return isinstance(_general_name(host), x509.IPAddress) or _DNS_NAME_PATTERN.fullmatch(host) is not None
 
 
 def _general_name(host: str) -> x509.GeneralName:
@@ -202,7 +216,7 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _load_cert(path: Path) -> list[x509.Certificate]:
+def _load_certificates(path: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
     except OSError as error:
@@ -211,8 +225,8 @@ def _load_cert(path: Path) -> list[x509.Certificate]:
         raise CertsError(f"{path}: not a certificate in PEM format") from None
 
 
-def _load_ca(folder: Path) -> tuple[x509.Certificate, Key]:
-    path = folder / CA_KEY
+def _load_ca(directory: Path) -> tuple[x509.Certificate, Key]:
+    path = directory / CA_KEY
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except OSError as error:
@@ -221,10 +235,10 @@ def _load_ca(folder: Path) -> tuple[x509.Certificate, Key]:
         raise CertsError(f"{path}: not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertsError(f"{path}: not an elliptic curve key")
-    for ca in _load_cert(folder / CA_CERT):
+    for ca in _load_certificates(directory / CA_CERT):
         if ca.public_key() == key.public_key():
             return ca, key
-    raise CertsError(f"{path}: its certificate is not in {folder / CA_CERT}")
+    raise CertsError(f"{path}: its certificate is not in {directory / CA_CERT}")
 
 
 def _write_key(path: Path, key: Key) -> None:

@@ -1,7 +1,8 @@
-"""Runs a local cluster, with a process for each node, for `lastgood up` and `down`, the demo, chaos and tests.
+"""Runs a local cluster with one process per node, for `lastgood up` and `down`, the demo, chaos runs and tests.
 
-It never restarts a node by itself. The locks on the data folders tell which nodes run, so several `LocalCluster`
-objects, even in several processes, can manage one folder.
+A node counts as running if a process holds the lock on its data directory, or was started with its configuration file.
+Starts and stops are serialized by a lock on the cluster's directory. Several `LocalCluster` objects, even in different
+processes, can therefore manage the same cluster. Nodes are never restarted automatically.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from lastgood_server.tools.localfiles import (
     ClusterFile,
     LocalNode,
     Secrets,
-    former_folder,
+    former_directory,
     read_cluster,
     write_atomically,
     write_cluster,
@@ -53,8 +54,8 @@ NODE_COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.cluster.node
 STOP_GRACE_S: Final = 15.0
 TAIL_BYTES: Final = 16_000
 TAIL_LINES: Final = 5
-TAIL_LINE: Final = 300
-LAST_LINE: Final = 2000  # it says what to do
+TAIL_LINE_CHARS_MAX: Final = 300
+LAST_LINE_CHARS_MAX: Final = 2000  # it says what to do
 FATAL_LINE_PREFIX: Final = "lastgood node: "  # of the line in which cluster/node_main.py says why the node ends
 
 # Changes command and environment of a node's process, to run it in a container or namespace.
@@ -62,21 +63,21 @@ Launch = Callable[[str, Sequence[str], Mapping[str, str]], tuple[Sequence[str], 
 
 
 class LocalClusterError(Exception):
-    """The cluster could not be started or found. The text says what to do."""
+    """The cluster could not be started or found. The message explains what to do."""
 
 
 class OptionsDiffer(LocalClusterError):
-    """The folder has a cluster that was made with other options."""
+    """The directory holds a cluster that was created or started with different options."""
 
 
 class NotReady(LocalClusterError):
-    """The nodes run, but there was no leader, or a node did not answer in time."""
+    """The nodes are running, but a node did not become ready or no leader was elected before the timeout."""
 
 
 class LocalCluster:
-    """Cluster of the nodes in one folder.
+    """Starts, inspects and stops the nodes of the cluster in one directory.
 
-    `env` is added to the environment of every process that this object starts. `command` runs a node. `launch` may
+    `env` is added to the environment of every node that this object starts, and `command` runs a node. `launch` can
     change both for each node.
     """
 
@@ -84,29 +85,29 @@ class LocalCluster:
 
     def __init__(
         self,
-        folder: str | os.PathLike[str],
+        directory: str | os.PathLike[str],
         *,
         env: Mapping[str, str] | None = None,
         command: Sequence[str] = NODE_COMMAND,
         launch: Launch | None = None,
     ) -> None:
-        self.folder = Path(folder).absolute()
+        self.folder = Path(directory).absolute()
         self.proxies = LocalProxies(self.folder)
         self._env = dict(env or {})
         self._command = tuple(command)
         self._launch = launch
         self._children: dict[str, subprocess.Popen[bytes]] = {}
-        found = read_cluster(self.folder)
-        if found is None:
+        cluster_file = read_cluster(self.folder)
+        if cluster_file is None:
             raise LocalClusterError(f"{self.folder} holds no cluster")
-        self._file = found
+        self._cluster_file = cluster_file
 
     # ------------------------------------------------------------------ making
 
     @classmethod
     def create(
         cls,
-        folder: str | os.PathLike[str],
+        directory: str | os.PathLike[str],
         *,
         nodes: int = 3,
         http_port: int = 0,
@@ -121,139 +122,144 @@ class LocalCluster:
         host_of: Callable[[str], str] | None = None,
         launch: Launch | None = None,
     ) -> LocalCluster:
-        """Writes the files of a new cluster, and starts nothing. Ports count up from those given; 0 means free ones.
+        """Writes the files of a new cluster, without starting it.
 
-        `secure`: make certificates and tokens, see tools/localfiles.py; `secure_like`: with the authority and the
-        tokens of the cluster in that folder. `peers_of(id, nodes)` returns the addresses at which node `id` reaches the
-        others (such as proxies), by default their own. `host_of(id)` returns the address on which a node listens, by
-        default loopback. Raises LocalClusterError if the folder has a cluster or a port is taken, ConfigError for bad
-        settings.
+        - The nodes get consecutive ports starting at the given ones. The value 0 selects free ports.
+        - `secure` creates certificates and tokens. `secure_like` reuses the CA and tokens of another cluster.
+        - `peers_of(id, nodes)` returns the addresses at which a node reaches its peers, such as proxies.
+        - `host_of(id)` returns the address on which a node listens. The default is the loopback address.
+
+        Raises LocalClusterError if the directory already holds a cluster or a port is in use, and ConfigError if a
+        setting is invalid.
         """
         if not 1 <= nodes <= NODES_MAX:
             raise LocalClusterError(f"{nodes} nodes: a local cluster has 1 to {NODES_MAX}")
-        root = Path(folder).absolute()
-        with new_folder(root), folder_lock(root):
+        root = Path(directory).absolute()
+        with ensure_directory(root), cluster_lock(root):
             if read_cluster(root) is not None:
                 raise LocalClusterError(f"{root} already holds a cluster")
             ports = choose_ports(nodes, (http_port, raft_port, bulk_port))
             scheme = "https" if secure else "http"
-            rows = [node_row(root, number, own, scheme, host_of) for number, own in enumerate(ports, 1)]
+            members = [
+                describe_node(root, number, node_ports, scheme, host_of) for number, node_ports in enumerate(ports, 1)
+            ]
             if secure:
-                localfiles.make_secrets(root, [row.id for row in rows], secure_like)
+                localfiles.make_secrets(root, [node.id for node in members], secure_like)
             cluster_id = f"local-{random.SystemRandom().getrandbits(48):012x}"
-            for row in rows:
-                own = localfiles.settings_of(root, row.id) if secure else {}
-                write_node(root, row, rows, cluster_id, {**own, **(settings or {})}, peers_of)
-            write_cluster(root, ClusterFile(cluster_id, rows))
+            for node in members:
+                security = localfiles.security_settings(root, node.id) if secure else {}
+                write_node(root, node, members, cluster_id, {**security, **(settings or {})}, peers_of)
+            write_cluster(root, ClusterFile(cluster_id, members))
         return cls(root, env=env, command=command, launch=launch)
 
     def add_node(self) -> str:
-        """Writes the files of another node, with free ports and an empty data folder. Starts nothing, and does not tell
-        the cluster.
+        """Writes the files of an additional node, with free ports and an empty data directory, and returns its ID.
 
-        Returns its id. `lastgood members add` makes it a member, before or after its start.
+        The node is not started. `lastgood members add` makes it a member, either before or after it starts.
         """
-        with folder_lock(self.folder):
-            self._settle()
+        with cluster_lock(self.folder):
+            self._adjust_paths_if_moved()
             number = 1 + max(int(node_id[1:]) for node_id in self.ids if node_id[1:].isdigit())
             if len(self.ids) >= NODES_MAX:
                 raise LocalClusterError(f"a local cluster has 1 to {NODES_MAX} nodes")
-            scheme = self._file.nodes[0].http.partition(":")[0]
-            others = self._node_ports()
+            scheme = self._cluster_file.nodes[0].http.partition(":")[0]
+            reserved_ports = self._node_ports()
             ports = choose_ports(1, (0, 0, 0))[0]
-            while not others.isdisjoint(ports):  # nodes that don't run now keep their ports
+            while not reserved_ports.isdisjoint(ports):  # nodes that don't run now keep their ports
                 ports = choose_ports(1, (0, 0, 0))[0]
-            row = node_row(self.folder, number, ports, scheme)
-            rows = [*self._file.nodes, row]
-            known = load_config(str(self.folder / self.ids[0] / "node.toml"), {})
-            own = {"id", "data", "cluster_id", "http_listen", "raft_listen", "bulk_listen", "peers"}
-            settings = {item.name: getattr(known, item.name) for item in field_values(known) if item.name not in own}
+            node = describe_node(self.folder, number, ports, scheme)
+            nodes = [*self._cluster_file.nodes, node]
+            template = load_config(str(self.folder / self.ids[0] / "node.toml"), {})
+            per_node_settings = {"id", "data", "cluster_id", "http_listen", "raft_listen", "bulk_listen", "peers"}
+            settings = {
+                item.name: getattr(template, item.name)
+                for item in field_values(template)
+                if item.name not in per_node_settings
+            }
             if localfiles.is_secured(self.folder):
-                localfiles.add_certificate(self.folder, row.id)
-                settings |= localfiles.settings_of(self.folder, row.id)
-            write_node(self.folder, row, rows, self._file.cluster_id, settings, None)
-            self._file = ClusterFile(self._file.cluster_id, rows)
-            write_cluster(self.folder, self._file)
-        return row.id
+                localfiles.add_certificate(self.folder, node.id)
+                settings |= localfiles.security_settings(self.folder, node.id)
+            write_node(self.folder, node, nodes, self._cluster_file.cluster_id, settings, None)
+            self._cluster_file = ClusterFile(self._cluster_file.cluster_id, nodes)
+            write_cluster(self.folder, self._cluster_file)
+        return node.id
 
     def forget(self, node_id: str) -> None:
-        """Removes a stopped node from the cluster's file. Its folder stays."""
-        with folder_lock(self.folder):
+        """Removes a stopped node from `cluster.json`, without deleting its directory."""
+        with cluster_lock(self.folder):
             if self.pid_of(node_id) is not None:
                 raise LocalClusterError(f"node {node_id} is running; stop it first")
-            self._settle()
-            rows = [row for row in self._file.nodes if row.id != node_id]
-            self._file = ClusterFile(self._file.cluster_id, rows)
-            write_cluster(self.folder, self._file)
+            self._adjust_paths_if_moved()
+            nodes = [node for node in self._cluster_file.nodes if node.id != node_id]
+            self._cluster_file = ClusterFile(self._cluster_file.cluster_id, nodes)
+            write_cluster(self.folder, self._cluster_file)
 
     def rewire(self, peers_of: PeersOf | None = None) -> None:
-        """Changes the addresses at which the nodes reach each other, from their next start on. By default to their
-        own."""
-        for row in self._file.nodes:
-            path = self.folder / row.id / "node.toml"
+        """Sets the addresses at which the nodes reach each other after their next start, by default the direct ones."""
+        for node in self._cluster_file.nodes:
+            path = self.folder / node.id / "node.toml"
             config = load_config(str(path), {})
-            peers = peers_for(row.id, self._file.nodes, peers_of)
+            peers = peers_for(node.id, self._cluster_file.nodes, peers_of)
             write_config(self.folder, dataclasses.replace(config, peers=peers))
 
-    def _settle(self) -> None:
-        """Updates the paths in a folder that was moved. Raises LocalClusterError if it is a copy and the original still
-        exists.
+    def _adjust_paths_if_moved(self) -> None:
+        """Updates the stored paths if the cluster's directory was moved.
 
-        The nodes of both would have the same names and ports, and each cluster would take the other's nodes for its
-        own.
+        Raises LocalClusterError if the directory is a copy and the original still exists. Both clusters would have the
+        same node IDs and ports, so each would mistake the other's nodes for its own.
         """
-        former = former_folder(self.folder)
-        if former is None:
+        old_path = former_directory(self.folder)
+        if old_path is None:
             return
         try:
-            there = read_cluster(former)
-            copied = there is not None and there.cluster_id == self.cluster_id
+            original = read_cluster(old_path)
+            is_copy = original is not None and original.cluster_id == self.cluster_id
         except (OSError, BadClusterFile):  # there is something
-            copied = True
-        if copied:
+            is_copy = True
+        if is_copy:
             raise LocalClusterError(
-                f"{self.folder} is a copy of the cluster in {former}, which still exists. To use the copy "
-                f"instead, rename or delete {former}. To have both, start a new cluster with another --data, and fill "
+                f"{self.folder} is a copy of the cluster in {old_path}, which still exists. To use the copy "
+                f"instead, rename or delete {old_path}. To have both, start a new cluster with another --data, and fill "
                 "it with `lastgood send`"
             )
         for node_id in self.ids:
             path = self.folder / node_id / "node.toml"
-            write_atomically(path, as_its_node_sees(former, path.read_text(encoding="utf-8")))
-        write_cluster(self.folder, self._file)
+            write_atomically(path, make_paths_relative(old_path, path.read_text(encoding="utf-8")))
+        write_cluster(self.folder, self._cluster_file)
 
     # ------------------------------------------------------------------ looking
 
     @property
     def cluster_id(self) -> str:
-        return self._file.cluster_id
+        return self._cluster_file.cluster_id
 
     @property
     def nodes(self) -> list[LocalNode]:
-        """Nodes in order of id. `pid` is that of the last start; `pid_of` tells what runs now."""
-        return list(self._file.nodes)
+        """The nodes, ordered by ID. Their `pid` is from the last start; use `pid_of` to find the current process."""
+        return list(self._cluster_file.nodes)
 
     @property
     def ids(self) -> list[str]:
-        return [node.id for node in self._file.nodes]
+        return [node.id for node in self._cluster_file.nodes]
 
     @property
     def endpoints(self) -> list[str]:
-        """URLs of all nodes in order of id, running or not."""
-        return [node.http for node in self._file.nodes]
+        """The URLs of all nodes, whether running or not, ordered by ID."""
+        return [node.http for node in self._cluster_file.nodes]
 
     def trust(self, role: str = "admin") -> Secrets:
-        """Returns certificates and the token of a role, for a client of this cluster."""
+        """Returns the CA bundle and the token for a client with this role."""
         return localfiles.trust_of(self.folder, role)
 
     def node(self, node_id: str) -> LocalNode:
         """Returns a node. Raises LocalClusterError for an unknown id."""
-        for node in self._file.nodes:
+        for node in self._cluster_file.nodes:
             if node.id == node_id:
                 return node
         raise LocalClusterError(f"no node {node_id!r} in {self.folder}; the nodes are {', '.join(self.ids)}")
 
     def pid_of(self, node_id: str) -> int | None:
-        """Returns the pid of the process that runs this node, also if it is just starting. None if there is none."""
+        """Returns the process ID of a node, even if it is still starting, or None if it is not running."""
         child = self._children.get(node_id)
         if child is not None and child.poll() is None:
             return child.pid
@@ -264,12 +270,12 @@ class LocalCluster:
         return [node_id for node_id in self.ids if self.pid_of(node_id) is not None]
 
     def leader(self, *, timeout_s: float = 1.0) -> str | None:
-        """Returns the id of the leader, None if the running nodes know none."""
+        """Returns the ID of the leader, or None if no running node knows of one."""
         urls = [self.node(node_id).http for node_id in self.running()]
         return leader_of(urls, trust=self.trust(), timeout_s=timeout_s)
 
     def log_tail(self, node_id: str) -> str:
-        """Returns the last lines of a node's log, shortened, except for the last one: it says why the node ended."""
+        """Returns the last lines of a node's log, with long lines truncated."""
         try:
             with open(self.folder / node_id / "node.log", "rb") as file:
                 file.seek(0, os.SEEK_END)
@@ -277,8 +283,8 @@ class LocalCluster:
                 lines = file.read().decode("utf-8", "replace").splitlines()
         except FileNotFoundError:
             return ""
-        shown = [_cut(line, TAIL_LINE) for line in lines[-TAIL_LINES:-1]]
-        return "\n".join([*shown, *(_cut(line, LAST_LINE) for line in lines[-1:])])
+        earlier_lines = [_truncate(line, TAIL_LINE_CHARS_MAX) for line in lines[-TAIL_LINES:-1]]
+        return "\n".join([*earlier_lines, *(_truncate(line, LAST_LINE_CHARS_MAX) for line in lines[-1:])])
 
     # ------------------------------------------------------------------ starting
 
@@ -287,34 +293,34 @@ class LocalCluster:
 
         With `chaos`, the nodes reach each other through `proxies` until `stop` has stopped the last node.
         """
-        with folder_lock(self.folder):
-            self._settle()
-            missing = [node_id for node_id in self._asked(node_ids) if self.pid_of(node_id) is None]
+        with cluster_lock(self.folder):
+            self._adjust_paths_if_moved()
+            stopped_ids = [node_id for node_id in self._ids_or_all(node_ids) if self.pid_of(node_id) is None]
             try:
                 if chaos or self.proxies.configured:
                     self._start_proxies()
-                for node_id in missing:
+                for node_id in stopped_ids:
                     self._children[node_id] = self._spawn(node_id)
-                self._note_pids()
+                self._record_pids()
             except BaseException:
-                for node_id in missing:
+                for node_id in stopped_ids:
                     self.kill(node_id)
                 self._stop_unused_proxies()
                 raise
-        return missing
+        return stopped_ids
 
     def _start_proxies(self) -> None:
         if self.proxies.pid() is not None:
             return
         if not self.running():
-            count = len(self.ids) * (len(self.ids) - 1) * len(LISTENERS)
-            reserved = self._node_ports()
-            ports = (port for port in free_ports(count + len(reserved), PROXY_PORTS) if port not in reserved)
+            link_count = len(self.ids) * (len(self.ids) - 1) * len(LISTENERS)
+            node_ports = self._node_ports()
+            ports = (port for port in free_ports(link_count + len(node_ports), PROXY_PORTS) if port not in node_ports)
             peers = self.proxies.configure(self.nodes, ports)
             self.rewire(lambda node_id, _nodes: peers[node_id])
         elif not self.proxies.configured:
-            down = f"lastgood down --data {shlex.quote(str(self.folder))}"
-            raise OptionsDiffer(f"the cluster is running without --chaos; run `{down}` first")
+            down_command = f"lastgood down --data {shlex.quote(str(self.folder))}"
+            raise OptionsDiffer(f"the cluster is running without --chaos; run `{down_command}` first")
         self.proxies.start()
 
     def _stop_unused_proxies(self) -> None:
@@ -336,62 +342,62 @@ class LocalCluster:
         finally:
             self.stop()
 
-    def _asked(self, node_ids: Sequence[str] | None) -> Sequence[str]:
+    def _ids_or_all(self, node_ids: Sequence[str] | None) -> Sequence[str]:
         return self.ids if node_ids is None else node_ids
 
     def wait_ready(
         self, *, timeout_s: float = 60.0, node_ids: Sequence[str] | None = None, installed: bool = False
     ) -> None:
-        """Waits until there is a leader, and each node is ready. Unless `installed`, a node that is still installing
-        counts too.
+        """Waits until there is a leader and every node is ready.
 
-        Raises LocalClusterError if a node has ended, NotReady if the time is over.
+        Unless `installed` is set, a node that is still receiving a snapshot transfer also counts as ready. Raises
+        LocalClusterError if a node exits, and NotReady on timeout.
         """
-        wanted, good = list(self._asked(node_ids)), ready if installed else usable
-        waiting, trust = list(wanted), self.trust()
+        selected_ids, is_acceptable = list(self._ids_or_all(node_ids)), ready if installed else usable
+        pending_ids, trust = list(selected_ids), self.trust()
 
-        def check() -> bool:
-            for node_id in wanted:
-                self._raise_if_ended(node_id)
-            while waiting and good(ready_checks(self.node(waiting[0]).http, trust=trust)):
-                waiting.pop(0)
-            urls = [self.node(node_id).http for node_id in wanted]
-            return not waiting and any(ready_checks(url, trust=trust).get("leader") for url in urls)
+        def is_cluster_ready() -> bool:
+            for node_id in selected_ids:
+                self._raise_if_exited(node_id)
+            while pending_ids and is_acceptable(ready_checks(self.node(pending_ids[0]).http, trust=trust)):
+                pending_ids.pop(0)
+            urls = [self.node(node_id).http for node_id in selected_ids]
+            return not pending_ids and any(ready_checks(url, trust=trust).get("leader") for url in urls)
 
-        if not wait_until(check, timeout_s=timeout_s):
-            why = {
+        if not wait_until(is_cluster_ready, timeout_s=timeout_s):
+            reasons = {
                 node_id: why_not_ready(self.node(node_id).http, trust=trust)
-                for node_id in waiting
-                if not good(ready_checks(self.node(node_id).http, trust=trust))
+                for node_id in pending_ids
+                if not is_acceptable(ready_checks(self.node(node_id).http, trust=trust))
             }
-            late = ", ".join(f"{node_id} ({text})" for node_id, text in why.items())
-            who = f"not ready: {late}" if late else "no leader is known"
-            raise NotReady(f"{who}; see {self.folder}/<id>/node.log")
+            details = ", ".join(f"{node_id} ({reason})" for node_id, reason in reasons.items())
+            problem = f"not ready: {details}" if details else "no leader is known"
+            raise NotReady(f"{problem}; see {self.folder}/<id>/node.log")
 
     def _spawn(self, node_id: str) -> subprocess.Popen[bytes]:
         # These nodes have ports of their own, so no member of another cluster can call.
         environ = node_environ({"LASTGOOD_FOUNDING_WAIT_MS": "0", **os.environ, **self._env})
-        folder = self.folder / node_id
-        command: Sequence[str] = [*self._command, "--config", str(folder / "node.toml")]
+        directory = self.folder / node_id
+        command: Sequence[str] = [*self._command, "--config", str(directory / "node.toml")]
         if self._launch is not None:
-            command, changed = self._launch(node_id, command, environ)
-            environ = dict(changed)
-        log = os.open(folder / "node.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+            command, launch_environ = self._launch(node_id, command, environ)
+            environ = dict(launch_environ)
+        log_fd = os.open(directory / "node.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         try:
             # A session of its own: Ctrl-C at the terminal only reaches `up`, which then stops the nodes in order.
             return self.start_process(
                 list(command),
                 stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
+                stdout=log_fd,
+                stderr=log_fd,
                 env=environ,
                 close_fds=True,
                 start_new_session=True,
             )
         finally:
-            os.close(log)
+            os.close(log_fd)
 
-    def _raise_if_ended(self, node_id: str) -> None:
+    def _raise_if_exited(self, node_id: str) -> None:
         # Another process may have restarted the node, so only the lock tells.
         if self.pid_of(node_id) is None:
             child = self._children.get(node_id)
@@ -404,42 +410,42 @@ class LocalCluster:
                 f"node {node_id} has ended {status}:{reason}\nits log: {self.folder}/{node_id}/node.log"
             )
 
-    def _note_pids(self) -> None:
-        rows = [
-            LocalNode(row.id, self.pid_of(row.id) or row.pid, row.http, row.raft, row.bulk, row.data)
-            for row in self._file.nodes
+    def _record_pids(self) -> None:
+        nodes = [
+            LocalNode(node.id, self.pid_of(node.id) or node.pid, node.http, node.raft, node.bulk, node.data)
+            for node in self._cluster_file.nodes
         ]
-        if rows != self._file.nodes:
-            self._file = ClusterFile(self._file.cluster_id, rows)
-            write_cluster(self.folder, self._file)
+        if nodes != self._cluster_file.nodes:
+            self._cluster_file = ClusterFile(self._cluster_file.cluster_id, nodes)
+            write_cluster(self.folder, self._cluster_file)
 
     # ------------------------------------------------------------------ stopping and hurting
 
     def stop(self, node_ids: Sequence[str] | None = None, *, grace_s: float = STOP_GRACE_S) -> list[str]:
-        """Sends SIGTERM, and SIGKILL to nodes that still run after `grace_s`. Returns when all have ended.
+        """Stops the nodes with SIGTERM, kills those that are still running after `grace_s`, and waits for all to exit.
 
-        Returns the ids of the killed nodes. The proxies stop with the last node.
+        Returns the IDs of the nodes that had to be killed. The proxies are stopped with the last node.
         """
-        with folder_lock(self.folder):
-            wanted = [node_id for node_id in self._asked(node_ids) if self.pid_of(node_id) is not None]
-            for node_id in wanted:
+        with cluster_lock(self.folder):
+            running_ids = [node_id for node_id in self._ids_or_all(node_ids) if self.pid_of(node_id) is not None]
+            for node_id in running_ids:
                 self.signal(node_id, signal.SIGTERM)
                 self.signal(node_id, signal.SIGCONT)  # a paused process would only handle SIGTERM when it continues
 
-            def gone() -> bool:
-                return all(self.pid_of(node_id) is None for node_id in wanted)
+            def have_all_exited() -> bool:
+                return all(self.pid_of(node_id) is None for node_id in running_ids)
 
-            wait_until(gone, timeout_s=grace_s)
-            killed = [node_id for node_id in wanted if self.pid_of(node_id) is not None]
-            for node_id in killed:
+            wait_until(have_all_exited, timeout_s=grace_s)
+            killed_ids = [node_id for node_id in running_ids if self.pid_of(node_id) is not None]
+            for node_id in killed_ids:
                 self.kill(node_id)
             self._stop_unused_proxies()
-        for node_id in self._asked(node_ids):
+        for node_id in self._ids_or_all(node_ids):
             self.reap(node_id)
-        return killed
+        return killed_ids
 
     def kill(self, node_id: str) -> None:
-        """Kills the node with SIGKILL. Returns when its process has ended."""
+        """Kills the node with SIGKILL, and waits for its process to exit."""
         self.signal(node_id, signal.SIGKILL)
         wait_until(lambda: self.pid_of(node_id) is None, timeout_s=STOP_GRACE_S)
         self.reap(node_id)
@@ -455,7 +461,7 @@ class LocalCluster:
         self.start([node_id])
 
     def signal(self, node_id: str, number: int) -> None:
-        """Sends a signal to the node's process. Does nothing if none runs."""
+        """Sends a signal to the node's process, if it is running."""
         pid = self.pid_of(node_id)
         # The pid of a process in another pid namespace shows as 0, which kill() would take for our own process group.
         if pid is not None and pid > 0:
@@ -465,45 +471,45 @@ class LocalCluster:
                 pass
 
     def reap(self, node_id: str) -> None:
-        """Waits for the end of a process that this object has started and that was stopped."""
+        """Collects the exit status of a stopped node, if this object started its process."""
         child = self._children.pop(node_id, None)
         if child is not None:
             child.wait(timeout=STOP_GRACE_S)
 
 
-def _cut(line: str, length: int) -> str:
+def _truncate(line: str, length: int) -> str:
     return line if len(line) <= length else f"{line[:length]} …"
 
 
 def node_environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment for a node: LASTGOOD_* settings are passed on, except those that differ for each node.
+    """Returns the environment for a node, without the LASTGOOD_* variables that are per node or meant for clients.
 
-    LASTGOOD_TOKEN_FILE has two meanings: for a node the table of roles, for a client its token. Only the first is
-    passed on.
+    LASTGOOD_TOKEN_FILE names a table of roles for a node, but a single token for a client. It is passed on only if the
+    file is a table.
     """
-    kept = {key: value for key, value in environ.items() if key not in PER_NODE_ENV | CLIENT_ENV}
-    table = kept.get(TOKEN_FILE_ENV)
-    if table is not None and not is_token_table(table):
-        del kept[TOKEN_FILE_ENV]
-    return kept
+    variables = {key: value for key, value in environ.items() if key not in PER_NODE_ENV | CLIENT_ENV}
+    token_file = variables.get(TOKEN_FILE_ENV)
+    if token_file is not None and not is_token_table(token_file):
+        del variables[TOKEN_FILE_ENV]
+    return variables
 
 
 @contextmanager
-def new_folder(root: Path) -> Iterator[None]:
-    """Creates the folder if needed. If the block fails, removes a folder that it has created."""
-    new = not root.exists()
+def ensure_directory(root: Path) -> Iterator[None]:
+    """Creates the directory if it does not exist, and in that case removes it again if the block fails."""
+    is_new = not root.exists()
     root.mkdir(parents=True, exist_ok=True)
     try:
         yield
     except BaseException:
-        if new:
+        if is_new:
             shutil.rmtree(root)
         raise
 
 
 @contextmanager
-def folder_lock(root: Path) -> Iterator[None]:
-    """Lets only one start or stop happen at a time for each folder."""
+def cluster_lock(root: Path) -> Iterator[None]:
+    """Serializes changes to the cluster in this directory across processes."""
     fd = os.open(root / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -512,44 +518,48 @@ def folder_lock(root: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def choose_ports(nodes: int, first: tuple[int, int, int]) -> list[tuple[int, int, int]]:
-    """Chooses ports for HTTP, Raft and bulk of each node: they count up from `first`, or are free ones where that is 0.
+def choose_ports(nodes: int, first_ports: tuple[int, int, int]) -> list[tuple[int, int, int]]:
+    """Returns the HTTP, Raft and bulk ports of each node. They count up from `first_ports`, where 0 selects free ports.
 
-    Raises LocalClusterError if a port is taken, or two listeners would share one.
+    Raises LocalClusterError if a port is in use, or if two listeners would share one.
     """
-    rows: list[list[int]] = []
-    free = free_ports(nodes * first.count(0))
-    for start in first:
+    ports_by_listener: list[list[int]] = []
+    available_ports = free_ports(nodes * first_ports.count(0))
+    for start in first_ports:
         if start and start + nodes > 65_536:
             raise LocalClusterError(f"cannot use {nodes} ports starting at {start}: the last port is 65535")
-        rows.append(list(range(start, start + nodes)) if start else [free.pop() for _ in range(nodes)])
-    every = [port for row in rows for port in row]
-    if len(set(every)) != len(every):
-        raise LocalClusterError(f"the ports of HTTP, Raft and bulk overlap: {rows[0]}, {rows[1]}, {rows[2]}")
-    for port in every:
+        ports_by_listener.append(
+            list(range(start, start + nodes)) if start else [available_ports.pop() for _ in range(nodes)]
+        )
+    all_ports = [port for ports in ports_by_listener for port in ports]
+    if len(set(all_ports)) != len(all_ports):
+        raise LocalClusterError(
+            f"the ports of HTTP, Raft and bulk overlap: {ports_by_listener[0]}, {ports_by_listener[1]}, {ports_by_listener[2]}"
+        )
+    for port in all_ports:
         if not _is_free(port):
             raise LocalClusterError(
                 f"port {port} on {HOST} is in use; choose other ports with --http-port, --raft-port and --bulk-port"
             )
-    return list(zip(*rows, strict=True))
+    return list(zip(*ports_by_listener, strict=True))
 
 
-_turns: Final = itertools.count(1)
-_given: Final[dict[int, int]] = {}  # port -> turn in which this process last handed it out
+_allocation_numbers: Final = itertools.count(1)
+_last_allocation: Final[dict[int, int]] = {}  # port -> turn in which this process last handed it out
 
 
 def free_ports(count: int, among: range | None = None) -> list[int]:
-    """Returns ports on which no program listens now, chosen at random, so that concurrent callers rarely get the same.
+    """Returns ports that are currently unused. They are random, so that concurrent callers rarely collide.
 
-    Those that it has returned before come last, oldest first: they may belong to a node that is stopped at the moment.
+    A port that was returned earlier may belong to a stopped node, so such ports are used last, oldest first.
     """
-    chance, among = random.SystemRandom(), among or FREE_PORTS
-    drawn = sorted(chance.sample(among, min(2_000, len(among))), key=lambda port: _given.get(port, 0))
-    found = list(itertools.islice(filter(_is_free, drawn), count))
-    if len(found) < count:
+    rng, among = random.SystemRandom(), among or FREE_PORTS
+    candidates = sorted(rng.sample(among, min(2_000, len(among))), key=lambda port: _last_allocation.get(port, 0))
+    ports = list(itertools.islice(filter(_is_free, candidates), count))
+    if len(ports) < count:
         raise LocalClusterError(f"could not find {count} free ports between {among.start} and {among.stop}")
-    _given.update(dict.fromkeys(found, next(_turns)))
-    return found
+    _last_allocation.update(dict.fromkeys(ports, next(_allocation_numbers)))
+    return ports
 
 
 def _is_free(port: int) -> bool:
@@ -570,7 +580,7 @@ HOST: Final = "127.0.0.1"
 PeersOf = Callable[[str, Sequence[LocalNode]], Sequence[Peer]]
 
 
-def node_row(
+def describe_node(
     root: Path, number: int, ports: tuple[int, int, int], scheme: str, host_of: Callable[[str], str] | None = None
 ) -> LocalNode:
     node_id = f"n{number}"
@@ -580,40 +590,43 @@ def node_row(
     return LocalNode(node_id, None, f"{scheme}://{host}:{http}", f"{host}:{raft}", f"{host}:{bulk}", str(data))
 
 
-def peers_for(node_id: str, rows: Sequence[LocalNode], peers_of: PeersOf | None) -> tuple[Peer, ...]:
-    """Returns the addresses at which a node reaches the others: their own, unless `peers_of` returns others."""
+def peers_for(node_id: str, nodes: Sequence[LocalNode], peers_of: PeersOf | None) -> tuple[Peer, ...]:
+    """Returns the addresses at which a node reaches its peers. These are the direct ones, unless `peers_of`
+    is given.
+    """
     if peers_of is not None:
-        return tuple(peers_of(node_id, rows))
-    return tuple(Peer(row.id, row.raft, row.bulk, row.http) for row in rows)
+        return tuple(peers_of(node_id, nodes))
+    return tuple(Peer(node.id, node.raft, node.bulk, node.http) for node in nodes)
 
 
 def write_node(
     root: Path,
-    row: LocalNode,
-    rows: Sequence[LocalNode],
+    node: LocalNode,
+    nodes: Sequence[LocalNode],
     cluster_id: str,
     settings: dict[str, Any],
     peers_of: PeersOf | None,
 ) -> None:
+    """Creates a node's data directory and its `node.toml`."""
     config = NodeConfig(
-        id=row.id,
+        id=node.id,
         cluster_id=cluster_id,
-        data=row.data,
-        http_listen=row.http.partition("://")[2],
-        raft_listen=row.raft,
-        bulk_listen=row.bulk,
-        peers=peers_for(row.id, rows, peers_of),
+        data=node.data,
+        http_listen=node.http.partition("://")[2],
+        raft_listen=node.raft,
+        bulk_listen=node.bulk,
+        peers=peers_for(node.id, nodes, peers_of),
         **settings,
     )
-    Path(row.data).mkdir(parents=True, exist_ok=True)
+    Path(node.data).mkdir(parents=True, exist_ok=True)
     write_config(root, config)
 
 
 def write_config(root: Path, config: NodeConfig) -> None:
-    write_atomically(root / config.id / "node.toml", as_its_node_sees(root, config_to_toml(config)))
+    write_atomically(root / config.id / "node.toml", make_paths_relative(root, config_to_toml(config)))
 
 
-def as_its_node_sees(root: Path, settings: str) -> str:
+def make_paths_relative(root: Path, config_text: str) -> str:
     """Makes paths inside the cluster's folder relative to DIR/<id>/node.toml, so that they stay valid wherever DIR
     is."""
-    return settings.replace(toml_value(f"{root}/")[:-1], '"../')
+    return config_text.replace(toml_value(f"{root}/")[:-1], '"../')

@@ -40,26 +40,26 @@ class ProxyError(OSError):
 class LocalProxies:
     """The proxies of the cluster in one directory. Callers hold the cluster's lock while they start or stop them."""
 
-    def __init__(self, cluster_folder: Path) -> None:
-        self._folder = cluster_folder / "proxies"
+    def __init__(self, cluster_directory: Path) -> None:
+        self._directory = cluster_directory / "proxies"
         self._child: subprocess.Popen[bytes] | None = None
 
     @property
     def configured(self) -> bool:
-        return (self._folder / LINKS_FILE).exists()
+        return (self._directory / LINKS_FILE).exists()
 
     def pid(self) -> int | None:
-        return holder(self._folder)
+        return holder(self._directory)
 
     def configure(self, nodes: Sequence[LocalNode], ports: Iterator[int]) -> dict[str, list[Peer]]:
         """Assigns a port to each listener of each ordered pair of nodes. Returns the `peers` setting of every node."""
         links = []
 
         def address_for(dialer: LocalNode, target: LocalNode, listener: str) -> str:
-            direct: str = getattr(target, listener)
+            direct_address: str = getattr(target, listener)
             if dialer is target:
-                return direct
-            scheme_and_host, _, target_port = direct.rpartition(":")
+                return direct_address
+            scheme_and_host, _, target_port = direct_address.rpartition(":")
             address, port = (scheme_and_host.rpartition("/")[2], int(target_port)), next(ports)
             links.append(
                 {"dialer": dialer.id, "target": target.id, "listener": listener, "port": port, "address": address}
@@ -70,21 +70,25 @@ class LocalProxies:
             dialer.id: [Peer(target.id, *(address_for(dialer, target, kind) for kind in LISTENERS)) for target in nodes]
             for dialer in nodes
         }
-        self._folder.mkdir(mode=0o700, exist_ok=True)  # only the owner may reach the control socket
-        write_atomically(self._folder / LINKS_FILE, json.dumps(links))
+        self._directory.mkdir(mode=0o700, exist_ok=True)  # only the owner may reach the control socket
+        write_atomically(self._directory / LINKS_FILE, json.dumps(links))
         return peers
 
     def unconfigure(self) -> None:
         for name in (CONTROL_SOCKET, LINKS_FILE):
-            (self._folder / name).unlink(missing_ok=True)
+            (self._directory / name).unlink(missing_ok=True)
 
     def start(self) -> None:
         """Starts the process with all links connected, and waits until it listens."""
-        control, log_path = self._folder / CONTROL_SOCKET, self._folder / "proxy.log"
+        control, log_path = self._directory / CONTROL_SOCKET, self._directory / "proxy.log"
         control.unlink(missing_ok=True)
         with log_path.open("wb") as log:
             child = self._child = subprocess.Popen(
-                [*PROXY_COMMAND, self._folder], stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                [*PROXY_COMMAND, self._directory],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
         wait_until(lambda: control.exists() or child.poll() is not None, timeout_s=TIMEOUT_S)
         if not control.exists():
@@ -114,17 +118,19 @@ class LocalProxies:
         return self.configured and any(is_cut for *_, is_cut, _silence_s in self._request({"flows": True})["flows"])
 
     def _request(self, request: dict[str, Any]) -> dict[str, Any]:
-        folder_fd = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
+        directory_fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             with socket.socket(socket.AF_UNIX) as control, control.makefile("rb") as responses:
                 control.settimeout(TIMEOUT_S)
-                control.connect(f"/proc/self/fd/{folder_fd}/{CONTROL_SOCKET}")  # socket paths are limited to 107 bytes
+                control.connect(
+                    f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}"
+                )  # socket paths are limited to 107 bytes
                 control.sendall(json.dumps(request).encode() + b"\n")
                 response: dict[str, Any] = json.loads(responses.readline())
         except (OSError, ValueError) as error:
             raise ProxyError(
-                f"the proxies of {self._folder.parent} do not respond ({error}); `lastgood up` restarts them"
+                f"the proxies of {self._directory.parent} do not respond ({error}); `lastgood up` restarts them"
             ) from None
         finally:
-            os.close(folder_fd)
+            os.close(directory_fd)
         return response

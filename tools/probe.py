@@ -1,4 +1,4 @@
-"""Short HTTP requests to running nodes: does it answer, is it ready, which node leads."""
+"""Probes running nodes with short, blocking HTTP requests, to check their readiness and find the leader."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ NO_TRUST: Final = Secrets()
 PROBE_TIMEOUT_S: Final = 2.0
 
 
-class Reply(NamedTuple):
-    """An answer with any status."""
+class HttpResponse(NamedTuple):
+    """An HTTP response, which may have an error status."""
 
     status: int
     headers: Message
     body: bytes
 
 
-def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> Reply | None:
-    """Sends a GET request. Returns None if there is no answer in time."""
+def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> HttpResponse | None:
+    """Sends a GET request. Returns None if the connection fails or times out."""
     parts = urlsplit(url)
     host, port = parts.hostname or "", parts.port
     connection = http.client.HTTPConnection(host, port or 80, timeout=timeout_s)
@@ -36,7 +36,7 @@ def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = 
     try:
         connection.request("GET", path, headers={"Authorization": f"Bearer {trust.token}"} if trust.token else {})
         response = connection.getresponse()
-        return Reply(response.status, response.headers, response.read())
+        return HttpResponse(response.status, response.headers, response.read())
     except (OSError, http.client.HTTPException):
         return None
     finally:
@@ -46,38 +46,40 @@ def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = 
 def ask(
     url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S
 ) -> tuple[int, Any] | None:
-    """Sends a GET request. Returns status and decoded JSON (None if it is no JSON), or None if there is no answer in
-    time."""
-    answer = fetch(url, path, trust=trust, timeout_s=timeout_s)
-    if answer is None:
+    """Sends a GET request, and returns the status and the decoded body, which is None unless it is valid JSON.
+
+    Returns None if the connection fails or times out.
+    """
+    response = fetch(url, path, trust=trust, timeout_s=timeout_s)
+    if response is None:
         return None
     try:
-        return answer.status, json.loads(answer.body)
+        return response.status, json.loads(response.body)
     except ValueError:
-        return answer.status, None
+        return response.status, None
 
 
-def _checks(url: str, trust: Secrets) -> list[dict[str, Any]]:
-    answer = ask(url, "/readyz", trust=trust)
-    return answer[1] if answer is not None and isinstance(answer[1], list) else []
+def _fetch_checks(url: str, trust: Secrets) -> list[dict[str, Any]]:
+    response = ask(url, "/readyz", trust=trust)
+    return response[1] if response is not None and isinstance(response[1], list) else []
 
 
 def ready_checks(url: str, *, trust: Secrets = NO_TRUST) -> dict[str, bool]:
-    """Returns the result of each check of the node's `/readyz`, which needs no token. Empty if there is no answer."""
-    return {check["name"]: check["ok"] for check in _checks(url, trust)}
+    """Returns whether each check of `/readyz` passes, or no checks if the node does not respond. Needs no token."""
+    return {check["name"]: check["ok"] for check in _fetch_checks(url, trust)}
 
 
 def why_not_ready(url: str, *, trust: Secrets = NO_TRUST) -> str:
-    """Says why a node is not ready. All its checks may pass while the leader gets no acknowledgements from it."""
-    checks = _checks(url, trust)
+    """Explains why a node is not ready. Even if all its checks pass, the leader may receive no acknowledgements."""
+    checks = _fetch_checks(url, trust)
     if checks and ready({check["name"]: check["ok"] for check in checks}):
         return "it is not acknowledging entries; its disk or its network may be slow"
     return "; ".join(check["detail"] for check in checks if not check["ok"]) or "it does not respond"
 
 
 def link_error(url: str, *, trust: Secrets = NO_TRUST) -> str | None:
-    """Returns the unexpected error that keeps a node from its links to the others, None if there is none."""
-    return next((check["detail"] for check in _checks(url, trust) if check["name"] == "links"), None)
+    """Returns the unexpected error that prevents a node from connecting to its peers, or None."""
+    return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == "links"), None)
 
 
 def ready(checks: dict[str, bool]) -> bool:
@@ -85,16 +87,16 @@ def ready(checks: dict[str, bool]) -> bool:
 
 
 def usable(checks: dict[str, bool]) -> bool:
-    """Tells whether the node is ready, or is getting a transfer."""
+    """Returns whether the node is ready or is receiving a snapshot transfer, which fails the `installing` check."""
     return ready(checks) or not checks.get("installing", True)
 
 
 def cluster_view(url: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> dict[str, Any] | None:
-    """Returns `GET /v1/cluster` of one node, None if it did not answer that."""
-    answer = ask(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
-    if answer is None or answer[0] != 200 or not isinstance(answer[1], dict):
+    """Returns a node's response to `GET /v1/cluster`, or None if the request failed."""
+    response = ask(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
+    if response is None or response[0] != 200 or not isinstance(response[1], dict):
         return None
-    return answer[1]
+    return response[1]
 
 
 def leader_of(urls: Sequence[str], *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
@@ -111,12 +113,11 @@ def leader_of(urls: Sequence[str], *, trust: Secrets = NO_TRUST, timeout_s: floa
 
 
 def wait_until(check: Callable[[], bool], *, timeout_s: float) -> bool:
-    """Calls `check` every 20 ms, later every 100 ms, until it returns True or the time is over. Returns whether it
-    did."""
-    started = time.monotonic()
+    """Polls `check` until it returns True. Returns False if the timeout expires first."""
+    start_s = time.monotonic()
     while not check():
-        passed = time.monotonic() - started
-        if passed > timeout_s:
+        elapsed_s = time.monotonic() - start_s
+        if elapsed_s > timeout_s:
             return False
-        time.sleep(0.02 if passed < 2 else 0.1)
+        time.sleep(0.02 if elapsed_s < 2 else 0.1)
     return True
