@@ -19,7 +19,7 @@ import pytest
 import lastgood
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.begin import Begun, begin
-from lastgood_server.tools.backups.documents import moment_of, prefix_of, seal_document
+from lastgood_server.tools.backups.documents import backup_prefix, moment_of, seal_document
 from lastgood_server.tools.backups.make import make
 from lastgood_server.tools.backups.objects import FolderObjects
 from lastgood_server.tools.backups.repository import Repository
@@ -280,7 +280,7 @@ def test_what_cannot_be_gone_on_with_is_made_anew(user: User) -> None:
             async with lastgood.connect(user.endpoints) as store:
                 begun = (await begin(store, Repository(folder), ["anew"], full_every=30))["anew"]
                 assert isinstance(begun, Begun)
-                await folder.put(f"{prefix_of('anew', begun.intent.id)}part-00000000", raw)
+                await folder.put(f"{backup_prefix('anew', begun.intent.id)}part-00000000", raw)
 
         asyncio.run(broken_off())
         assert user.json("backup", "run", folder.place, "anew")["went_on"]

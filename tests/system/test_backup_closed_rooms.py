@@ -75,7 +75,7 @@ def game(running, tmp_path, monkeypatch, is_packed):
         monkeypatch.setattr(backup_run, "now_utc", lambda: game.now)
         monkeypatch.setattr(backup_report, "open_objects", lambda *_: game.bucket)
         monkeypatch.setattr(packing, "CHANGED_MIN", 1 if is_packed else 1_000)
-        monkeypatch.setattr(pruning, "LIGHT_BYTES", 0)  # treats each pack like a full one
+        monkeypatch.setattr(pruning, "SMALL_PACK_BYTES", 0)  # treats each pack like a full one
         yield game
 
 

@@ -223,7 +223,7 @@ class History:
             async for items in (await repository.packs(run.space)).read({space: identity}, {}):
                 for _, content in items:
                     return content.data
-            if not await repository.is_there(space, identity):
+            if not await repository.exists(space, identity):
                 return None
             found = {one.id: one for one in await repository.backups(space)}
             chain = [found[identity]]

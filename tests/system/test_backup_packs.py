@@ -169,7 +169,7 @@ def test_a_damaged_index_costs_nothing_and_is_mended(game):
 def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
     objects, requests, went_on = {}, 1_000, 0
     monkeypatch.setattr("lastgood_server.tools.backups.packs.PACK_BYTES", 10_000)
-    monkeypatch.setattr("lastgood_server.tools.backups.pruning.LIGHT_BYTES", 2_500)
+    monkeypatch.setattr("lastgood_server.tools.backups.pruning.SMALL_PACK_BYTES", 2_500)
     monkeypatch.setattr(
         "lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Memory(objects, random.Random(0), requests)
     )

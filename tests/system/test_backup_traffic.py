@@ -117,7 +117,7 @@ def test_a_run_succeeds_when_all_rooms_have_closed(game):
 
 
 def test_deleted_rooms_listed_by_an_older_release_move_out_of_the_run_and_still_expire(game, monkeypatch):
-    monkeypatch.setattr(deleting, "GONE_MAX", 2)
+    monkeypatch.setattr(deleting, "RECORDS_PER_OBJECT_MAX", 2)
     for turn in range(2):
         game.play(turn, range(5))
         game.back_up("--full")

@@ -1,8 +1,4 @@
-"""Makes, checks and restores backups. The command line does this: it reads snapshots from nodes, and writes to a folder
-or bucket.
-
-`repository.py` defines the layout of the storage, and which backups are deleted.
-"""
+"""Finishes the standalone backups that `begin.py` has begun: reads their snapshots, uploads them and commits them."""
 
 from __future__ import annotations
 
@@ -22,16 +18,16 @@ from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.backups.begin import (
     Begun,
+    Clock,
     Made,
-    Now,
     check_same_space,
-    holder_of,
-    let_go,
+    keep_intent_alive,
     now_utc,
-    without_base,
-    working,
+    pin_holder,
+    release_snapshot,
+    restart_as_full,
 )
-from lastgood_server.tools.backups.documents import VERSION, Backup, life_of, prefix_of, rfc3339, table_name
+from lastgood_server.tools.backups.documents import VERSION, Backup, backup_prefix, life_number, rfc3339, table_name
 from lastgood_server.tools.backups.objects import NoObject, Objects, ObjectTooLarge
 from lastgood_server.tools.backups.parts import PartsSource, open_parts, put_stream
 from lastgood_server.tools.backups.progress import told
@@ -39,85 +35,85 @@ from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StreamHead
 from lastgood_server.tools.streams.incoming import Received, receive
 from lastgood_server.tools.streams.outgoing import (
-    Moved,
+    ByteCounter,
+    DigestRows,
     Outgoing,
     PageDigests,
-    Rows,
     StreamBase,
-    choose,
     decode_rows,
     look_at,
-    rows_of,
+    read_digest_rows,
+    select_pages,
 )
-from lastgood_server.tools.streams.sinks import Pages, Progress, StateEnd, enough_pages
+from lastgood_server.tools.streams.sinks import Pages, Progress, StateEnd, fallback_max_pages
 from lastgood_server.wal.checks import invariant
 
-HELD_BYTES_MAX: Final = 48 << 20
+CACHED_BYTES_MAX: Final = 48 << 20
 """Limit for first parts that a restore keeps in memory, to avoid reading them twice."""
-_CHAIN: Final = blake3(derive_key_context="lastgood 2026 backup chain v1")
+_CHAIN_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup chain v1")
 
 
 async def make(
     store: lastgood.Store,
     repository: Repository,
-    begun: Begun,
+    pending: Begun,
     *,
     codec: PageCodec,
     progress: Progress | None = None,
-    now: Now = now_utc,
+    now: Clock = now_utc,
 ) -> Made:
-    """Finishes a backup that was begun. Raises LastgoodError, StorageFailed, DamagedStream, WrongPage, NoBackup."""
-    handle, snapshot = begun.handle, begun.snapshot
+    """Uploads and commits a pending backup. Raises LastgoodError, StorageFailed, DamagedStream, WrongPage, NoBackup."""
+    handle, snapshot = pending.handle, pending.snapshot
     try:
-        begun, outgoing = await _look_at(repository, begun, now)
-        async with working(repository, begun.intent, now):
-            backup = await _store(store, repository, begun, outgoing, codec, progress, now)
+        pending, outgoing = await _prepare_stream(repository, pending, now)
+        async with keep_intent_alive(repository, pending.intent, now):
+            backup = await _upload(store, repository, pending, outgoing, codec, progress, now)
         await repository.commit(backup, {*backup.parts, *backup.table_names})
     except lastgood.NotFound:
         # Another client has finished the same backup first, and deleted the snapshot.
-        ready = [one for one in await repository.backups(handle.name) if one.id == begun.intent.id]
+        ready = [one for one in await repository.backups(handle.name) if one.id == pending.intent.id]
         if not ready:
             raise
         return Made(ready[0], True)
     with suppress(lastgood.LastgoodError):  # the backup is valid in any case; a later run deletes a snapshot that stays
-        await let_go(handle, snapshot, holder_of(repository))
-    return Made(backup, begun.went_on)
+        await release_snapshot(handle, snapshot, pin_holder(repository))
+    return Made(backup, pending.went_on)
 
 
-async def _look_at(repository: Repository, begun: Begun, now: Now) -> tuple[Begun, Outgoing]:
-    """Finds the pages to store. If the digests of the base are damaged, makes a full backup instead."""
-    if begun.base is not None:
+async def _prepare_stream(repository: Repository, pending: Begun, now: Clock) -> tuple[Begun, Outgoing]:
+    """Selects the pages to upload. Switches to a full backup if the digests of the base are unreadable."""
+    if pending.base is not None:
         try:
-            return begun, await look_at(begun.handle, begun.snapshot, _base(repository, begun.base))
+            return pending, await look_at(pending.handle, pending.snapshot, stream_base_of(repository, pending.base))
         except (DamagedStream, NoObject, ObjectTooLarge):
-            begun = await without_base(repository, begun, now)
-    return begun, await look_at(begun.handle, begun.snapshot, None)
+            pending = await restart_as_full(repository, pending, now)
+    return pending, await look_at(pending.handle, pending.snapshot, None)
 
 
-async def _store(
+async def _upload(
     store: lastgood.Store,
     repository: Repository,
-    begun: Begun,
+    pending: Begun,
     outgoing: Outgoing,
     codec: PageCodec,
     progress: Progress | None,
-    now: Now,
+    now: Clock,
 ) -> Backup:
     """Stores the missing objects: first the tables of digests, then the stream."""
-    handle, intent = begun.handle, begun.intent
+    handle, intent = pending.handle, pending.intent
     info = await handle.info()
-    check_same_space(info.uid, begun.snapshot)
-    prefix = prefix_of(handle.name, intent.id)
-    tables = await put_tables(repository.objects, prefix, rows_of(handle, begun.snapshot))
+    check_same_space(info.uid, pending.snapshot)
+    prefix = backup_prefix(handle.name, intent.id)
+    table_count = await put_tables(repository.objects, prefix, read_digest_rows(handle, pending.snapshot))
     place, packed = repository.objects.place, codec.name.lower()
-    async with told(store, "backup", outgoing, place, progress, codec=packed) as teller:
-        nbytes, there = await put_stream(
-            outgoing, repository.objects, prefix, codec, ours=True, progress=teller.progress
+    async with told(store, "backup", outgoing, place, progress, codec=packed) as reporter:
+        nbytes, existing_part_count = await put_stream(
+            outgoing, repository.objects, prefix, codec, owns_prefix=True, progress=reporter.progress
         )
-        teller.told.resumes = int(there > 0)
+        reporter.told.resumes = int(existing_part_count > 0)
     head = outgoing.head
-    born, before = info.created, begun.base
-    life = before.life if before is not None else life_of(await repository.backups(handle.name), head.uid, born)
+    born, before = info.created, pending.base
+    life = before.life if before is not None else life_number(await repository.backups(handle.name), head.uid, born)
     return Backup(
         version=VERSION,
         id=intent.id,
@@ -138,14 +134,15 @@ async def _store(
         size=head.size,
         pages=head.pages,
         bytes=nbytes,
-        tables=tables,
-        cluster=begun.owner.name,
-        cluster_key=begun.owner.key,
+        tables=table_count,
+        cluster=pending.owner.name,
+        cluster_key=pending.owner.key,
         max_pages=info.max_pages,
     )
 
 
-def _base(repository: Repository, backup: Backup) -> StreamBase:
+def stream_base_of(repository: Repository, backup: Backup) -> StreamBase:
+    """Returns a backup's root and stored digests, as the base for an incremental stream."""
     return StreamBase(bytes.fromhex(backup.root), lambda: stored_rows(repository.objects, backup.prefix, backup.tables))
 
 
@@ -153,30 +150,32 @@ def _base(repository: Repository, backup: Backup) -> StreamBase:
 
 
 async def check(repository: Repository, backup: Backup, backups: Sequence[Backup], progress: Progress | None) -> int:
-    """Reads a whole backup, and checks three things: its table of digests has the right root, the stream has exactly
-    the pages that differ from the base's table, and each page has its digest. So a chain is right if each of its
-    backups is.
+    """Verifies a backup, and returns the total size of its pages. `backups` must include its bases.
 
-    Returns the bytes of the pages read. Raises DamagedStream, NoObject, NoBackup, StorageFailed.
+    It checks that the digest tables produce the backup's root, that the stream contains exactly the pages that differ
+    from the base's tables, and that each page matches its digest. A chain is therefore intact if each of its backups
+    passes. Raises DamagedStream, NoObject, NoBackup or StorageFailed.
     """
     base = repository.chain(backup, backups)[-2] if backup.base is not None else None
     source = await open_parts(repository.objects, backup.prefix)
-    _agree(backup, source.head)
-    below = _base(repository, base).rows() if base is not None else None
+    check_head_matches(backup, source.head)
+    base_rows = stream_base_of(repository, base).rows() if base is not None else None
     rows = stored_rows(repository.objects, backup.prefix, backup.tables)
-    chosen, root = await choose(rows, below, page_size=backup.page_size, size=backup.size)
+    changed_pages, root = await select_pages(rows, base_rows, page_size=backup.page_size, size=backup.size)
     if root.hex() != backup.root:
         raise DamagedStream(f"the digests of {backup.id} produce root {root.hex()}, expected {backup.root}")
-    if len(chosen) != backup.pages:
-        raise DamagedStream(f"{backup.id} has {backup.pages} pages, but {len(chosen)} differ from its base backup")
+    if len(changed_pages) != backup.pages:
+        raise DamagedStream(
+            f"{backup.id} has {backup.pages} pages, but {len(changed_pages)} differ from its base backup"
+        )
     digests = PageDigests(stored_rows(repository.objects, backup.prefix, backup.tables), backup.page_size)
-    wanted = chosen.frames(source.head.frame_pages)
-    done = 0
+    expected_frames = changed_pages.frames(source.head.frame_pages)
+    done_bytes = 0
     async with aclosing(source.items(0)) as items:
         async for item in items:
             if isinstance(item, StateEnd):
                 continue
-            number, pages = next(wanted, (None, None))
+            number, pages = next(expected_frames, (None, None))
             if pages is None or number != item.frame.number or runs_of(pages) != item.frame.runs:
                 raise DamagedStream(
                     f"frame {item.frame.number} of {backup.id} does not contain the expected changed pages"
@@ -185,16 +184,17 @@ async def check(repository: Repository, backup: Backup, backups: Sequence[Backup
                 raise DamagedStream(
                     f"frame {item.frame.number} of {backup.id} contains pages that do not match their digests"
                 )
-            done += len(item.frame.data)
+            done_bytes += len(item.frame.data)
             if progress is not None:
-                progress(done, source.bytes_in_all)
-    return done
+                progress(done_bytes, source.bytes_in_all)
+    return done_bytes
 
 
-def _agree(backup: Backup, head: StreamHead) -> None:
-    said = (backup.root, backup.base_root, backup.page_size, backup.size, backup.pages)
-    base = head.base.hex() if head.base is not None else None
-    if said != (head.root.hex(), base, head.page_size, head.size, head.pages):
+def check_head_matches(backup: Backup, head: StreamHead) -> None:
+    """Raises DamagedStream if backup.json and the stream's header describe different states."""
+    expected = (backup.root, backup.base_root, backup.page_size, backup.size, backup.pages)
+    base_root = head.base.hex() if head.base is not None else None
+    if expected != (head.root.hex(), base_root, head.page_size, head.size, head.pages):
         raise DamagedStream(f"backup.json of {backup.id} does not match its stream header")
 
 
@@ -202,57 +202,62 @@ def _agree(backup: Backup, head: StreamHead) -> None:
 
 
 class Chain:
-    """A full backup and those that build on it, read one after the other as a single stream."""
+    """Reads a full backup and its incremental backups in order, as a single stream."""
 
     def __init__(self, sources: list[PartsSource], *, drill: bool = False, max_pages: int | None = None) -> None:
         """A drill gets an identity of its own: it must not share its space with a restore of the same backup,
         because it deletes that at the end."""
-        last = sources[-1].head
-        self.head = msgspec.structs.replace(last, base=None)
-        identity = _CHAIN.copy()
+        last_head = sources[-1].head
+        self.head = msgspec.structs.replace(last_head, base=None)
+        hasher = _CHAIN_HASHER.copy()
         if drill:
-            identity.update(b"drill")
+            hasher.update(b"drill")
         for source in sources:
-            identity.update(source.identity)
-        self.identity = bytes(identity.digest(16))
+            hasher.update(source.identity)
+        self.identity = bytes(hasher.digest(16))
         self.frames_in_all = sum(source.frames_in_all for source in sources)
         self.bytes_in_all = sum(source.bytes_in_all for source in sources)
-        self.max_pages = max_pages or enough_pages(max(source.head.size for source in sources), last.page_size)
+        self.max_pages = max_pages or fallback_max_pages(
+            max(source.head.size for source in sources), last_head.page_size
+        )
         self._sources = sources
 
     @property
-    def moved(self) -> Moved:
-        return Moved(sum(source.moved.nbytes for source in self._sources))
+    def moved(self) -> ByteCounter:
+        return ByteCounter(sum(source.moved.nbytes for source in self._sources))
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        """Yields the frames, numbered across all backups. Starting right after a complete state, it first cuts the
-        space to that state's size."""
-        before = 0
-        for place, source in enumerate(self._sources):
-            stop = before + source.frames_in_all
-            if first >= stop and place + 1 < len(self._sources):
-                if first == stop:
+        """Yields the frames, numbered consecutively across all backups.
+
+        If `first` is at the boundary between two backups, the end of the earlier one is yielded again, because the
+        interrupted restore may not have resized the space yet.
+        """
+        start_frame = 0
+        for position, source in enumerate(self._sources):
+            end_frame = start_frame + source.frames_in_all
+            if first >= end_frame and position + 1 < len(self._sources):
+                if first == end_frame:
                     yield StateEnd(source.head.size)
             else:
-                async with aclosing(source.items(max(0, first - before))) as items:
+                async with aclosing(source.items(max(0, first - start_frame))) as items:
                     async for item in items:
                         if isinstance(item, Pages):
-                            frame = item.frame._replace(number=item.frame.number + before)
+                            frame = item.frame._replace(number=item.frame.number + start_frame)
                             yield Pages(frame, item.size)
                         else:
                             yield item
-            before = stop
+            start_frame = end_frame
 
 
 async def _open_all(repository: Repository, chain: Sequence[Backup]) -> list[PartsSource]:
-    """Opens the streams of a chain, to find missing or damaged beginnings before anything is written."""
+    """Opens every stream of a chain, so that a missing or corrupt header is detected before anything is written."""
     sources: list[PartsSource] = []
-    for one in chain:
-        source = await open_parts(repository.objects, one.prefix)
-        _agree(one, source.head)
+    for backup in chain:
+        source = await open_parts(repository.objects, backup.prefix)
+        check_head_matches(backup, source.head)
         sources.append(source)
-        if sum(found.held_bytes for found in sources) > HELD_BYTES_MAX:
-            source.forget()
+        if sum(open_source.cached_bytes for open_source in sources) > CACHED_BYTES_MAX:
+            source.drop_cache()
     return sources
 
 
@@ -266,20 +271,19 @@ async def restore(
     drill: bool,
     progress: Progress | None = None,
 ) -> tuple[lastgood.Snapshot, Received | None]:
-    """Restores a backup as the space `name`. With `drill` it arrives in a hidden space, its root is compared, and it is
-    deleted.
+    """Restores a backup as the space `name`. Raises NoBackup, NoObject, and the errors of `receive`.
 
-    Raises the exceptions of `receive`, NoBackup, NoObject.
+    A `drill` only restores it into a hidden space, verifies the root, and deletes that space.
     """
-    chain = await repository.lineage(backup.space, backup.id)
+    chain = await repository.read_chain(backup.space, backup.id)
     source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages)
-    async with told(store, "restore", source, repository.objects.place, progress) as teller:
-        whole, received = await receive(
-            store, source, name=name, replace=replace, publish=not drill, progress=teller.progress
+    async with told(store, "restore", source, repository.objects.place, progress) as reporter:
+        snapshot, received = await receive(
+            store, source, name=name, replace=replace, publish=not drill, progress=reporter.progress
         )
     if drill:
-        await (await (await store.home(name or backup.space)).space(whole.space)).delete()
-    return whole, received
+        await (await (await store.home(name or backup.space)).space(snapshot.space)).delete()
+    return snapshot, received
 
 
 # ------------------------------------------------------------------
@@ -290,30 +294,30 @@ async def restore(
 
 MAGIC: Final = b"LGDR"
 TABLE_VERSION: Final = 1
-HEAD: Final = Layout(">4sHHI16s")  # magic version 0 rows digest
+TABLE_HEADER: Final = Layout(">4sHHI16s")  # magic version 0 rows digest
 ROWS_MAX: Final = 4096
-invariant(HEAD.size == 28, "docs/format.md, digests of a backup", size=HEAD.size)
-_TABLE: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")
+invariant(TABLE_HEADER.size == 28, "docs/format.md, digests of a backup", size=TABLE_HEADER.size)
+_TABLE_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")
 
 
-def encode_table(rows: Rows) -> bytes:
+def encode_table(rows: DigestRows) -> bytes:
     """Encodes the rows of one object."""
     body = b"".join([DIGEST_ROW.pack(leaf, row) for leaf, row in rows.items()])
-    return HEAD.pack(MAGIC, TABLE_VERSION, 0, len(rows), _digest(body)) + body
+    return TABLE_HEADER.pack(MAGIC, TABLE_VERSION, 0, len(rows), _digest(body)) + body
 
 
-def decode_table(raw: bytes | memoryview) -> Rows:
+def decode_table(raw: bytes | memoryview) -> DigestRows:
     """Decodes the rows of one object. Raises DamagedStream, NewerStream."""
-    if len(raw) < HEAD.size:
+    if len(raw) < TABLE_HEADER.size:
         raise DamagedStream(f"digest table has an invalid length of {len(raw)} bytes")
-    magic, version, zero, count, digest = HEAD.unpack_from(raw)
-    if magic != MAGIC or zero:
+    magic, version, reserved, row_count, digest = TABLE_HEADER.unpack_from(raw)
+    if magic != MAGIC or reserved:
         raise DamagedStream(f"invalid digest table magic {bytes(magic)!r}, expected {MAGIC!r}")
     if version != TABLE_VERSION:
         raise NewerStream(f"unsupported digest table version {version}, expected {TABLE_VERSION}")
-    body = memoryview(raw)[HEAD.size :]
-    if len(body) != count * DIGEST_ROW.size or count > ROWS_MAX or _digest(body) != digest:
-        raise DamagedStream(f"digest table with {count} rows failed checksum verification")
+    body = memoryview(raw)[TABLE_HEADER.size :]
+    if len(body) != row_count * DIGEST_ROW.size or row_count > ROWS_MAX or _digest(body) != digest:
+        raise DamagedStream(f"digest table with {row_count} rows failed checksum verification")
     try:
         return decode_rows(body)
     except ValueError as error:
@@ -321,38 +325,38 @@ def decode_table(raw: bytes | memoryview) -> Rows:
 
 
 def _digest(body: bytes | memoryview) -> bytes:
-    hasher = _TABLE.copy()
+    hasher = _TABLE_HASHER.copy()
     hasher.update(body)
     return bytes(hasher.digest(DIGEST_BYTES))
 
 
-async def put_tables(objects: Objects, prefix: str, batches: AsyncIterator[Rows]) -> int:
+async def put_tables(objects: Objects, prefix: str, batches: AsyncIterator[DigestRows]) -> int:
     """Stores all rows. Returns the number of objects."""
-    held: Rows = {}
-    count = 0
+    pending_rows: DigestRows = {}
+    table_count = 0
 
-    async def put(least: int) -> None:
-        nonlocal held, count
-        while len(held) >= least:
-            rows = list(held.items())
-            held = dict(rows[ROWS_MAX:])
+    async def flush(rows_min: int) -> None:
+        nonlocal pending_rows, table_count
+        while len(pending_rows) >= rows_min:
+            rows = list(pending_rows.items())
+            pending_rows = dict(rows[ROWS_MAX:])
             table = await asyncio.to_thread(encode_table, dict(rows[:ROWS_MAX]))
-            await objects.put(table_name(prefix, count), table)
-            count += 1
+            await objects.put(table_name(prefix, table_count), table)
+            table_count += 1
 
     async for batch in batches:
-        held.update(batch)
-        await put(ROWS_MAX)
-    await put(1)
-    return count
+        pending_rows.update(batch)
+        await flush(ROWS_MAX)
+    await flush(1)
+    return table_count
 
 
-async def stored_rows(objects: Objects, prefix: str, count: int) -> AsyncIterator[Rows]:
+async def stored_rows(objects: Objects, prefix: str, table_count: int) -> AsyncIterator[DigestRows]:
     """Yields all rows, an object at a time. Raises NoObject, DamagedStream."""
-    last = -1
-    for number in range(count):
+    last_leaf = -1
+    for number in range(table_count):
         rows = await asyncio.to_thread(decode_table, await objects.get(table_name(prefix, number)))
-        if rows and next(iter(rows)) <= last:
+        if rows and next(iter(rows)) <= last_leaf:
             raise DamagedStream(f"{table_name(prefix, number)} is out of order")
-        last = next(reversed(rows), last)
+        last_leaf = next(reversed(rows), last_leaf)
         yield rows

@@ -1,4 +1,4 @@
-"""Stores objects by name in a folder: whole objects are put, read, listed and deleted. `s3.py` does it in a bucket."""
+"""Defines the object storage interface, and implements it for a local directory. `s3.py` implements it for buckets."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from lastgood_server.wal.disk import RealDisk
 OBJECT_BYTES_MAX: Final = 64 << 20
 RUN_BYTES_MAX: Final = 4 << 30
 """A run takes at most 200 bytes for each of up to ten million spaces. S3 accepts 5 GB in one request."""
-_STAGED: Final = ".staged-"
-_OLDEST: Final = ("spaces", "packs")  # one of these folders exists since the first backup
-_LISTED_AT_ONCE: Final = 1_000
-_TRIES_MAX: Final = 100
+_STAGING_PREFIX: Final = ".staged-"
+_BACKUP_DIRECTORIES: Final = ("spaces", "packs")  # one of these folders exists since the first backup
+_LISTING_BATCH_SIZE: Final = 1_000
+_STAGING_ATTEMPTS_MAX: Final = 100
 T = TypeVar("T")
 
 
@@ -28,7 +28,7 @@ class NoObject(Exception):
     """There is no object with that name."""
 
 
-class AlreadyThere(Exception):
+class ObjectExists(Exception):
     """An object with that name exists already."""
 
 
@@ -37,7 +37,7 @@ class ObjectTooLarge(Exception):
 
 
 class StorageFailed(Exception):
-    """The storage refused, or did not answer after several attempts. The text says what it answered."""
+    """The storage rejected a request, or did not respond after several attempts. The message includes the reason."""
 
 
 def bytes_max(name: str) -> int:
@@ -45,13 +45,13 @@ def bytes_max(name: str) -> int:
     return RUN_BYTES_MAX if name.startswith(("runs/", "withdrawn/")) else OBJECT_BYTES_MAX
 
 
-def check_size(place: str, name: str, nbytes: int) -> None:
-    """Raises ObjectTooLarge."""
+def check_size(location: str, name: str, nbytes: int) -> None:
+    """Raises ObjectTooLarge if `nbytes` exceeds the limit for this object."""
     if nbytes > bytes_max(name):
-        raise ObjectTooLarge(f"{place}: {name} has {nbytes} bytes; the limit is {bytes_max(name)}")
+        raise ObjectTooLarge(f"{location}: {name} has {nbytes} bytes; the limit is {bytes_max(name)}")
 
 
-class Found(NamedTuple):
+class ObjectInfo(NamedTuple):
     """An object in a listing."""
 
     name: str
@@ -59,19 +59,19 @@ class Found(NamedTuple):
 
 
 class Objects(Protocol):
-    """Storage for streams and backups. An object appears whole or not at all, and is then durable."""
+    """Object storage for streams and backups. Writes are atomic, and are durable when they return."""
 
     @property
     def place(self) -> str:
-        """Name of the storage for messages, without secrets."""
+        """The path or URL of the storage, for use in messages. It contains no secrets."""
         ...
 
     async def put(self, name: str, body: bytes) -> None: ...
     async def create(self, name: str, body: bytes) -> None:
-        """Stores an object that does not exist yet. Of several clients that do this at once one succeeds, as far as the
-        storage can ensure it.
+        """Stores a new object. If the storage supports conditional writes, only one of several concurrent calls
+        succeeds.
 
-        Raises AlreadyThere, also if an earlier attempt of this client succeeded but its answer was lost.
+        Raises ObjectExists, even if the object is from an earlier attempt of this call whose response was lost.
         """
         ...
 
@@ -79,181 +79,196 @@ class Objects(Protocol):
         """Returns the content. Raises NoObject, ObjectTooLarge."""
         ...
 
-    def find(self, prefix: str) -> AsyncIterator[Found]:
+    def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         """Yields the objects whose names begin with `prefix`, in order."""
         ...
 
     async def delete(self, name: str) -> None:
-        """Deletes an object. It is no error if there is none."""
+        """Deletes an object if it exists."""
         ...
 
-    async def sweep(self, prefix: str, before: datetime) -> None:
-        """Removes partial files below the prefix, left by clients that were killed before `before`."""
+    async def sweep(self, prefix: str, cutoff: datetime) -> None:
+        """Removes the partial files that killed clients left under the prefix, if they are older than `cutoff`."""
         ...
 
     async def close(self) -> None: ...
 
 
 class FolderObjects:
-    """Stores objects as files in a folder, which is created with the first one.
+    """Stores objects as files in a directory, which is created on the first write.
 
-    Only the owner can read them, and the group if it may read the backups that exist already.
+    New files are accessible only to their owner, and to the group if it has access to the existing backups.
     """
 
     def __init__(self, path: str) -> None:
         self.place = path
         self._path = os.path.abspath(path)
 
-    def _file(self, name: str) -> str:
+    def _path_of(self, name: str) -> str:
         if not name or any(part in ("", ".", "..") for part in name.split("/")):
             raise StorageFailed(f"{name!r} is not a valid object name")
         return os.path.join(self._path, name)
 
-    async def _do(self, work: Callable[..., T], *arguments: Any, but: type[OSError] | tuple[()] = ()) -> T:
-        """Runs `work` in a thread. Turns an OSError into StorageFailed, except those in `but`."""
+    async def _run_in_thread(
+        self, work: Callable[..., T], *arguments: Any, passthrough: type[OSError] | tuple[()] = ()
+    ) -> T:
+        """Runs `work` in a thread. Converts any OSError except `passthrough` to StorageFailed."""
         try:
             return await asyncio.to_thread(work, *arguments)
-        except but:
+        except passthrough:
             raise
         except OSError as error:
             raise StorageFailed(f"{self.place}: {error}") from error
 
     async def put(self, name: str, body: bytes) -> None:
         check_size(self.place, name, len(body))
-        await self._do(_put, self._path, self._file(name), body, os.rename)
+        await self._run_in_thread(_put, self._path, self._path_of(name), body, os.rename)
 
     async def create(self, name: str, body: bytes) -> None:
         check_size(self.place, name, len(body))
         try:
-            await self._do(_put, self._path, self._file(name), body, _name_first, but=FileExistsError)
+            await self._run_in_thread(
+                _put, self._path, self._path_of(name), body, _rename_exclusively, passthrough=FileExistsError
+            )
         except FileExistsError:
-            raise AlreadyThere(f"{self.place} already contains {name}") from None
+            raise ObjectExists(f"{self.place} already contains {name}") from None
 
     async def get(self, name: str) -> bytes:
         try:
-            return await self._do(_get, self._file(name), partial(check_size, self.place, name), but=FileNotFoundError)
+            return await self._run_in_thread(
+                _get, self._path_of(name), partial(check_size, self.place, name), passthrough=FileNotFoundError
+            )
         except FileNotFoundError:
             raise NoObject(f"{self.place} has no {name}") from None
 
-    async def find(self, prefix: str) -> AsyncIterator[Found]:
-        found = _list(self._path, prefix)
-        while some := await self._do(lambda: list(islice(found, _LISTED_AT_ONCE))):
-            for one in some:
-                yield one
-            if len(some) < _LISTED_AT_ONCE:
+    async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
+        listing = _list(self._path, prefix)
+        while batch := await self._run_in_thread(lambda: list(islice(listing, _LISTING_BATCH_SIZE))):
+            for entry in batch:
+                yield entry
+            if len(batch) < _LISTING_BATCH_SIZE:
                 return
 
     async def delete(self, name: str) -> None:
-        await self._do(_delete, self._file(name), self._path)
+        await self._run_in_thread(_delete, self._path_of(name), self._path)
 
-    async def sweep(self, prefix: str, before: datetime) -> None:
-        await self._do(_sweep, self._path, prefix, before.timestamp())
+    async def sweep(self, prefix: str, cutoff: datetime) -> None:
+        await self._run_in_thread(_sweep, self._path, prefix, cutoff.timestamp())
 
     async def close(self) -> None:
         pass
 
 
-def _name_first(staged: str, path: str) -> None:
+def _rename_exclusively(staging_path: str, path: str) -> None:
     """Renames a file. Raises FileExistsError if the name is taken."""
     try:
-        os.link(staged, path)
+        os.link(staging_path, path)
     except FileExistsError:
         raise
     except OSError:  # a file system without links
         if os.path.exists(path):
             raise FileExistsError(path) from None
-        os.rename(staged, path)
+        os.rename(staging_path, path)
     else:
-        os.unlink(staged)
+        os.unlink(staging_path)
 
 
-def _put(root: str, path: str, body: bytes, give_name: Callable[[str, str], None]) -> None:
-    folder = os.path.dirname(path)
-    descriptor, staged = _stage(root, folder)
+def _put(root: str, path: str, body: bytes, rename_file: Callable[[str, str], None]) -> None:
+    directory = os.path.dirname(path)
+    descriptor, staging_path = _create_staging_file(root, directory)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(body)
             file.flush()
             os.fsync(descriptor)
-        give_name(staged, path)
+        rename_file(staging_path, path)
     except BaseException:
-        if os.path.exists(staged):
-            os.unlink(staged)
+        if os.path.exists(staging_path):
+            os.unlink(staging_path)
         raise
     with suppress(FileNotFoundError):  # already deleted, with the folder
-        RealDisk().fsync_dir(folder)
+        RealDisk().fsync_dir(directory)
 
 
-def _group_rights(root: str) -> int:
-    for folder in _OLDEST:
+def _group_permissions(root: str) -> int:
+    for directory in _BACKUP_DIRECTORIES:
         with suppress(FileNotFoundError):
-            return os.stat(os.path.join(root, folder)).st_mode & 0o070
+            return os.stat(os.path.join(root, directory)).st_mode & 0o070
     return 0
 
 
-def _make_folders(path: str, mode: int) -> None:
-    """Creates folders as `os.makedirs` does, but gives the mode to all of them, and makes them durable."""
+def _make_directories(path: str, mode: int) -> None:
+    """Creates directories like `os.makedirs`, but applies the mode to all of them and makes them durable."""
     if not os.path.isdir(path):
-        _make_folders(os.path.dirname(path), mode)
+        _make_directories(os.path.dirname(path), mode)
         with suppress(FileExistsError):
             os.mkdir(path, mode)
         with suppress(PermissionError):  # a folder that may be written, but not listed
             RealDisk().fsync_dir(os.path.dirname(path))
 
 
-def _stage(root: str, folder: str) -> tuple[int, str]:
-    """Creates a temporary file in the folder, and the folder if needed. The folder can't be removed while the file
-    exists."""
-    rights = _group_rights(root)
-    for _ in range(_TRIES_MAX):
+def _create_staging_file(root: str, directory: str) -> tuple[int, str]:
+    """Creates a temporary file, and its directory if necessary. Returns the file's descriptor and path.
+
+    Once the file exists, other clients can no longer remove the directory.
+    """
+    group_permissions = _group_permissions(root)
+    for _ in range(_STAGING_ATTEMPTS_MAX):
         # Another client may have deleted the last object and then the folder, even just after we saw it.
         with suppress(FileNotFoundError, FileExistsError):
-            _make_folders(folder, 0o700 | rights)
-            staged = os.path.join(folder, f"{_STAGED}{secrets.token_hex(8)}")
+            _make_directories(directory, 0o700 | group_permissions)
+            staging_path = os.path.join(directory, f"{_STAGING_PREFIX}{secrets.token_hex(8)}")
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            return os.open(staged, flags, 0o600 | rights & 0o060), staged
-    raise FileNotFoundError(f"{folder} was removed {_TRIES_MAX} times while a file was being written to it")
+            return os.open(staging_path, flags, 0o600 | group_permissions & 0o060), staging_path
+    raise FileNotFoundError(
+        f"{directory} was removed {_STAGING_ATTEMPTS_MAX} times while a file was being written to it"
+    )
 
 
-def _get(path: str, check: Callable[[int], None]) -> bytes:
+def _get(path: str, check_length: Callable[[int], None]) -> bytes:
     with open(path, "rb", buffering=0) as file:
-        check(os.fstat(file.fileno()).st_size)
+        check_length(os.fstat(file.fileno()).st_size)
         return file.readall()
 
 
-def _list(root: str, prefix: str) -> Iterator[Found]:
+def _list(root: str, prefix: str) -> Iterator[ObjectInfo]:
     """Ignores what was deleted meanwhile. Other errors are raised: a folder that can't be read is not empty, and
     retention would delete backups that others need."""
-    folder, names = prefix[: prefix.rfind("/") + 1], list[str]()
-    with suppress(FileNotFoundError), os.scandir(os.path.join(root, folder)) as entries:
-        shown = (one for one in entries if not one.name.startswith(_STAGED) and not (one.is_dir() and one.is_symlink()))
-        names = sorted(folder + one.name + "/" * one.is_dir() for one in shown)
+    directory, names = prefix[: prefix.rfind("/") + 1], list[str]()
+    with suppress(FileNotFoundError), os.scandir(os.path.join(root, directory)) as entries:
+        shown = (
+            one
+            for one in entries
+            if not one.name.startswith(_STAGING_PREFIX) and not (one.is_dir() and one.is_symlink())
+        )
+        names = sorted(directory + one.name + "/" * one.is_dir() for one in shown)
     for name in (name for name in names if name.startswith(prefix)):
         if name.endswith("/"):
             yield from _list(root, name)
         else:
             with suppress(FileNotFoundError):
-                yield Found(name, os.path.getsize(os.path.join(root, name)))
+                yield ObjectInfo(name, os.path.getsize(os.path.join(root, name)))
 
 
-def _sweep(root: str, prefix: str, before_s: float) -> None:
-    for folder, _, files in os.walk(os.path.join(root, os.path.dirname(prefix))):
-        for staged in [os.path.join(folder, file) for file in files if file.startswith(_STAGED)]:
+def _sweep(root: str, prefix: str, cutoff_s: float) -> None:
+    for directory, _, files in os.walk(os.path.join(root, os.path.dirname(prefix))):
+        for staging_path in [os.path.join(directory, file) for file in files if file.startswith(_STAGING_PREFIX)]:
             with suppress(FileNotFoundError):  # the upload has ended, or another client removes it
-                if os.path.getmtime(staged) < before_s:
-                    _delete(staged, root)
+                if os.path.getmtime(staging_path) < cutoff_s:
+                    _delete(staging_path, root)
 
 
 def _delete(path: str, root: str) -> None:
-    folder = os.path.dirname(path)
+    """Deletes a file, and any parent directories below `root` that become empty."""
+    directory = os.path.dirname(path)
     try:
         os.unlink(path)
-        RealDisk().fsync_dir(folder)
+        RealDisk().fsync_dir(directory)
     except FileNotFoundError:
         return  # another client deleted it, maybe with the folder, and then removes the folders above
-    while folder != root and folder.startswith(root):
+    while directory != root and directory.startswith(root):
         try:
-            os.rmdir(folder)
+            os.rmdir(directory)
         except OSError:
             return  # it has other files
-        folder = os.path.dirname(folder)
+        directory = os.path.dirname(directory)

@@ -1,4 +1,7 @@
-"""Encodes and decodes packs (docs/format.md, "Packs"): an index of backups, and then their contents. No I/O."""
+"""Encodes and decodes packs (docs/format.md, "Packs"), without performing any I/O.
+
+A pack holds the backups of many small spaces. It has two compressed sections: the index, and then the contents.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,18 @@ from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGPK"
 VERSION: Final = 1
-SECTION: Final = Layout(">4sHI16s")  # magic version bytes digest
-invariant(SECTION.size == 26, "docs/format.md, packs", size=SECTION.size)
+SECTION_HEADER: Final = Layout(">4sHI16s")  # magic version bytes digest
+invariant(SECTION_HEADER.size == 26, "docs/format.md, packs", size=SECTION_HEADER.size)
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
-ENTRY_BYTES: Final = 512
+INDEX_ENTRY_BYTES: Final = 512
 SECTION_BYTES_MAX: Final = 4 * PACK_BYTES  # before compression
 T = TypeVar("T")
 _digest: Final = domain("lastgood 2026 backup pack v1")
 
 
 class Content(NamedTuple):
+    """The policy and the data of one space in a pack."""
+
     policy: StoredPolicy
     data: bytes
 
@@ -34,46 +39,50 @@ Item = tuple[Packed, Content]
 
 
 def weight(backup: Packed) -> int:
-    return ENTRY_BYTES + backup.size
+    """Returns the approximate uncompressed size of a backup, including its index entry."""
+    return INDEX_ENTRY_BYTES + backup.size
 
 
 def encode_pack(items: Sequence[Item]) -> tuple[list[Packed], bytes, bytes]:
     """Returns the backups with their shares of the bytes, the index, and the whole pack."""
-    contents, whole = _encode([content for _, content in items]), sum(weight(one) for one, _ in items)
+    contents, whole = _encode_section([content for _, content in items]), sum(weight(one) for one, _ in items)
     backups = [msgspec.structs.replace(one, bytes=len(contents) * weight(one) // whole) for one, _ in items]
-    index = _encode(backups)
+    index = _encode_section(backups)
     return backups, index, index + contents
 
 
-def index_in(pack: bytes) -> bytes:
+def index_section(pack: bytes) -> bytes:
     """Returns the beginning of a pack that is its index, unchecked."""
-    return pack[: SECTION.size + SECTION.unpack_from(pack)[2]] if len(pack) >= SECTION.size else pack
+    return (
+        pack[: SECTION_HEADER.size + SECTION_HEADER.unpack_from(pack)[2]] if len(pack) >= SECTION_HEADER.size else pack
+    )
 
 
 def decode_index(raw: bytes) -> list[Packed]:
-    """Raises DamagedStream, NewerStream."""
-    return _decode(raw, list[Packed])
+    """Returns the backups listed in an index section. Raises DamagedStream or NewerStream."""
+    return _decode_section(raw, list[Packed])
 
 
 def decode_pack(raw: bytes) -> list[Item]:
-    """Raises DamagedStream, NewerStream."""
-    index = index_in(raw)
-    backups, contents = decode_index(index), _decode(raw[len(index) :], list[Content])
+    """Returns each backup of a pack with its content. Raises DamagedStream or NewerStream."""
+    index = index_section(raw)
+    backups, contents = decode_index(index), _decode_section(raw[len(index) :], list[Content])
     if [one.size for one in backups] != [len(one.data) for one in contents]:
         raise DamagedStream("its contents do not match its index")
     return list(zip(backups, contents, strict=True))
 
 
 def seal_section(body: bytes, version: int = VERSION) -> bytes:
-    return SECTION.pack(MAGIC, version, len(body), _digest((version.to_bytes(2), body))) + body
+    """Prepends the section header, whose digest covers the version and the body."""
+    return SECTION_HEADER.pack(MAGIC, version, len(body), _digest((version.to_bytes(2), body))) + body
 
 
-def _encode(rows: object) -> bytes:
+def _encode_section(rows: object) -> bytes:
     return seal_section(zstandard.compress(msgspec.msgpack.encode(rows)))
 
 
-def _decode(raw: bytes, kind: type[T]) -> T:
-    version, body = int.from_bytes(raw[4:6]), raw[SECTION.size :]
+def _decode_section(raw: bytes, section_type: type[T]) -> T:
+    version, body = int.from_bytes(raw[4:6]), raw[SECTION_HEADER.size :]
     if seal_section(body, version) != raw:
         raise DamagedStream("its contents do not match its digest")
     if version != VERSION:
@@ -81,6 +90,6 @@ def _decode(raw: bytes, kind: type[T]) -> T:
     try:
         if not 0 <= (nbytes := zstandard.frame_content_size(body)) <= SECTION_BYTES_MAX:
             raise DamagedStream(f"it has a section of {nbytes} bytes; the limit is {SECTION_BYTES_MAX}")
-        return msgspec.msgpack.decode(zstandard.decompress(body), type=kind)
+        return msgspec.msgpack.decode(zstandard.decompress(body), type=section_type)
     except (zstandard.ZstdError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise DamagedStream(str(error)) from error

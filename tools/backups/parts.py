@@ -1,8 +1,8 @@
-"""Stores a stream as objects `part-00000000` and so on, which make up its bytes when joined.
+"""Stores a stream as the objects `part-00000000`, `part-00000001` and so on, whose concatenation is the stream.
 
-Each part has 16 frames, so the pages of a part are known before it is made. An interrupted upload continues with the
-missing parts, and a part uploaded twice has the same pages. S3's multipart uploads would need an id that a client has
-to remember, and leave invisible parts behind.
+Each part has a fixed number of frames, so its pages are known before it is encoded. An interrupted upload resumes with
+the missing parts, and a part that is uploaded twice has the same pages. S3 multipart uploads are not used, because the
+client would have to remember an upload ID, and abandoned uploads leave invisible data behind.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups.objects import AlreadyThere, NoObject, Objects, ObjectTooLarge
+from lastgood_server.tools.backups.objects import NoObject, ObjectExists, Objects, ObjectTooLarge
 from lastgood_server.tools.streams.format import (
     CutStream,
     DamagedStream,
@@ -24,21 +24,21 @@ from lastgood_server.tools.streams.format import (
     encode_head,
     split_frames,
 )
-from lastgood_server.tools.streams.outgoing import Moved, Outgoing, encoded_frames, in_order
-from lastgood_server.tools.streams.sinks import OneStream, OtherStream, Pages, Progress, StateEnd
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, encoded_frames, run_pipelined
+from lastgood_server.tools.streams.sinks import OtherStream, Pages, Progress, SingleStreamSource, StateEnd
 
 PART_FRAMES: Final = 16
-UPLOADS_OPEN_MAX: Final = 3
-PARTS_AHEAD: Final = 3
-_FIRST: Final = 0
+PARALLEL_UPLOADS: Final = 3
+READ_AHEAD_PARTS: Final = 3
+_FIRST_PART: Final = 0
 
 
 def part_name(prefix: str, number: int) -> str:
     return f"{prefix}part-{number:08d}"
 
 
-def parts_of(frames: int) -> int:
-    """Returns the number of parts for a stream with so many frames of pages."""
+def count_parts(frames: int) -> int:
+    """Returns the number of parts in a stream that has this many page frames."""
     return max(1, -(-frames // PART_FRAMES))
 
 
@@ -48,162 +48,166 @@ async def put_stream(
     prefix: str,
     codec: PageCodec,
     *,
-    ours: bool = False,
+    owns_prefix: bool = False,
     progress: Progress | None = None,
 ) -> tuple[int, int]:
-    """Uploads the parts that are missing. Returns the bytes of all parts, and how many were there before.
+    """Uploads the missing parts. Returns the total size of all parts, and the number of parts that already existed.
 
-    Raises OtherStream if another stream is stored under that prefix, StorageFailed, LastgoodError. `ours`: the prefix
-    is only used for this stream, so anything else there is damaged, and is overwritten.
+    Raises OtherStream if the prefix holds a different stream. With `owns_prefix`, the prefix is reserved for this
+    stream, so any other content is considered corrupt and overwritten. Also raises StorageFailed or LastgoodError.
     """
     try:
-        there = await _there(outgoing, objects, prefix)
+        existing_parts = await _existing_parts(outgoing, objects, prefix)
     except (OtherStream, DamagedStream, ObjectTooLarge):
-        if not ours:
+        if not owns_prefix:
             raise
-        there = {}
+        existing_parts = {}
     head = outgoing.head
-    total = sum(there.values())
+    total_bytes = sum(existing_parts.values())
 
-    async def puts() -> AsyncIterator[Callable[[], Any]]:
-        nonlocal total
-        for start, stop in _missing(there, parts_of(head.frames)):
-            async for number, body in _made(outgoing, codec, start, stop):
-                total += len(body)
+    async def uploads() -> AsyncIterator[Callable[[], Any]]:
+        nonlocal total_bytes
+        for start, stop in _missing_ranges(existing_parts, count_parts(head.frames)):
+            async for number, body in _encode_parts(outgoing, codec, start, stop):
+                total_bytes += len(body)
                 outgoing.moved.nbytes += len(body)
                 if progress is not None:
-                    unit = PART_FRAMES * head.frame_pages * head.page_size
-                    progress(min((number + 1) * unit, head.bytes_in_all), head.bytes_in_all)
-                if number == _FIRST and not ours:
-                    await _claim(outgoing, objects, prefix, body)
+                    bytes_per_part = PART_FRAMES * head.frame_pages * head.page_size
+                    progress(min((number + 1) * bytes_per_part, head.bytes_in_all), head.bytes_in_all)
+                if number == _FIRST_PART and not owns_prefix:
+                    await _claim_prefix(outgoing, objects, prefix, body)
                 else:
                     yield partial(objects.put, part_name(prefix, number), body)
 
-    async for _ in in_order(puts(), UPLOADS_OPEN_MAX):
+    async for _ in run_pipelined(uploads(), PARALLEL_UPLOADS):
         pass
-    return total, len(there)
+    return total_bytes, len(existing_parts)
 
 
-async def _there(outgoing: Outgoing, objects: Objects, prefix: str) -> dict[int, int]:
-    """Returns the parts of this stream that are stored already, with their sizes."""
-    found = {one.name: one.nbytes async for one in objects.find(f"{prefix}part-")}
-    names = {part_name(prefix, number): number for number in range(parts_of(outgoing.head.frames))}
-    if foreign := sorted(found.keys() - names.keys()):
-        raise OtherStream(f"{objects.place} holds another stream: {foreign[0]}")
-    if found:
+async def _existing_parts(outgoing: Outgoing, objects: Objects, prefix: str) -> dict[int, int]:
+    """Returns the size of each part of this stream that is already stored, by part number."""
+    sizes_by_name = {entry.name: entry.nbytes async for entry in objects.find(f"{prefix}part-")}
+    numbers_by_name = {part_name(prefix, number): number for number in range(count_parts(outgoing.head.frames))}
+    if foreign_names := sorted(sizes_by_name.keys() - numbers_by_name.keys()):
+        raise OtherStream(f"{objects.place} holds another stream: {foreign_names[0]}")
+    if sizes_by_name:
         try:
-            first = await open_parts(objects, prefix)
+            stored_stream = await open_parts(objects, prefix)
         except NoObject:
             return {}  # it is unknown to which stream they belong: store all again
-        _compare(first, outgoing, objects)
-    return {names[name]: nbytes for name, nbytes in found.items()}
+        _check_same_stream(stored_stream, outgoing, objects)
+    return {numbers_by_name[name]: nbytes for name, nbytes in sizes_by_name.items()}
 
 
-def _compare(first: PartsSource, outgoing: Outgoing, objects: Objects) -> None:
-    if first.identity != outgoing.identity:
-        raise OtherStream(f"{objects.place} holds a stream of {first.head.space}@{first.head.snapshot}")
+def _check_same_stream(stored_stream: PartsSource, outgoing: Outgoing, objects: Objects) -> None:
+    if stored_stream.identity != outgoing.identity:
+        raise OtherStream(f"{objects.place} holds a stream of {stored_stream.head.space}@{stored_stream.head.snapshot}")
 
 
-async def _claim(outgoing: Outgoing, objects: Objects, prefix: str, body: bytes) -> None:
-    """Stores the first part, which identifies the stream. Of two streams sent there at once, one fails here."""
+async def _claim_prefix(outgoing: Outgoing, objects: Objects, prefix: str, body: bytes) -> None:
+    """Stores the first part, which identifies the stream. If two streams compete for a prefix, one of them
+    fails here.
+    """
     try:
-        await objects.create(part_name(prefix, _FIRST), body)
-    except AlreadyThere:
-        _compare(await open_parts(objects, prefix), outgoing, objects)
+        await objects.create(part_name(prefix, _FIRST_PART), body)
+    except ObjectExists:
+        _check_same_stream(await open_parts(objects, prefix), outgoing, objects)
 
 
-def _missing(there: dict[int, int], count: int) -> list[tuple[int, int]]:
+def _missing_ranges(existing_parts: dict[int, int], part_count: int) -> list[tuple[int, int]]:
     """Returns ranges [start, stop) of missing parts. The first part comes first: it identifies the stream."""
     rows: list[tuple[int, int]] = []
-    for number in range(count):
-        if number not in there:
-            if rows and rows[-1][1] == number and rows[-1][0] != _FIRST:
+    for number in range(part_count):
+        if number not in existing_parts:
+            if rows and rows[-1][1] == number and rows[-1][0] != _FIRST_PART:
                 rows[-1] = (rows[-1][0], number + 1)
             else:
                 rows.append((number, number + 1))
     return rows
 
 
-async def _made(outgoing: Outgoing, codec: PageCodec, start: int, stop: int) -> AsyncIterator[tuple[int, bytes]]:
+async def _encode_parts(
+    outgoing: Outgoing, codec: PageCodec, start: int, stop: int
+) -> AsyncIterator[tuple[int, bytes]]:
     """Makes the parts [start, stop)."""
-    head, count = outgoing.head, parts_of(outgoing.head.frames)
-    pieces = [encode_head(head)] if start == _FIRST else []
-    number = start
+    head, part_count = outgoing.head, count_parts(outgoing.head.frames)
+    pieces = [encode_head(head)] if start == _FIRST_PART else []
+    part_number = start
     frames = encoded_frames(outgoing, codec, first=start * PART_FRAMES)
     try:
-        async for at, frame in frames:
+        async for frame_number, frame in frames:
             pieces.append(frame)
-            if (at + 1) % PART_FRAMES == 0 and at + 1 < head.frames:
-                yield number, b"".join(pieces)
-                pieces, number = [], number + 1
-                if number == stop:
+            if (frame_number + 1) % PART_FRAMES == 0 and frame_number + 1 < head.frames:
+                yield part_number, b"".join(pieces)
+                pieces, part_number = [], part_number + 1
+                if part_number == stop:
                     return
     finally:
         await frames.aclose()  # type: ignore[attr-defined]
-    if stop == count:
-        yield number, b"".join([*pieces, encode_end(outgoing.identity, head)])
+    if stop == part_count:
+        yield part_number, b"".join([*pieces, encode_end(outgoing.identity, head)])
 
 
-class PartsSource(OneStream):
-    """Reads the stream under a prefix. Skips parts without wanted frames."""
+class PartsSource(SingleStreamSource):
+    """Reads the stream stored under a prefix. When resuming, it skips the parts before the first requested frame."""
 
-    def __init__(self, objects: Objects, prefix: str, head: StreamHead, identity: bytes, raw: bytes) -> None:
+    def __init__(self, objects: Objects, prefix: str, head: StreamHead, identity: bytes, first_part: bytes) -> None:
         super().__init__(head, identity)
         self._objects = objects
         self._prefix = prefix
-        self._first: bytes | None = raw
-        self.moved = Moved(len(raw))
+        self._cached_first_part: bytes | None = first_part
+        self.moved = ByteCounter(len(first_part))
 
     @property
-    def held_bytes(self) -> int:
-        """Size of the part kept in memory: the first one, which was read for the stream's head."""
-        return len(self._first or b"")
+    def cached_bytes(self) -> int:
+        """The size of the cached first part, which was read to obtain the stream's header."""
+        return len(self._cached_first_part or b"")
 
-    def forget(self) -> None:
+    def drop_cache(self) -> None:
         """Frees the memory. The first part is read again when it is needed."""
-        self._first = None
+        self._cached_first_part = None
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        decoder, count = StreamDecoder(), parts_of(self.head.frames)
-        start = min(first // PART_FRAMES, count - 1)
-        head_alone = start != _FIRST  # only the head of the first part is wanted
+        decoder, part_count = StreamDecoder(), count_parts(self.head.frames)
+        start_part = min(first // PART_FRAMES, part_count - 1)
+        needs_only_header = start_part != _FIRST_PART  # only the head of the first part is wanted
 
-        async def parts() -> AsyncIterator[Callable[[], Any]]:
-            for number in sorted({_FIRST, *range(start, count)}):
-                yield partial(self._get, number)
+        async def downloads() -> AsyncIterator[Callable[[], Any]]:
+            for number in sorted({_FIRST_PART, *range(start_part, part_count)}):
+                yield partial(self._read_part, number)
 
-        async for raw in in_order(parts(), PARTS_AHEAD):
+        async for raw in run_pipelined(downloads(), READ_AHEAD_PARTS):
             for frame, body in split_frames(raw):
-                found = await asyncio.to_thread(decoder.take, frame, body)
+                content = await asyncio.to_thread(decoder.take, frame, body)
                 if decoder.identity != self.identity:
                     raise DamagedStream(f"{self._objects.place}: this stream was replaced by another stream")
-                if head_alone:
+                if needs_only_header:
                     break
-                if isinstance(found, PageFrame):
-                    yield Pages(found, self.head.size)
-            head_alone = False
+                if isinstance(content, PageFrame):
+                    yield Pages(content, self.head.size)
+            needs_only_header = False
         if not decoder.ended:
             raise CutStream(f"{self._objects.place}: the last part has no end marker")
         yield StateEnd(self.head.size)
 
-    async def _get(self, number: int) -> bytes:
-        if number == _FIRST and self._first is not None:
-            return self._first
+    async def _read_part(self, number: int) -> bytes:
+        if number == _FIRST_PART and self._cached_first_part is not None:
+            return self._cached_first_part
         name = part_name(self._prefix, number)
         try:
             raw = await self._objects.get(name)
             self.moved.nbytes += len(raw)
             return raw
         except NoObject as error:
-            raise CutStream(f"part {number} of {parts_of(self.head.frames)} is missing ({error})") from error
+            raise CutStream(f"part {number} of {count_parts(self.head.frames)} is missing ({error})") from error
 
 
 async def open_parts(objects: Objects, prefix: str) -> PartsSource:
-    """Reads the head of a stream. Raises NoObject if there is none, DamagedStream."""
-    raw = await objects.get(part_name(prefix, _FIRST))
+    """Opens a stream and reads its header. Raises NoObject if there is no stream, or DamagedStream."""
+    raw = await objects.get(part_name(prefix, _FIRST_PART))
     decoder = StreamDecoder()
     for frame, body in split_frames(raw):
         head = decoder.take(frame, body)
         if isinstance(head, StreamHead):
             return PartsSource(objects, prefix, head, decoder.identity, raw)
-    raise DamagedStream(f"{part_name(prefix, _FIRST)} is empty")
+    raise DamagedStream(f"{part_name(prefix, _FIRST_PART)} is empty")

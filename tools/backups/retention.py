@@ -1,4 +1,4 @@
-"""Rules for which backups to keep. They depend on the given backups and rules, not on a clock."""
+"""Decides which backups to retain. The result depends only on the backups and the rules, not on the current time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from typing import Final, NamedTuple
 
 @dataclass(frozen=True)
 class Keep:
-    """Numbers of backups to keep: the `last` ones, and the newest one of each of the latest hours, days, weeks and
-    months with a backup. If all are 0, everything is kept."""
+    """The retention rules. If all fields are 0, every backup is retained.
+
+    `last` retains the N newest backups. Each other field retains the newest backup in each of the last N hours, days,
+    weeks or months that have a backup.
+    """
 
     last: int = 0
     hourly: int = 0
@@ -24,8 +27,10 @@ class Keep:
         return not (self.last or self.hourly or self.daily or self.weekly or self.monthly)
 
 
-class Dated(NamedTuple):
-    """A backup: its id, the time of its snapshot (UTC), and the backup that it builds on."""
+class DatedBackup(NamedTuple):
+    """The properties of a backup that retention needs: its ID, the time of its snapshot (UTC), and the ID of
+    its base.
+    """
 
     id: str
     at: datetime
@@ -40,7 +45,7 @@ _PERIODS: Final[Mapping[str, Callable[[datetime], tuple[int, ...]]]] = {
 }
 
 
-def kept(backups: Sequence[Dated], keep: Keep, made: str | None = None) -> set[str]:
+def retained_ids(backups: Sequence[DatedBackup], keep: Keep, made: str | None = None) -> set[str]:
     """Returns the ids of the backups to keep, with all that they build on.
 
     `backups` are in order from oldest to newest, though their times may not ascend. The newest one is always kept, and
@@ -60,10 +65,10 @@ def kept(backups: Sequence[Dated], keep: Keep, made: str | None = None) -> set[s
             if period(one.at) not in seen:
                 seen.add(period(one.at))
                 wanted.add(one.id)
-    return closure(wanted, {one.id: one.base for one in backups})
+    return with_bases(wanted, {one.id: one.base for one in backups})
 
 
-def closure(ids: set[str], base_of: Mapping[str, str | None]) -> set[str]:
+def with_bases(ids: set[str], base_of: Mapping[str, str | None]) -> set[str]:
     """Returns the ids with all backups that they build on."""
     found: set[str] = set()
     for one in ids:

@@ -16,33 +16,37 @@ import msgspec
 from blake3 import blake3
 
 from lastgood_server.tools.backups.documents import VERSION, Run, Withdrawal, is_id, seal_document
-from lastgood_server.tools.backups.packs import ID_CHARS, Choice
+from lastgood_server.tools.backups.packs import ID_CHARS, BackupFilter
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
-RUNS_AT_ONCE: Final = 2
+RUNS_PER_BATCH: Final = 2
 
 
 async def put_run(repository: Repository, run: Run) -> None:
     await repository.objects.put(run.name, seal_document(msgspec.json.encode(run)))
 
 
-async def run_names(repository: Repository, folder: str | None = None) -> list[str]:
-    """Lists the objects of runs, in each folder oldest first. Other files, such as Thumbs.db, are left out."""
-    names = [entry.name async for entry in repository.objects.find("runs/" if folder is None else f"runs/{folder}/")]
+async def run_names(repository: Repository, directory: str | None = None) -> list[str]:
+    """Returns the object names of runs, oldest first within each directory. Ignores foreign files such as Thumbs.db."""
+    names = [
+        entry.name async for entry in repository.objects.find("runs/" if directory is None else f"runs/{directory}/")
+    ]
     return [name for name in names if name.count("/") == 2 and is_id(name.split("/")[2].removesuffix(".json"))]
 
 
 async def read_runs(repository: Repository, names: Sequence[str]) -> tuple[list[Run], dict[str, DamagedStream]]:
     """Returns these runs without their withdrawn spaces, and the errors of those that can't be read."""
     runs, damaged = await repository.read_all(names, Run)
-    return [without(run, await withdrawn(repository, run)) for run in runs], damaged
+    return [without_spaces(run, await withdrawn_spaces(repository, run)) for run in runs], damaged
 
 
-async def _read(repository: Repository, names: Sequence[str]) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
-    """Yields these runs, or why they can't be read. A few at a time, because each lists all its spaces."""
-    for start in range(0, len(names), RUNS_AT_ONCE):
-        runs, damaged = await read_runs(repository, names[start : start + RUNS_AT_ONCE])
+async def _read_in_batches(
+    repository: Repository, names: Sequence[str]
+) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
+    """Yields each name with its run or its error. Batches are small, because each run lists all of its spaces."""
+    for start in range(0, len(names), RUNS_PER_BATCH):
+        runs, damaged = await read_runs(repository, names[start : start + RUNS_PER_BATCH])
         for run in runs:
             yield run.name, run
         for damage in damaged.items():
@@ -50,25 +54,25 @@ async def _read(repository: Repository, names: Sequence[str]) -> AsyncIterator[t
 
 
 async def all_runs(repository: Repository) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
-    """Yields the names of all runs, each with the run or with why it can't be read."""
-    async for name, run in _read(repository, await run_names(repository)):
+    """Yields the name of every run, with the run or with the error that prevents reading it."""
+    async for name, run in _read_in_batches(repository, await run_names(repository)):
         yield name, run
 
 
-def without(run: Run, spaces: Set[str]) -> Run:
+def without_spaces(run: Run, spaces: Set[str]) -> Run:
     """Returns the run as it is after the backups of these spaces were deleted."""
     if not spaces:
         return run
-    remaining = {name: held for name, held in run.spaces.items() if name not in spaces}
+    remaining = {name: reference for name, reference in run.spaces.items() if name not in spaces}
     return msgspec.structs.replace(run, spaces=remaining, deleted=sorted({*run.deleted, *spaces}))
 
 
-async def withdrawn(repository: Repository, run: Run) -> set[str]:
+async def withdrawn_spaces(repository: Repository, run: Run) -> set[str]:
     """Returns the spaces that have been withdrawn from a run."""
-    return (await _withdrawals(repository, run))[1]
+    return (await _read_withdrawals(repository, run))[1]
 
 
-async def _withdrawals(repository: Repository, run: Run) -> tuple[list[str], set[str]]:
+async def _read_withdrawals(repository: Repository, run: Run) -> tuple[list[str], set[str]]:
     """Returns the names of a run's withdrawals, and their spaces. A corrupt withdrawal is ignored: `verify` then
     reports its backups as missing, and `backup delete` withdraws them again."""
     names: list[str] = []
@@ -86,21 +90,23 @@ def _withdrawal_prefix(run: Run) -> str:
 async def withdraw(repository: Repository, run: Run, spaces: Set[str]) -> None:
     """Removes spaces from a run. The new withdrawal includes and replaces those that exist. It is named after its
     content, so concurrent clients never overwrite each other's spaces."""
-    replaced, earlier = await _withdrawals(repository, run)
-    body = msgspec.json.encode(Withdrawal(version=VERSION, id=run.id, space=run.space, spaces=sorted(earlier | spaces)))
+    old_names, old_spaces = await _read_withdrawals(repository, run)
+    body = msgspec.json.encode(
+        Withdrawal(version=VERSION, id=run.id, space=run.space, spaces=sorted(old_spaces | spaces))
+    )
     name = f"{_withdrawal_prefix(run)}{blake3(body).hexdigest(8)}.json"
     await repository.objects.put(name, seal_document(body))
-    for old_name in sorted(set(replaced) - {name}):
+    for old_name in sorted(set(old_names) - {name}):
         await repository.objects.delete(old_name)
 
 
-async def sweep_withdrawals(repository: Repository, folder: str) -> None:
+async def sweep_withdrawals(repository: Repository, directory: str) -> None:
     """Deletes the withdrawals of runs that no longer exist."""
-    prefix = f"withdrawn/{folder}/"
+    prefix = f"withdrawn/{directory}/"
     names = [entry.name async for entry in repository.objects.find(prefix)]  # listed first: they follow their runs
-    runs = set(await run_names(repository, folder)) if names else set()
+    runs = set(await run_names(repository, directory)) if names else set()
     for name in names:
-        if f"runs/{folder}/{name.removeprefix(prefix)[:ID_CHARS]}.json" not in runs:
+        if f"runs/{directory}/{name.removeprefix(prefix)[:ID_CHARS]}.json" not in runs:
             await repository.objects.delete(name)
 
 
@@ -119,20 +125,22 @@ class Named:
         """Raises NewerStream. A damaged run needs nothing, because it can't be restored."""
         names = await run_names(self._repository)
         async with self._reading:
-            async for name, stored in _read(self._repository, [name for name in names if name not in self._runs]):
+            async for name, stored in _read_in_batches(
+                self._repository, [name for name in names if name not in self._runs]
+            ):
                 if isinstance(stored, NewerStream):
                     raise stored
                 run = await self._edit(stored) if self._edit is not None and isinstance(stored, Run) else stored
                 self._runs[name] = msgspec.structs.replace(run, spaces={}, gone=[]) if isinstance(run, Run) else None
                 spaces = self._backups.setdefault(name.split("/")[1], {})
-                for space, held in run.spaces.items() if isinstance(run, Run) else ():
-                    ids, identity = spaces.setdefault(space, []), sys.intern(held.backup)
+                for space, reference in run.spaces.items() if isinstance(run, Run) else ():
+                    ids, identity = spaces.setdefault(space, []), sys.intern(reference.backup)
                     if not ids or ids[-1] is not identity:
                         ids.append(identity)
 
-    def of(self, folder: str, space: str) -> Sequence[str]:
+    def of(self, directory: str, space: str) -> Sequence[str]:
         """Returns the backups of a space that the runs of one folder name."""
-        return self._backups.get(folder, {}).get(space, ())
+        return self._backups.get(directory, {}).get(space, ())
 
     def known(self, space: str) -> set[str]:
         return {identity for spaces in self._backups.values() for identity in spaces.get(space, ())}
@@ -141,10 +149,10 @@ class Named:
         await self.read()
         return self.known(space)
 
-    async def choice(self, folder: str) -> Choice:
+    async def choice(self, directory: str) -> BackupFilter:
         """Returns a function that tells whether a run names a backup in the packs of that folder."""
         await self.read()
-        spaces = self._backups.get(folder, {})
+        spaces = self._backups.get(directory, {})
         return lambda one: one.id in spaces.get(one.space, ())
 
     async def runs(self) -> list[Run]:

@@ -1,4 +1,4 @@
-"""Snapshots as streams to and from files, pipes and other clusters.
+"""Streams snapshots to and from files, pipes and other clusters.
 
-`format.py` owns the bytes. `outgoing.py` reads pages from a cluster, and `incoming.py` writes them to one.
+`format.py` defines the encoding. `outgoing.py` reads pages from a cluster, and `incoming.py` writes them to one.
 """

@@ -31,9 +31,9 @@ async def test_a_long_chain_is_read_with_little_of_it_in_memory(monkeypatch: pyt
         made = head(16, page_size=PAGE, root=bytes.fromhex(one.root), base=base)
         await repository.objects.put(f"{one.prefix}part-00000000", b"".join(frames(made)))
         chain.append(one)
-    monkeypatch.setattr(backups, "HELD_BYTES_MAX", 3 << 20)
+    monkeypatch.setattr(backups, "CACHED_BYTES_MAX", 3 << 20)
     sources = await backups._open_all(repository, chain)
-    assert 0 < sum(source.held_bytes for source in sources) <= 3 << 20
+    assert 0 < sum(source.cached_bytes for source in sources) <= 3 << 20
     whole = backups.Chain(sources)
     assert [item.frame.number async for item in whole.items(0) if isinstance(item, Pages)] == list(range(8))
 

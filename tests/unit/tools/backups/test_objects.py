@@ -17,9 +17,9 @@ import pytest
 from aiohttp import web
 
 from lastgood_server.tools.backups.objects import (
-    AlreadyThere,
     FolderObjects,
     NoObject,
+    ObjectExists,
     Objects,
     ObjectTooLarge,
     StorageFailed,
@@ -94,7 +94,7 @@ async def test_put_get_find_delete(objects: Objects) -> None:
 
 async def test_of_many_that_create_one_succeeds(objects: Objects) -> None:
     told = await asyncio.gather(*(objects.create("a/b", b"%d" % who) for who in range(8)), return_exceptions=True)
-    assert [type(one) for one in told if one is not None] == [AlreadyThere] * 7
+    assert [type(one) for one in told if one is not None] == [ObjectExists] * 7
     assert await objects.get("a/b") == b"%d" % told.index(None)
     assert await names(objects, "") == [("a/b", 1)]
 
@@ -114,7 +114,7 @@ async def test_what_knows_no_conditions_creates_all_the_same(
     monkeypatch.setattr("os.link", no_link)
     folder = FolderObjects(str(tmp_path))
     await folder.create("a", b"x")
-    with pytest.raises(AlreadyThere):
+    with pytest.raises(ObjectExists):
         await folder.create("a", b"y")
     assert await folder.get("a") == b"x" and await names(folder, "") == [("a", 1)]
 

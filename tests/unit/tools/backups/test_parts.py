@@ -11,14 +11,14 @@ import pytest
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups import parts
 from lastgood_server.tools.streams.format import DamagedStream, StreamHead
-from lastgood_server.tools.streams.outgoing import Chosen, Moved, Outgoing
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, PageSet
 from lastgood_server.tools.streams.sinks import OtherStream
 from tests.unit.tools.streams.made import frames, head, taken
 from tests.unit.tools.streams.stored import Memory
 
 
 def outgoing(of: StreamHead) -> Outgoing:
-    return Outgoing(None, None, of, Chosen(), Moved())
+    return Outgoing(None, None, of, PageSet(), ByteCounter())
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -57,7 +57,7 @@ async def test_a_stream_that_takes_the_place_of_another_is_not_read_as_that() ->
     first, second = (b"".join(frames(head(1, snapshot=number))) for number in (1, 2))
     await objects.put("part-00000000", first)
     source = await parts.open_parts(objects, "")
-    source.forget()
+    source.drop_cache()
     await objects.put("part-00000000", second)
     with pytest.raises(DamagedStream, match="another stream"):
         await anext(source.items(0))

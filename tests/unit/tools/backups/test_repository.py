@@ -12,20 +12,20 @@ import msgspec
 import pytest
 
 import lastgood
-from lastgood_server.tools.backups.begin import working
+from lastgood_server.tools.backups.begin import keep_intent_alive
 from lastgood_server.tools.backups.documents import (
     VERSION,
     Doom,
     NoBackup,
     SeveralSpaces,
     backup_id,
-    life_of,
+    life_number,
     moment_of,
     rfc3339,
     seal_document,
 )
 from lastgood_server.tools.backups.objects import FolderObjects
-from lastgood_server.tools.backups.repository import PUT_MAX, STALE, Repository
+from lastgood_server.tools.backups.repository import ABANDONED_AFTER, UPLOAD_DURATION_MAX, Repository
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.tiers import slow_after
@@ -85,7 +85,7 @@ async def test_killed_at_every_request() -> None:
         except Killed:
             pass
         await intact(kept)
-        later = NOW + STALE + timedelta(days=1)
+        later = NOW + ABANDONED_AFTER + timedelta(days=1)
         repository = Repository(Memory(kept, random.Random(2)))
         await build(repository, 7)
         await repository.prune(SPACE, LAST, later)
@@ -104,9 +104,9 @@ async def test_what_is_being_built_on_stays() -> None:
     await store(repository, backup(4, None))
     assert await repository.prune(SPACE, LAST, NOW) == [identity(2)]
     assert {one.snapshot for one in await intact(kept)} == {0, 1, 4}
-    assert await repository.doomed("a") == set()
+    assert await repository.marked_ids("a") == set()
     # Nobody went on with it for a week.
-    gone = await repository.prune(SPACE, LAST, NOW + STALE + timedelta(hours=1))
+    gone = await repository.prune(SPACE, LAST, NOW + ABANDONED_AFTER + timedelta(hours=1))
     assert gone == [identity(1), identity(0)]
 
 
@@ -123,11 +123,11 @@ async def test_the_newest_is_that_of_the_latest_state_whatever_clocks_say() -> N
     assert await repository.prune(SPACE, LAST, NOW) == [states[1].id]
 
     # The cluster is lost; in a new one the space begins again with the same uid, and its backups go on.
-    assert life_of(states, 1, "then") == 1
-    anew = msgspec.structs.replace(backup(20, None), born="later", life=life_of(states, 1, "later"), lvc=0)
+    assert life_number(states, 1, "then") == 1
+    anew = msgspec.structs.replace(backup(20, None), born="later", life=life_number(states, 1, "later"), lvc=0)
     await store(repository, anew)
     assert await repository.prune(anew.origin, LAST, NOW) == []
-    assert await repository.backup("a", None, living=anew.origin) == anew
+    assert await repository.backup("a", None, preferred_origin=anew.origin) == anew
 
 
 async def test_spaces_of_one_name_in_two_clusters_keep_and_get_their_own() -> None:
@@ -137,13 +137,13 @@ async def test_spaces_of_one_name_in_two_clusters_keep_and_get_their_own() -> No
     theirs = [msgspec.structs.replace(backup(number, None), born="later", life=2) for number in (1, 2, 4)]
     for one in (*ours, *theirs):
         await store(repository, one)
-    assert await repository.backup("a", None, living=SPACE) == ours[-1]
-    assert await repository.backup("a", None, living=theirs[0].origin) == theirs[-1]
-    assert await repository.backup("a", ours[0].id, living=theirs[0].origin) == ours[0]
+    assert await repository.backup("a", None, preferred_origin=SPACE) == ours[-1]
+    assert await repository.backup("a", None, preferred_origin=theirs[0].origin) == theirs[-1]
+    assert await repository.backup("a", ours[0].id, preferred_origin=theirs[0].origin) == ours[0]
     # In a third cluster, perhaps after a disaster, nobody can know which one is meant.
-    for living in (None, SPACE._replace(born="just now")):
+    for preferred_origin in (None, SPACE._replace(born="just now")):
         with pytest.raises(SeveralSpaces, match=f"a@{ours[-1].id} .*a@{theirs[-1].id}"):
-            await repository.backup("a", None, living=living)
+            await repository.backup("a", None, preferred_origin=preferred_origin)
     assert await repository.prune(theirs[0].origin, LAST, NOW) == [theirs[1].id, theirs[0].id]
     assert await repository.backups("a") == [*ours, theirs[-1]]
 
@@ -157,7 +157,7 @@ async def test_what_is_taken_from_under_somebody_who_works_is_no_backup() -> Non
     first, second = f"{one.prefix}part-00000000", f"{one.prefix}part-00000001"
     assert await repository.begin(intent(2, 1))
     await repository.objects.put(first, b"x")
-    assert await repository.prune(SPACE, Keep(), NOW + STALE + timedelta(days=1)) == []
+    assert await repository.prune(SPACE, Keep(), NOW + ABANDONED_AFTER + timedelta(days=1)) == []
     assert set(kept) == before
     await repository.objects.put(second, b"x")
     with pytest.raises(NoBackup, match=first):
@@ -166,7 +166,7 @@ async def test_what_is_taken_from_under_somebody_who_works_is_no_backup() -> Non
     # While it is being deleted as well: all is still there, but not for long.
     await repository.objects.put(first, b"x")
     deleting = Halting(kept, "delete spaces/")
-    ahead = NOW + STALE + timedelta(days=1)
+    ahead = NOW + ABANDONED_AFTER + timedelta(days=1)
     gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, Keep(), ahead))
     await deleting.reached.wait()
     with pytest.raises(NoBackup, match="run the command again"):
@@ -196,10 +196,10 @@ async def test_who_works_says_so_again_and_again() -> None:
     repository = Repository(Memory(kept, random.Random(1)))
     days = iter(range(1000))
     assert await repository.begin(intent(0, None))
-    async with working(repository, intent(0, None), lambda: NOW + timedelta(days=next(days)), every_s=0):
-        while moment_of((await repository.intents("a"))[0].begun) < NOW + 2 * STALE:
+    async with keep_intent_alive(repository, intent(0, None), lambda: NOW + timedelta(days=next(days)), every_s=0):
+        while moment_of((await repository.intents("a"))[0].begun) < NOW + 2 * ABANDONED_AFTER:
             pass
-    await repository.prune(SPACE, Keep(), NOW + 2 * STALE)
+    await repository.prune(SPACE, Keep(), NOW + 2 * ABANDONED_AFTER)
     assert len(await repository.intents("a")) == 1
 
 
@@ -207,7 +207,7 @@ async def test_half_written_files_of_killed_clients_go(tmp_path: Path) -> None:
     repository = Repository(FolderObjects(str(tmp_path)))
     await store(repository, backup(0, None))
     now = datetime.now(UTC)
-    old, new = now - PUT_MAX - timedelta(hours=1), now - PUT_MAX + timedelta(hours=1)
+    old, new = now - UPLOAD_DURATION_MAX - timedelta(hours=1), now - UPLOAD_DURATION_MAX + timedelta(hours=1)
     folders = (f"spaces/a/{identity(0)}", f"spaces/a/{identity(9)}", "intents/a", "doomed/a")
     for folder in folders:
         (tmp_path / folder).mkdir(parents=True, exist_ok=True)
@@ -218,7 +218,7 @@ async def test_half_written_files_of_killed_clients_go(tmp_path: Path) -> None:
     assert {str(path.relative_to(tmp_path)) for path in tmp_path.rglob(".staged-*")} == {
         f"{folder}/.staged-new" for folder in folders
     }
-    await repository.prune(SPACE, Keep(), now + PUT_MAX)
+    await repository.prune(SPACE, Keep(), now + UPLOAD_DURATION_MAX)
     assert [path.name for path in (tmp_path / "spaces" / "a").iterdir()] == [identity(0)]
     assert len(await repository.backups("a")) == 1
 

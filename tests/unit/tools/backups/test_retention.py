@@ -5,26 +5,26 @@ from __future__ import annotations
 import random
 from datetime import UTC, datetime, timedelta
 
-from lastgood_server.tools.backups.retention import Dated, Keep, closure, kept
+from lastgood_server.tools.backups.retention import DatedBackup, Keep, retained_ids, with_bases
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def hourly(count: int, full_every: int = 1) -> list[Dated]:
-    made: list[Dated] = []
+def hourly(count: int, full_every: int = 1) -> list[DatedBackup]:
+    made: list[DatedBackup] = []
     for number in range(count):
         base = None if number % full_every == 0 else made[-1].id
-        made.append(Dated(f"b{number:04d}", START + timedelta(hours=number), base))
+        made.append(DatedBackup(f"b{number:04d}", START + timedelta(hours=number), base))
     return made
 
 
 def test_nothing_said_keeps_all() -> None:
-    assert len(kept(hourly(50), Keep())) == 50
+    assert len(retained_ids(hourly(50), Keep())) == 50
 
 
 def test_the_newest_ones_and_those_of_periods() -> None:
     backups = hourly(24 * 60)
-    stay = sorted(kept(backups, Keep(last=3, daily=4, weekly=2, monthly=3)))
+    stay = sorted(retained_ids(backups, Keep(last=3, daily=4, weekly=2, monthly=3)))
     at = {one.id: one.at for one in backups}
     days = [at[one] for one in stay]
     assert days[-3:] == [START + timedelta(hours=24 * 60 - back) for back in (3, 2, 1)]
@@ -35,22 +35,22 @@ def test_the_newest_ones_and_those_of_periods() -> None:
 
 
 def test_the_newest_always_stays() -> None:
-    assert kept(hourly(5), Keep(monthly=1)) == {"b0004"}
-    assert kept([], Keep(last=1)) == set()
+    assert retained_ids(hourly(5), Keep(monthly=1)) == {"b0004"}
+    assert retained_ids([], Keep(last=1)) == set()
 
 
 def test_making_one_never_deletes_the_one_before() -> None:
     """Who notices an error and makes a backup first still has the last good one."""
     backups = hourly(5)
-    assert kept(backups, Keep(last=1), made=backups[-1].id) == {"b0003", "b0004"}
-    assert kept(backups, Keep(last=3), made=backups[-1].id) == {"b0002", "b0003", "b0004"}
+    assert retained_ids(backups, Keep(last=1), made=backups[-1].id) == {"b0003", "b0004"}
+    assert retained_ids(backups, Keep(last=3), made=backups[-1].id) == {"b0002", "b0003", "b0004"}
 
 
 def test_a_clock_that_goes_back_makes_nothing_older() -> None:
     one, two, three = hourly(3)
-    assert kept([three, two, one], Keep(last=1)) == {one.id}
-    assert kept([three, two, one], Keep(daily=1)) == {one.id}
-    assert kept([three, two, one], Keep(last=1), made=two.id) == {one.id, two.id}
+    assert retained_ids([three, two, one], Keep(last=1)) == {one.id}
+    assert retained_ids([three, two, one], Keep(daily=1)) == {one.id}
+    assert retained_ids([three, two, one], Keep(last=1), made=two.id) == {one.id, two.id}
 
 
 def test_what_a_kept_one_builds_on_stays() -> None:
@@ -58,7 +58,7 @@ def test_what_a_kept_one_builds_on_stays() -> None:
     for _ in range(200):
         backups = hourly(chance.randrange(1, 200), chance.randrange(1, 9))
         keep = Keep(*(chance.randrange(0, 4) for _ in range(5)))
-        stay = kept(backups, keep)
+        stay = retained_ids(backups, keep)
         base_of = {one.id: one.base for one in backups}
-        assert closure(stay, base_of) == stay
+        assert with_bases(stay, base_of) == stay
         assert backups[-1].id in stay

@@ -17,7 +17,7 @@ from lastgood_server.tools.backups.documents import (
     SeveralSpaces,
     SpaceInRun,
     new_id,
-    runs_name,
+    runs_directory,
     seal_document,
 )
 from lastgood_server.tools.backups.repository import Repository
@@ -34,7 +34,7 @@ async def note(
     repository: Repository, cluster: str, prefix: str | None, hour: int, spaces: dict[str, str], *, key: str = ""
 ) -> None:
     run = Run(
-        version=VERSION, id=new_id(at(hour)), space=runs_name(key or cluster, prefix, []), cluster=cluster,
+        version=VERSION, id=new_id(at(hour)), space=runs_directory(key or cluster, prefix, []), cluster=cluster,
         cluster_key=key, prefix=prefix, keep=(0,) * 5,
         spaces={name: SpaceInRun(backup, 1, "") for name, backup in spaces.items()},
     )  # fmt: skip

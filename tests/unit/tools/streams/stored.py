@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 from lastgood_server.tools.backups.documents import VERSION, Backup, Intent, Origin, rfc3339
-from lastgood_server.tools.backups.objects import AlreadyThere, Found, NoObject
+from lastgood_server.tools.backups.objects import NoObject, ObjectExists, ObjectInfo
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retention import Keep
 
@@ -45,7 +45,7 @@ class Memory:
     async def create(self, name: str, body: bytes) -> None:
         await self._turn()
         if name in self.kept:
-            raise AlreadyThere(name)
+            raise ObjectExists(name)
         self.kept[name] = body
 
     async def get(self, name: str) -> bytes:
@@ -54,11 +54,11 @@ class Memory:
             raise NoObject(name)
         return self.kept[name]
 
-    async def find(self, prefix: str) -> AsyncIterator[Found]:
+    async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         await self._turn()
         for name in sorted(self.kept):
             if name.startswith(prefix) and name in self.kept:
-                yield Found(name, len(self.kept[name]))
+                yield ObjectInfo(name, len(self.kept[name]))
 
     async def delete(self, name: str) -> None:
         await self._turn()
@@ -84,7 +84,7 @@ class Halting(Memory):
             self.reached.set()
             await self.may_go_on.wait()
 
-    async def find(self, prefix: str) -> AsyncIterator[Found]:
+    async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         await self._halt(f"find {prefix}")
         async for one in super().find(prefix):
             yield one
@@ -147,10 +147,10 @@ async def intact(kept: dict[str, bytes]) -> list[Backup]:
 async def build(repository: Repository, number: int) -> None:
     """What `make` does with a repository."""
     backups = await repository.backups("a")
-    doomed = await repository.doomed("a")
-    base = next((one.snapshot for one in reversed(backups) if one.id not in doomed), None)
+    marked_ids = await repository.marked_ids("a")
+    base = next((one.snapshot for one in reversed(backups) if one.id not in marked_ids), None)
     if not await repository.begin(intent(number, base)):
-        await repository.give_up(intent(number, base))
+        await repository.remove_intent(intent(number, base))
         base = None
         assert await repository.begin(intent(number, None))
     await store(repository, backup(number, base))

@@ -10,7 +10,7 @@ import pytest
 from lastgood_server.node.pages.digest import LEAF_PAGES, leaf_digest, page_digest, root_digest, zero_page_digest
 from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
-from lastgood_server.tools.streams.outgoing import Chosen, Cursor, choose, decode_rows, digests_of
+from lastgood_server.tools.streams.outgoing import PageSet, RowCursor, decode_rows, digests_of, select_pages
 
 PAGE = 4096
 ZERO = zero_page_digest(PAGE)
@@ -50,7 +50,7 @@ async def test_as_the_twin_says(seed: int) -> None:
     blank = bytes(PAGE)
     expected = [page for page in range(bound) if new.get(page, blank) != (base or {}).get(page, blank)]
     table = rows(new)
-    chosen, root = await choose(
+    chosen, root = await select_pages(
         batches(table, chance.randrange(1, 4)),
         batches(rows(base), chance.randrange(1, 4)) if base is not None else None,
         page_size=PAGE,
@@ -72,12 +72,12 @@ async def test_as_the_twin_says(seed: int) -> None:
 
 async def test_a_cursor_takes_what_is_asked_for() -> None:
     table = {leaf: bytes(16 * LEAF_PAGES) for leaf in (1, 2, 5, 9)}
-    cursor = Cursor(batches(table, 2))
-    assert list(await cursor.upto(0)) == []
-    assert list(await cursor.upto(4)) == [1, 2]
-    assert list(await cursor.upto(5)) == [5]
-    assert list(await cursor.upto(None)) == [9]
-    assert list(await cursor.upto(None)) == []
+    cursor = RowCursor(batches(table, 2))
+    assert list(await cursor.take_through(0)) == []
+    assert list(await cursor.take_through(4)) == [1, 2]
+    assert list(await cursor.take_through(5)) == [5]
+    assert list(await cursor.take_through(None)) == [9]
+    assert list(await cursor.take_through(None)) == []
 
 
 def test_rows_of_other_lengths_or_out_of_order_are_refused() -> None:
@@ -91,6 +91,6 @@ def test_rows_of_other_lengths_or_out_of_order_are_refused() -> None:
 
 
 def test_nothing_chosen_has_no_frames() -> None:
-    chosen = Chosen()
+    chosen = PageSet()
     chosen.add(4, np.zeros(LEAF_PAGES, np.bool_))
     assert (len(chosen), list(chosen.frames(16)), list(chosen.frames(16, 3))) == (0, [], [])

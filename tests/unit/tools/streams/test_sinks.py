@@ -6,14 +6,14 @@ import os
 from pathlib import Path
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.streams.outgoing import Chosen, Moved, Outgoing
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, PageSet
 from lastgood_server.tools.streams.sinks import write_file
 from tests.unit.tools.streams.made import frames, head
 
 
 def empty() -> Outgoing:
     """A snapshot without pages, for which no cluster is asked."""
-    return Outgoing(None, None, head(0), Chosen(), Moved())
+    return Outgoing(None, None, head(0), PageSet(), ByteCounter())
 
 
 async def test_a_pipe_takes_the_stream_and_stays_one(tmp_path: Path) -> None:
