@@ -1,8 +1,8 @@
-"""Makes a certificate authority and node certificates, for `lastgood certs`.
+"""Creates a certificate authority (CA) and node certificates, for `lastgood certs`.
 
-DIR/ca.pem       trusted by nodes and clients; has several certificates while the authority is replaced
-DIR/ca.key       signs certificates; keep it off the nodes
-DIR/<id>.pem, DIR/<id>.key
+DIR/ca.pem                   trusted by nodes and clients; contains several certificates during a CA rotation
+DIR/ca.key                   signs certificates; must not be copied to the nodes
+DIR/<id>.pem, DIR/<id>.key   the certificate and key of a node
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ CA_KEY: Final = "ca.key"
 CA_DAYS: Final = 3650
 DAYS: Final = 365
 DAYS_MAX: Final = 3650
-APPLE_DAYS: Final = 825  # macOS and iOS refuse a node's certificate that is valid for so long or longer
-CLOCK_SKEW_MARGIN: Final = timedelta(days=1)  # for machines whose clocks are behind
+APPLE_DAYS: Final = 825  # macOS and iOS reject a node certificate that is valid for this long or longer
+CLOCK_SKEW_MARGIN: Final = timedelta(days=1)  # certificates are backdated, for machines whose clocks are behind
 _DNS_NAME_PATTERN: Final = re.compile(
     r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_-]{1,63})*"
 )
@@ -71,7 +71,8 @@ def make(directory: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAY
     existing_files = [path.name for path in paths if path.exists()]
     if existing_files:
         raise CertsError(
-            f"{directory} already has {', '.join(existing_files)}; run `lastgood certs renew {quote(str(directory))}` to renew node "
+            f"{directory} already has {', '.join(existing_files)}; "
+            f"run `lastgood certs renew {quote(str(directory))}` to renew node "
             "certificates for the same hosts, or delete them first to change the hosts"
         )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -102,10 +103,10 @@ def renew(directory: Path, node_ids: Sequence[str] = (), *, days: int = DAYS, no
 
 def add_ca(directory: Path, *, now: datetime) -> int:
     """Adds a new CA to ca.pem, which signs all future certificates. Returns the number of CAs in the file."""
-    _load_ca(directory)
+    _load_ca(directory)  # fails unless the directory has a usable CA
     trusted_cas = _load_certificates(directory / CA_CERT)
     ca, key = make_ca(now)
-    # The bundle comes first: a key is useless without its certificate.
+    # The bundle is written first, because a key is useless without its certificate.
     write_atomically(directory / CA_CERT, "".join(_pem(certificate) for certificate in (ca, *trusted_cas)))
     _write_key(directory / CA_KEY, key)
     return len(trusted_cas) + 1
@@ -130,7 +131,7 @@ def make_ca(now: datetime) -> tuple[x509.Certificate, Key]:
     key = ec.generate_private_key(ec.SECP256R1())
     serial = x509.random_serial_number()
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"lastgood CA {serial & 0xFFFFFFFF:08x}")])
-    usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+    usage = _key_usage(is_ca=True)
     certificate = (
         x509.CertificateBuilder(name, name, key.public_key(), serial)
         .not_valid_before(now - CLOCK_SKEW_MARGIN)
@@ -143,6 +144,20 @@ def make_ca(now: datetime) -> tuple[x509.Certificate, Key]:
     return certificate, key
 
 
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
 def sign(
     node_id: str, hosts: Sequence[str], ca: x509.Certificate, ca_key: Key, *, start: datetime, end: datetime
 ) -> tuple[x509.Certificate, Key]:
@@ -150,7 +165,7 @@ def sign(
     key = ec.generate_private_key(ec.SECP256R1())
     alternative_names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(f"{NODE_URI}{node_id}")]
     alternative_names += [_general_name(host) for host in dict.fromkeys((node_id, *hosts)) if _is_host(host)]
-    usage = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
+    usage = _key_usage(is_ca=False)
     extended_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
     authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
@@ -186,7 +201,7 @@ def _issue(
     certificate, node_key = sign(
         node_id, hosts, ca, ca_key, start=now - CLOCK_SKEW_MARGIN, end=now + timedelta(days=days)
     )
-    # A node that reads between the two writes finds a pair that does not match. It keeps the old pair, and tries again.
+    # A node that reloads between the two writes finds a mismatched pair. It keeps the old pair and retries later.
     _write_key(directory / f"{node_id}.key", node_key)
     write_atomically(directory / f"{node_id}.pem", _pem(certificate))
     names = hosts_of(certificate, node_id)

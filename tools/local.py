@@ -43,22 +43,22 @@ from lastgood_server.tools.probe import leader_of, ready, ready_checks, usable, 
 NODES_MAX: Final = 9
 # Below the kernel's range for outgoing connections, so that no client takes the port of a node that is being restarted.
 FREE_PORTS = range(12_000, 24_000)  # tests/workers.py gives each test worker its own range
-PROXY_PORTS: Final = range(24_000, 32_000)  # separate: a node may bind its ports late
+PROXY_PORTS: Final = range(24_000, 32_000)  # a separate range, because a node may not have bound its ports yet
 PER_NODE_ENV: Final = frozenset(
     f"LASTGOOD_{name}" for name in ("ID", "DATA", "CLUSTER_ID", "HTTP_LISTEN", "RAFT_LISTEN", "BULK_LISTEN", "PEERS")
 )
 CLIENT_ENV: Final = frozenset({"LASTGOOD_ENDPOINTS", "LASTGOOD_CACERT"})
 TOKEN_FILE_ENV: Final = "LASTGOOD_TOKEN_FILE"
-# -P: the user's folder may have a cluster.py
+# -P keeps modules in the user's working directory, such as a cluster.py, off the import path.
 NODE_COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.cluster.node_main")
 STOP_GRACE_S: Final = 15.0
 TAIL_BYTES: Final = 16_000
 TAIL_LINES: Final = 5
 TAIL_LINE_CHARS_MAX: Final = 300
-LAST_LINE_CHARS_MAX: Final = 2000  # it says what to do
-FATAL_LINE_PREFIX: Final = "lastgood node: "  # of the line in which cluster/node_main.py says why the node ends
+LAST_LINE_CHARS_MAX: Final = 2000  # higher, because the last line of a log explains how to fix the problem
+FATAL_LINE_PREFIX: Final = "lastgood node: "  # starts the line in which cluster/node_main.py reports a fatal error
 
-# Changes command and environment of a node's process, to run it in a container or namespace.
+# Given a node's ID, command and environment, returns those to use instead, for example to run it in a container.
 Launch = Callable[[str, Sequence[str], Mapping[str, str]], tuple[Sequence[str], Mapping[str, str]]]
 
 
@@ -101,8 +101,6 @@ class LocalCluster:
         if cluster_file is None:
             raise LocalClusterError(f"{self.folder} holds no cluster")
         self._cluster_file = cluster_file
-
-    # ------------------------------------------------------------------ making
 
     @classmethod
     def create(
@@ -165,7 +163,7 @@ class LocalCluster:
             scheme = self._cluster_file.nodes[0].http.partition(":")[0]
             reserved_ports = self._node_ports()
             ports = choose_ports(1, (0, 0, 0))[0]
-            while not reserved_ports.isdisjoint(ports):  # nodes that don't run now keep their ports
+            while not reserved_ports.isdisjoint(ports):  # the ports of stopped nodes appear to be free
                 ports = choose_ports(1, (0, 0, 0))[0]
             node = describe_node(self.folder, number, ports, scheme)
             nodes = [*self._cluster_file.nodes, node]
@@ -214,20 +212,18 @@ class LocalCluster:
         try:
             original = read_cluster(old_path)
             is_copy = original is not None and original.cluster_id == self.cluster_id
-        except (OSError, BadClusterFile):  # there is something
+        except (OSError, BadClusterFile):  # the unreadable cluster may be the original
             is_copy = True
         if is_copy:
             raise LocalClusterError(
                 f"{self.folder} is a copy of the cluster in {old_path}, which still exists. To use the copy "
-                f"instead, rename or delete {old_path}. To have both, start a new cluster with another --data, and fill "
-                "it with `lastgood send`"
+                f"instead, rename or delete {old_path}. To have both, start a new cluster with another --data, and "
+                "fill it with `lastgood send`"
             )
         for node_id in self.ids:
             path = self.folder / node_id / "node.toml"
             write_atomically(path, make_paths_relative(old_path, path.read_text(encoding="utf-8")))
         write_cluster(self.folder, self._cluster_file)
-
-    # ------------------------------------------------------------------ looking
 
     @property
     def cluster_id(self) -> str:
@@ -285,8 +281,6 @@ class LocalCluster:
             return ""
         earlier_lines = [_truncate(line, TAIL_LINE_CHARS_MAX) for line in lines[-TAIL_LINES:-1]]
         return "\n".join([*earlier_lines, *(_truncate(line, LAST_LINE_CHARS_MAX) for line in lines[-1:])])
-
-    # ------------------------------------------------------------------ starting
 
     def start(self, node_ids: Sequence[str] | None = None, *, chaos: bool = False) -> list[str]:
         """Starts the nodes that are not running, and returns their ids. Does not wait until they are ready.
@@ -353,8 +347,10 @@ class LocalCluster:
         Unless `installed` is set, a node that is still receiving a snapshot transfer also counts as ready. Raises
         LocalClusterError if a node exits, and NotReady on timeout.
         """
-        selected_ids, is_acceptable = list(self._ids_or_all(node_ids)), ready if installed else usable
-        pending_ids, trust = list(selected_ids), self.trust()
+        selected_ids = list(self._ids_or_all(node_ids))
+        is_acceptable = ready if installed else usable
+        pending_ids = list(selected_ids)
+        trust = self.trust()
 
         def is_cluster_ready() -> bool:
             for node_id in selected_ids:
@@ -375,7 +371,7 @@ class LocalCluster:
             raise NotReady(f"{problem}; see {self.folder}/<id>/node.log")
 
     def _spawn(self, node_id: str) -> subprocess.Popen[bytes]:
-        # These nodes have ports of their own, so no member of another cluster can call.
+        # These nodes have their own ports, so they need not wait to be contacted by an existing cluster.
         environ = node_environ({"LASTGOOD_FOUNDING_WAIT_MS": "0", **os.environ, **self._env})
         directory = self.folder / node_id
         command: Sequence[str] = [*self._command, "--config", str(directory / "node.toml")]
@@ -384,7 +380,7 @@ class LocalCluster:
             environ = dict(launch_environ)
         log_fd = os.open(directory / "node.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         try:
-            # A session of its own: Ctrl-C at the terminal only reaches `up`, which then stops the nodes in order.
+            # With a separate session, Ctrl-C reaches only `lastgood up`, which then stops the nodes cleanly.
             return self.start_process(
                 list(command),
                 stdin=subprocess.DEVNULL,
@@ -398,14 +394,15 @@ class LocalCluster:
             os.close(log_fd)
 
     def _raise_if_exited(self, node_id: str) -> None:
-        # Another process may have restarted the node, so only the lock tells.
+        # The child's exit status is not sufficient, because another process may have restarted the node.
         if self.pid_of(node_id) is None:
             child = self._children.get(node_id)
             status = f"with status {child.returncode}" if child is not None else "already"
             tail = self.log_tail(node_id).rstrip()
-            # A node that can't start ends with a line for people. The lines before it may be from earlier starts.
-            said = tail.rpartition("\n")[2]
-            reason = f" {said.removeprefix(FATAL_LINE_PREFIX)}" if said.startswith(FATAL_LINE_PREFIX) else f"\n{tail}"
+            # A node that cannot start logs a final explanation. The preceding lines may be from earlier starts.
+            _, _, last_line = tail.rpartition("\n")
+            is_explained = last_line.startswith(FATAL_LINE_PREFIX)
+            reason = f" {last_line.removeprefix(FATAL_LINE_PREFIX)}" if is_explained else f"\n{tail}"
             raise LocalClusterError(
                 f"node {node_id} has ended {status}:{reason}\nits log: {self.folder}/{node_id}/node.log"
             )
@@ -418,8 +415,6 @@ class LocalCluster:
         if nodes != self._cluster_file.nodes:
             self._cluster_file = ClusterFile(self._cluster_file.cluster_id, nodes)
             write_cluster(self.folder, self._cluster_file)
-
-    # ------------------------------------------------------------------ stopping and hurting
 
     def stop(self, node_ids: Sequence[str] | None = None, *, grace_s: float = STOP_GRACE_S) -> list[str]:
         """Stops the nodes with SIGTERM, kills those that are still running after `grace_s`, and waits for all to exit.
@@ -463,7 +458,7 @@ class LocalCluster:
     def signal(self, node_id: str, number: int) -> None:
         """Sends a signal to the node's process, if it is running."""
         pid = self.pid_of(node_id)
-        # The pid of a process in another pid namespace shows as 0, which kill() would take for our own process group.
+        # A process in another PID namespace is reported as 0, for which kill() would signal our own process group.
         if pid is not None and pid > 0:
             try:
                 os.kill(pid, number)
@@ -533,9 +528,8 @@ def choose_ports(nodes: int, first_ports: tuple[int, int, int]) -> list[tuple[in
         )
     all_ports = [port for ports in ports_by_listener for port in ports]
     if len(set(all_ports)) != len(all_ports):
-        raise LocalClusterError(
-            f"the ports of HTTP, Raft and bulk overlap: {ports_by_listener[0]}, {ports_by_listener[1]}, {ports_by_listener[2]}"
-        )
+        http_ports, raft_ports, bulk_ports = ports_by_listener
+        raise LocalClusterError(f"the ports of HTTP, Raft and bulk overlap: {http_ports}, {raft_ports}, {bulk_ports}")
     for port in all_ports:
         if not _is_free(port):
             raise LocalClusterError(
@@ -545,7 +539,7 @@ def choose_ports(nodes: int, first_ports: tuple[int, int, int]) -> list[tuple[in
 
 
 _allocation_numbers: Final = itertools.count(1)
-_last_allocation: Final[dict[int, int]] = {}  # port -> turn in which this process last handed it out
+_last_allocation: Final[dict[int, int]] = {}  # by port, the number of the `free_ports` call that last returned it
 
 
 def free_ports(count: int, among: range | None = None) -> list[int]:
@@ -553,7 +547,8 @@ def free_ports(count: int, among: range | None = None) -> list[int]:
 
     A port that was returned earlier may belong to a stopped node, so such ports are used last, oldest first.
     """
-    rng, among = random.SystemRandom(), among or FREE_PORTS
+    rng = random.SystemRandom()
+    among = among or FREE_PORTS
     candidates = sorted(rng.sample(among, min(2_000, len(among))), key=lambda port: _last_allocation.get(port, 0))
     ports = list(itertools.islice(filter(_is_free, candidates), count))
     if len(ports) < count:
@@ -627,6 +622,6 @@ def write_config(root: Path, config: NodeConfig) -> None:
 
 
 def make_paths_relative(root: Path, config_text: str) -> str:
-    """Makes paths inside the cluster's folder relative to DIR/<id>/node.toml, so that they stay valid wherever DIR
-    is."""
-    return config_text.replace(toml_value(f"{root}/")[:-1], '"../')
+    """Rewrites the paths below `root` relative to DIR/<id>/node.toml, so that they remain valid if DIR is moved."""
+    quoted_root = toml_value(f"{root}/")[:-1]  # without the closing quote
+    return config_text.replace(quoted_root, '"../')

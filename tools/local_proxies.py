@@ -28,7 +28,7 @@ from lastgood_server.tools.probe import wait_until
 LISTENERS: Final = ("raft", "bulk", "http")
 LINKS_FILE: Final = "links.json"
 CONTROL_SOCKET: Final = "control"
-# Named as text because `tools` must not import `chaos`.
+# The module is named in a string because `tools` must not import `chaos`.
 PROXY_COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.chaos.network.daemon")
 TIMEOUT_S: Final = 30.0
 
@@ -60,7 +60,9 @@ class LocalProxies:
             if dialer is target:
                 return direct_address
             scheme_and_host, _, target_port = direct_address.rpartition(":")
-            address, port = (scheme_and_host.rpartition("/")[2], int(target_port)), next(ports)
+            _, _, host = scheme_and_host.rpartition("/")
+            address = (host, int(target_port))
+            port = next(ports)
             links.append(
                 {"dialer": dialer.id, "target": target.id, "listener": listener, "port": port, "address": address}
             )
@@ -80,7 +82,8 @@ class LocalProxies:
 
     def start(self) -> None:
         """Starts the process with all links connected, and waits until it listens."""
-        control, log_path = self._directory / CONTROL_SOCKET, self._directory / "proxy.log"
+        control = self._directory / CONTROL_SOCKET
+        log_path = self._directory / "proxy.log"
         control.unlink(missing_ok=True)
         with log_path.open("wb") as log:
             child = self._child = subprocess.Popen(

@@ -28,7 +28,8 @@ class HttpResponse(NamedTuple):
 def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> HttpResponse | None:
     """Sends a GET request. Returns None if the connection fails or times out."""
     parts = urlsplit(url)
-    host, port = parts.hostname or "", parts.port
+    host = parts.hostname or ""
+    port = parts.port
     connection = http.client.HTTPConnection(host, port or 80, timeout=timeout_s)
     if parts.scheme == "https":
         context = ssl.create_default_context(cafile=trust.cafile)
@@ -61,7 +62,10 @@ def ask(
 
 def _fetch_checks(url: str, trust: Secrets) -> list[dict[str, Any]]:
     response = ask(url, "/readyz", trust=trust)
-    return response[1] if response is not None and isinstance(response[1], list) else []
+    if response is None:
+        return []
+    _, body = response
+    return body if isinstance(body, list) else []
 
 
 def ready_checks(url: str, *, trust: Secrets = NO_TRUST) -> dict[str, bool]:
@@ -94,22 +98,25 @@ def usable(checks: dict[str, bool]) -> bool:
 def cluster_view(url: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> dict[str, Any] | None:
     """Returns a node's response to `GET /v1/cluster`, or None if the request failed."""
     response = ask(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
-    if response is None or response[0] != 200 or not isinstance(response[1], dict):
+    if response is None:
         return None
-    return response[1]
+    status, body = response
+    return body if status == 200 and isinstance(body, dict) else None
 
 
 def leader_of(urls: Sequence[str], *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
-    """Returns the id of the leader with the highest term that one of the nodes knows, None if none knows one."""
-    best: tuple[int, str] | None = None
+    """Returns the ID of the leader with the highest term that any of the nodes reports, or None."""
+    leader: str | None = None
+    leader_term = 0
     for url in urls:
         view = cluster_view(url, trust=trust, timeout_s=timeout_s)
         if view is None or not view.get("leader"):
             continue
-        found = (int(view.get("term") or 0), str(view["leader"]))
-        if best is None or found[0] > best[0]:
-            best = found
-    return best[1] if best is not None else None
+        term = int(view.get("term") or 0)
+        if leader is None or term > leader_term:
+            leader = str(view["leader"])
+            leader_term = term
+    return leader
 
 
 def wait_until(check: Callable[[], bool], *, timeout_s: float) -> bool:
