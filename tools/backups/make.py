@@ -49,7 +49,7 @@ from lastgood_server.tools.streams.sinks import Pages, Progress, StateEnd, fallb
 from lastgood_server.wal.checks import invariant
 
 CACHED_BYTES_MAX: Final = 48 << 20
-"""Limit for first parts that a restore keeps in memory, to avoid reading them twice."""
+"""Limits the memory in which a restore caches the first part of each backup, which it would otherwise read twice."""
 _CHAIN_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup chain v1")
 
 
@@ -63,19 +63,20 @@ async def make(
     now: Clock = now_utc,
 ) -> Made:
     """Uploads and commits a pending backup. Raises LastgoodError, StorageFailed, DamagedStream, WrongPage, NoBackup."""
-    handle, snapshot = pending.handle, pending.snapshot
+    handle = pending.handle
+    snapshot = pending.snapshot
     try:
         pending, outgoing = await _prepare_stream(repository, pending, now)
         async with keep_intent_alive(repository, pending.intent, now):
             backup = await _upload(store, repository, pending, outgoing, codec, progress, now)
         await repository.commit(backup, {*backup.parts, *backup.table_names})
     except lastgood.NotFound:
-        # Another client has finished the same backup first, and deleted the snapshot.
-        ready = [one for one in await repository.backups(handle.name) if one.id == pending.intent.id]
-        if not ready:
-            raise
-        return Made(ready[0], True)
-    with suppress(lastgood.LastgoodError):  # the backup is valid in any case; a later run deletes a snapshot that stays
+        # Another client may have finished the same backup first, and deleted the snapshot.
+        for existing_backup in await repository.backups(handle.name):
+            if existing_backup.id == pending.intent.id:
+                return Made(existing_backup, went_on=True)
+        raise
+    with suppress(lastgood.LastgoodError):  # the backup is already valid, and a later run deletes a leftover snapshot
         await release_snapshot(handle, snapshot, pin_holder(repository))
     return Made(backup, pending.went_on)
 
@@ -99,27 +100,31 @@ async def _upload(
     progress: Progress | None,
     now: Clock,
 ) -> Backup:
-    """Stores the missing objects: first the tables of digests, then the stream."""
-    handle, intent = pending.handle, pending.intent
+    """Uploads the digest tables and the missing parts of the stream. Returns the document to commit."""
+    handle = pending.handle
+    intent = pending.intent
     info = await handle.info()
     check_same_space(info.uid, pending.snapshot)
     prefix = backup_prefix(handle.name, intent.id)
     table_count = await put_tables(repository.objects, prefix, read_digest_rows(handle, pending.snapshot))
-    place, packed = repository.objects.place, codec.name.lower()
-    async with told(store, "backup", outgoing, place, progress, codec=packed) as reporter:
+    async with told(
+        store, "backup", outgoing, repository.objects.place, progress, codec=codec.name.lower()
+    ) as reporter:
         nbytes, existing_part_count = await put_stream(
             outgoing, repository.objects, prefix, codec, owns_prefix=True, progress=reporter.progress
         )
         reporter.told.resumes = int(existing_part_count > 0)
     head = outgoing.head
-    born, before = info.created, pending.base
-    life = before.life if before is not None else life_number(await repository.backups(handle.name), head.uid, born)
+    if pending.base is not None:
+        life = pending.base.life
+    else:
+        life = life_number(await repository.backups(handle.name), head.uid, info.created)
     return Backup(
         version=VERSION,
         id=intent.id,
         space=handle.name,
         uid=head.uid,
-        born=born,
+        born=info.created,
         life=life,
         snapshot=head.snapshot,
         label=head.label,
@@ -205,12 +210,11 @@ class Chain:
     """Reads a full backup and its incremental backups in order, as a single stream."""
 
     def __init__(self, sources: list[PartsSource], *, drill: bool = False, max_pages: int | None = None) -> None:
-        """A drill gets an identity of its own: it must not share its space with a restore of the same backup,
-        because it deletes that at the end."""
         last_head = sources[-1].head
         self.head = msgspec.structs.replace(last_head, base=None)
         hasher = _CHAIN_HASHER.copy()
         if drill:
+            # A drill deletes its hidden space at the end, so it must not share one with a real restore.
             hasher.update(b"drill")
         for source in sources:
             hasher.update(source.identity)
@@ -282,7 +286,9 @@ async def restore(
             store, source, name=name, replace=replace, publish=not drill, progress=reporter.progress
         )
     if drill:
-        await (await (await store.home(name or backup.space)).space(snapshot.space)).delete()
+        cluster = await store.home(name or backup.space)
+        hidden_space = await cluster.space(snapshot.space)
+        await hidden_space.delete()
     return snapshot, received
 
 
@@ -294,8 +300,8 @@ async def restore(
 
 MAGIC: Final = b"LGDR"
 TABLE_VERSION: Final = 1
-TABLE_HEADER: Final = Layout(">4sHHI16s")  # magic version 0 rows digest
-ROWS_MAX: Final = 4096
+TABLE_HEADER: Final = Layout(">4sHHI16s")  # magic, version, reserved (0), row count, digest
+ROWS_MAX: Final = 4096  # per object
 invariant(TABLE_HEADER.size == 28, "docs/format.md, digests of a backup", size=TABLE_HEADER.size)
 _TABLE_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")
 
@@ -346,8 +352,8 @@ async def put_tables(objects: Objects, prefix: str, batches: AsyncIterator[Diges
 
     async for batch in batches:
         pending_rows.update(batch)
-        await flush(ROWS_MAX)
-    await flush(1)
+        await flush(rows_min=ROWS_MAX)
+    await flush(rows_min=1)
     return table_count
 
 

@@ -18,7 +18,7 @@ OBJECT_BYTES_MAX: Final = 64 << 20
 RUN_BYTES_MAX: Final = 4 << 30
 """A run takes at most 200 bytes for each of up to ten million spaces. S3 accepts 5 GB in one request."""
 _STAGING_PREFIX: Final = ".staged-"
-_BACKUP_DIRECTORIES: Final = ("spaces", "packs")  # one of these folders exists since the first backup
+_BACKUP_DIRECTORIES: Final = ("spaces", "packs")  # the first backup creates one of these
 _LISTING_BATCH_SIZE: Final = 1_000
 _STAGING_ATTEMPTS_MAX: Final = 100
 T = TypeVar("T")
@@ -165,7 +165,7 @@ def _rename_exclusively(staging_path: str, path: str) -> None:
         os.link(staging_path, path)
     except FileExistsError:
         raise
-    except OSError:  # a file system without links
+    except OSError:  # the file system does not support hard links
         if os.path.exists(path):
             raise FileExistsError(path) from None
         os.rename(staging_path, path)
@@ -186,7 +186,7 @@ def _put(root: str, path: str, body: bytes, rename_file: Callable[[str, str], No
         if os.path.exists(staging_path):
             os.unlink(staging_path)
         raise
-    with suppress(FileNotFoundError):  # already deleted, with the folder
+    with suppress(FileNotFoundError):  # another client has already deleted the object and its directory
         RealDisk().fsync_dir(directory)
 
 
@@ -203,7 +203,7 @@ def _make_directories(path: str, mode: int) -> None:
         _make_directories(os.path.dirname(path), mode)
         with suppress(FileExistsError):
             os.mkdir(path, mode)
-        with suppress(PermissionError):  # a folder that may be written, but not listed
+        with suppress(PermissionError):  # the parent may be writable but not readable
             RealDisk().fsync_dir(os.path.dirname(path))
 
 
@@ -214,7 +214,7 @@ def _create_staging_file(root: str, directory: str) -> tuple[int, str]:
     """
     group_permissions = _group_permissions(root)
     for _ in range(_STAGING_ATTEMPTS_MAX):
-        # Another client may have deleted the last object and then the folder, even just after we saw it.
+        # At any time, another client may delete the directory's last object and then the directory.
         with suppress(FileNotFoundError, FileExistsError):
             _make_directories(directory, 0o700 | group_permissions)
             staging_path = os.path.join(directory, f"{_STAGING_PREFIX}{secrets.token_hex(8)}")
@@ -232,17 +232,19 @@ def _get(path: str, check_length: Callable[[int], None]) -> bytes:
 
 
 def _list(root: str, prefix: str) -> Iterator[ObjectInfo]:
-    """Ignores what was deleted meanwhile. Other errors are raised: a folder that can't be read is not empty, and
-    retention would delete backups that others need."""
-    directory, names = prefix[: prefix.rfind("/") + 1], list[str]()
+    """Yields the files whose names start with `prefix`, in order.
+
+    Files that are deleted concurrently are skipped, but all other errors are raised. If an unreadable directory were
+    treated as empty, pruning could delete backups that others depend on.
+    """
+    directory = prefix[: prefix.rfind("/") + 1]
+    names: list[str] = []
     with suppress(FileNotFoundError), os.scandir(os.path.join(root, directory)) as entries:
-        shown = (
-            one
-            for one in entries
-            if not one.name.startswith(_STAGING_PREFIX) and not (one.is_dir() and one.is_symlink())
-        )
-        names = sorted(directory + one.name + "/" * one.is_dir() for one in shown)
-    for name in (name for name in names if name.startswith(prefix)):
+        visible_entries = filter(_is_listed, entries)
+        names = sorted(directory + entry.name + ("/" if entry.is_dir() else "") for entry in visible_entries)
+    for name in names:
+        if not name.startswith(prefix):
+            continue
         if name.endswith("/"):
             yield from _list(root, name)
         else:
@@ -250,10 +252,15 @@ def _list(root: str, prefix: str) -> Iterator[ObjectInfo]:
                 yield ObjectInfo(name, os.path.getsize(os.path.join(root, name)))
 
 
+def _is_listed(entry: os.DirEntry[str]) -> bool:
+    """Returns False for staging files and for links to directories."""
+    return not entry.name.startswith(_STAGING_PREFIX) and not (entry.is_dir() and entry.is_symlink())
+
+
 def _sweep(root: str, prefix: str, cutoff_s: float) -> None:
     for directory, _, files in os.walk(os.path.join(root, os.path.dirname(prefix))):
         for staging_path in [os.path.join(directory, file) for file in files if file.startswith(_STAGING_PREFIX)]:
-            with suppress(FileNotFoundError):  # the upload has ended, or another client removes it
+            with suppress(FileNotFoundError):  # the write has finished, or another client has removed the file
                 if os.path.getmtime(staging_path) < cutoff_s:
                     _delete(staging_path, root)
 
@@ -265,10 +272,10 @@ def _delete(path: str, root: str) -> None:
         os.unlink(path)
         RealDisk().fsync_dir(directory)
     except FileNotFoundError:
-        return  # another client deleted it, maybe with the folder, and then removes the folders above
+        return  # another client has deleted the file or its directory, and will also remove the parents
     while directory != root and directory.startswith(root):
         try:
             os.rmdir(directory)
         except OSError:
-            return  # it has other files
+            return  # the directory is not empty
         directory = os.path.dirname(directory)

@@ -19,7 +19,7 @@ from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGPK"
 VERSION: Final = 1
-SECTION_HEADER: Final = Layout(">4sHI16s")  # magic version bytes digest
+SECTION_HEADER: Final = Layout(">4sHI16s")  # magic, version, body length, digest
 invariant(SECTION_HEADER.size == 26, "docs/format.md, packs", size=SECTION_HEADER.size)
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
 INDEX_ENTRY_BYTES: Final = 512
@@ -44,18 +44,22 @@ def weight(backup: Packed) -> int:
 
 
 def encode_pack(items: Sequence[Item]) -> tuple[list[Packed], bytes, bytes]:
-    """Returns the backups with their shares of the bytes, the index, and the whole pack."""
-    contents, whole = _encode_section([content for _, content in items]), sum(weight(one) for one, _ in items)
-    backups = [msgspec.structs.replace(one, bytes=len(contents) * weight(one) // whole) for one, _ in items]
+    """Returns the backups, the encoded index and the encoded pack. Sets each backup's `bytes` to its share."""
+    contents = _encode_section([content for _, content in items])
+    total_weight = sum(weight(backup) for backup, _ in items)
+    backups = [
+        msgspec.structs.replace(backup, bytes=len(contents) * weight(backup) // total_weight) for backup, _ in items
+    ]
     index = _encode_section(backups)
     return backups, index, index + contents
 
 
 def index_section(pack: bytes) -> bytes:
-    """Returns the beginning of a pack that is its index, unchecked."""
-    return (
-        pack[: SECTION_HEADER.size + SECTION_HEADER.unpack_from(pack)[2]] if len(pack) >= SECTION_HEADER.size else pack
-    )
+    """Returns the index section of a pack, without verifying it."""
+    if len(pack) < SECTION_HEADER.size:
+        return pack
+    _, _, body_bytes, _ = SECTION_HEADER.unpack_from(pack)
+    return pack[: SECTION_HEADER.size + body_bytes]
 
 
 def decode_index(raw: bytes) -> list[Packed]:
@@ -66,8 +70,9 @@ def decode_index(raw: bytes) -> list[Packed]:
 def decode_pack(raw: bytes) -> list[Item]:
     """Returns each backup of a pack with its content. Raises DamagedStream or NewerStream."""
     index = index_section(raw)
-    backups, contents = decode_index(index), _decode_section(raw[len(index) :], list[Content])
-    if [one.size for one in backups] != [len(one.data) for one in contents]:
+    backups = decode_index(index)
+    contents = _decode_section(raw[len(index) :], list[Content])
+    if [backup.size for backup in backups] != [len(content.data) for content in contents]:
         raise DamagedStream("its contents do not match its index")
     return list(zip(backups, contents, strict=True))
 
@@ -82,13 +87,15 @@ def _encode_section(rows: object) -> bytes:
 
 
 def _decode_section(raw: bytes, section_type: type[T]) -> T:
-    version, body = int.from_bytes(raw[4:6]), raw[SECTION_HEADER.size :]
+    version = int.from_bytes(raw[4:6])
+    body = raw[SECTION_HEADER.size :]
     if seal_section(body, version) != raw:
         raise DamagedStream("its contents do not match its digest")
     if version != VERSION:
         raise NewerStream(f"it has unsupported version {version}, expected {VERSION}")
     try:
-        if not 0 <= (nbytes := zstandard.frame_content_size(body)) <= SECTION_BYTES_MAX:
+        nbytes = zstandard.frame_content_size(body)
+        if not 0 <= nbytes <= SECTION_BYTES_MAX:
             raise DamagedStream(f"it has a section of {nbytes} bytes; the limit is {SECTION_BYTES_MAX}")
         return msgspec.msgpack.decode(zstandard.decompress(body), type=section_type)
     except (zstandard.ZstdError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

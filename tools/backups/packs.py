@@ -1,12 +1,15 @@
-"""The packs of one folder of runs: finds backups in them, adds packs, and takes backups out.
+"""Reads, adds and removes the backups in one directory of packs.
 
-    packs/<runs>/<id>-<number>.pack     backups of many small spaces; stored first and deleted last
-    packs/<runs>/<id>-<number>.index    a copy of its beginning, so that either names what the other has lost
-    packs/<runs>/<id>.json              which backups are deleted, but still in their packs
+    packs/<runs>/<id>-<number>.pack     the backups of many small spaces; stored before its index, and deleted after it
+    packs/<runs>/<id>-<number>.index    a copy of the pack's index, so that the list survives the loss of either object
+    packs/<runs>/<id>.json              a drop list: backups that have been deleted, but are still in their packs
     packs/<runs>-<day>/…                the same objects, for backups that were retired on that day (`retiring.py`)
 
-No object is changed, and there are no locks. A client deletes a pack only after it has itself copied what stays, under
-a name that sorts later. So whoever misses a pack lists again, and finds the copy.
+A backup is deleted in two steps. First it is *dropped*, that is, added to a drop list. Its data is removed later, when
+the other backups of its pack are copied to a new pack.
+
+Objects are immutable, and there are no locks. A client deletes a pack only after it has itself copied the remaining
+backups to a pack whose name sorts later. A reader that finds a pack missing therefore lists again, and finds the copy.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from lastgood_server.tools.backups.documents import (
+    ID_CHARS,
     VERSION,
     DropList,
     Packed,
@@ -44,8 +48,7 @@ from lastgood_server.tools.backups.pack_format import (
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
 PACKS_PREFIX: Final = "packs/"
-INDEX_CACHE_BYTES_MAX: Final = 16 << 20  # of indexes, as they are stored
-ID_CHARS: Final = 25
+INDEX_CACHE_BYTES_MAX: Final = 16 << 20  # indexes are cached in compressed form
 ERASE_ROUNDS_MAX: Final = 20
 _PACK_FILE_PATTERN: Final = re.compile(r"(.{25}-[0-9]{6})\.(?:pack|index)")
 T = TypeVar("T")
@@ -71,10 +74,9 @@ class PackIndex(NamedTuple):
         return [backup for position, backup in enumerate(self.backups) if position not in self.dropped]
 
     def is_sparse_without(self, positions: Iterable[int]) -> bool:
-        """Tells whether the pack is thin once the backups in these places are deleted."""
-        return is_sparse(
-            sum(weight(self.backups[at]) for at in {*positions, *self.dropped}), sum(map(weight, self.backups))
-        )
+        """Returns whether the pack would be sparse after dropping the backups at these positions."""
+        deleted_weight = sum(weight(self.backups[position]) for position in {*positions, *self.dropped})
+        return is_sparse(deleted_weight, sum(map(weight, self.backups)))
 
 
 def is_sparse(deleted_weight: int, total_weight: int) -> bool:
@@ -98,30 +100,33 @@ class Packs:
     """
 
     def __init__(self, objects: Objects, directory: str) -> None:
-        self.objects, self.folder, self.prefix = objects, directory, f"{PACKS_PREFIX}{directory}/"
-        self.damaged: dict[str, DamagedStream] = {}
-        self.unknown: dict[str, DamagedStream] = {}
-        self._file_sizes: dict[str, int] = {}  # with their sizes
-        self._drop_lists: dict[str, dict[str, str]] = {}  # `Dropped.packs` by file
+        self.objects = objects
+        self.folder = directory
+        self.prefix = f"{PACKS_PREFIX}{directory}/"
+        self.damaged: dict[str, DamagedStream] = {}  # by object name
+        self.unknown_contents: dict[str, DamagedStream] = {}  # packs for which neither copy of the index is readable
+        self._file_sizes: dict[str, int] = {}
+        self._drop_lists: dict[str, dict[str, str]] = {}  # `DropList.packs`, by file name
         self._index_cache: dict[str, bytes] = {}
-        self._recovered_indexes: dict[str, bytes] = {}  # indexes that had to be taken from their packs
-
-    # ------------------------------------------------------------ reading
+        self._recovered_indexes: dict[str, bytes] = {}  # read from packs whose .index object is missing or corrupt
 
     async def refresh(self) -> None:
-        """Lists the folder."""
-        missed: set[str] = set()
+        """Lists the directory, and reads any new drop lists."""
+        replaced_files: set[str] = set()
         while True:
             self._file_sizes = {
-                backup.name.removeprefix(self.prefix): backup.nbytes async for backup in self.objects.find(self.prefix)
+                entry.name.removeprefix(self.prefix): entry.nbytes async for entry in self.objects.find(self.prefix)
             }
-            files = {file for file in self._file_sizes if file.endswith(".json") and is_id(file[:-5])} - missed
-            self._drop_lists = {file: packs for file, packs in self._drop_lists.items() if file in files}
+            drop_files = {
+                file for file in self._file_sizes if file.endswith(".json") and is_id(file.removesuffix(".json"))
+            }
+            drop_files -= replaced_files
+            self._drop_lists = {file: bitmaps for file, bitmaps in self._drop_lists.items() if file in drop_files}
             try:
-                for file in sorted(files - self._drop_lists.keys()):
+                for file in sorted(drop_files - self._drop_lists.keys()):
                     self._drop_lists[file] = await self._read_drop_list(self.prefix + file)
-            except NoObject:  # another has taken its place
-                missed.add(file)
+            except NoObject:  # another client has replaced this drop list, so list again to find the new one
+                replaced_files.add(file)
             else:
                 return
 
@@ -130,7 +135,7 @@ class Packs:
             return decode_document(name, await self.objects.get(name), DropList).packs
         except NewerStream:
             raise
-        except (DamagedStream, ObjectTooLarge) as error:  # its backups are listed again, until the rules drop them
+        except (DamagedStream, ObjectTooLarge) as error:  # the dropped backups reappear until they are pruned again
             self.damaged[name] = DamagedStream(str(error))
             return {}
 
@@ -167,28 +172,31 @@ class Packs:
                         yield index
 
     async def _read_index(self, pack: str) -> PackIndex | None:
-        def with_bytes(raw: bytes) -> tuple[bytes, list[Packed]]:
+        """Reads a pack's index from the cache, the .index object or the pack itself. Raises _PackReplaced."""
+
+        def decode(raw: bytes) -> tuple[bytes, list[Packed]]:
             return raw, decode_index(raw)
 
-        found = (
-            with_bytes(self._index_cache[pack])
+        raw_and_backups = (
+            decode(self._index_cache[pack])
             if pack in self._index_cache
-            else await self._read_object(pack, "index", with_bytes)
+            else await self._read_object(pack, "index", decode)
         )
-        if found is None:
-            if (found := await self._read_object(pack, "pack", lambda raw: with_bytes(index_section(raw)))) is None:
-                self.unknown[pack] = self.damaged[f"{self.prefix}{pack}.pack"]
-                return None
-            self._recovered_indexes[pack] = found[0]
-        self._cache_index(pack, found[0])
-        return PackIndex(
-            pack,
-            found[1],
-            {position for position, bit in enumerate(f"{self._dropped_bitmap(pack):b}"[::-1]) if bit == "1"},
-        )
+        needs_recovery = raw_and_backups is None
+        if needs_recovery:
+            raw_and_backups = await self._read_object(pack, "pack", lambda raw: decode(index_section(raw)))
+        if raw_and_backups is None:
+            self.unknown_contents[pack] = self.damaged[f"{self.prefix}{pack}.pack"]
+            return None
+        raw_index, backups = raw_and_backups
+        if needs_recovery:
+            self._recovered_indexes[pack] = raw_index
+        self._cache_index(pack, raw_index)
+        bits_lowest_first = f"{self._dropped_bitmap(pack):b}"[::-1]
+        return PackIndex(pack, backups, {position for position, bit in enumerate(bits_lowest_first) if bit == "1"})
 
     def _cache_index(self, pack: str, raw: bytes) -> None:
-        # There is a retired folder for every day, so their caches would have no common limit.
+        # Retired packs are not cached. They have one directory per day, so the total would be unbounded.
         if not is_retired(self.folder) and sum(map(len, self._index_cache.values())) < INDEX_CACHE_BYTES_MAX:
             self._index_cache[pack] = raw
 
@@ -202,7 +210,7 @@ class Packs:
         except (DamagedStream, ObjectTooLarge) as error:
             self.damaged[name] = DamagedStream(f"{name} is damaged: {error}")
         except StorageFailed as error:
-            await self.refresh()  # fails if all of the storage does
+            await self.refresh()  # raises if the entire storage is unavailable
             self.damaged[name] = Unreadable(f"{name} can't be read: {error}")
         except NoObject:
             if suffix == "pack":  # a killed client may leave a pack without its index, but not the reverse
@@ -219,18 +227,17 @@ class Packs:
 
         If the pack has been replaced, the result is empty, and the ongoing `indexes` call yields the new pack later.
         """
-        if not (backups := list(backups)):
+        backups = list(backups)
+        if not backups:
             return []
         try:
             items = await self._read_object(index.pack, "pack", decode_pack)
         except _PackReplaced:
             return []
-        name, found = (
-            f"{self.prefix}{index.pack}.pack",
-            {(backup.space, backup.id): content for backup, content in items or ()},
-        )
-        lost = self.damaged.get(name) or DamagedStream(f"{name} lacks backups that its index lists")
-        return [(backup, found.get((backup.space, backup.id), lost)) for backup in backups]
+        name = f"{self.prefix}{index.pack}.pack"
+        contents = {(backup.space, backup.id): content for backup, content in items or ()}
+        error = self.damaged.get(name) or DamagedStream(f"{name} lacks backups that its index lists")
+        return [(backup, contents.get((backup.space, backup.id), error)) for backup in backups]
 
     async def find(
         self, ids_by_space: Mapping[str, str], packs_to_verify: Set[str] = frozenset()
@@ -266,13 +273,12 @@ class Packs:
         if pending_ids:
             async for index in self.indexes(preferred_ids=set(ids_by_space.values())):
                 items = []
-                for backup, content in await self.contents(
-                    index, (it for it in index.backups if pending_ids.get(it.space) == it.id)
-                ):
+                matches = (backup for backup in index.backups if pending_ids.get(backup.space) == backup.id)
+                for backup, content in await self.contents(index, matches):
                     if isinstance(content, Content):
                         items.append((backup, content))
                         del pending_ids[backup.space]
-                        errors.pop(backup.space, None)  # two clients may have copied it
+                        errors.pop(backup.space, None)  # another pack may have held a corrupt copy of the same backup
                     else:
                         errors[backup.space] = content
                 yield items
@@ -282,8 +288,6 @@ class Packs:
             errors[space] = DamagedStream(
                 f"{self.objects.place} has no pack with backup {pending_ids[space]} of {space}"
             )
-
-    # ------------------------------------------------------------ writing
 
     def next_id(self, now: datetime) -> str:
         """Returns an ID that sorts after those of all known packs and drop lists."""
@@ -300,7 +304,8 @@ class Packs:
     async def _put_index(self, pack: str, index: bytes) -> None:
         await self.objects.put(f"{self.prefix}{pack}.index", index)
         await self.refresh()
-        if f"{pack}.pack" not in self._file_sizes:  # another client has replaced it; with its index it would seem lost
+        if f"{pack}.pack" not in self._file_sizes:
+            # Another client has already replaced the pack. An index without its pack would look like data loss.
             await self.objects.delete(f"{self.prefix}{pack}.index")
             self._file_sizes.pop(f"{pack}.index", None)
 
@@ -310,46 +315,63 @@ class Packs:
             await self._put_index(pack, self._recovered_indexes.pop(pack))
 
     async def drop(self, positions: Mapping[str, Iterable[int]], now: datetime) -> None:
-        """Marks backups as deleted: by pack, their places."""
-        bits = {
-            pack: self._dropped_bitmap(pack) | sum(1 << position for position in set(positions.get(pack, ())))
-            for pack in self.names
-        }
-        packs = {pack: f"{bits[pack]:x}" for pack in sorted(bits) if bits[pack]}
-        before = self._drop_lists
-        if list(before.values()) == [packs] * bool(packs):
+        """Marks the backups at these positions of each pack as deleted, and merges all drop lists into one."""
+        bitmaps: dict[str, str] = {}
+        for pack in sorted(self.names):
+            new_bits = sum(1 << position for position in set(positions.get(pack, ())))
+            if bitmap := self._dropped_bitmap(pack) | new_bits:
+                bitmaps[pack] = f"{bitmap:x}"
+        old_lists = self._drop_lists
+        is_up_to_date = list(old_lists.values()) == ([bitmaps] if bitmaps else [])
+        if is_up_to_date:
             return
-        marks = DropList(version=VERSION, id=self.next_id(now), space=self.folder, packs=packs)
-        if packs:
-            await self.objects.put(f"{self.prefix}{marks.id}.json", seal_document(msgspec.json.encode(marks)))
-        self._drop_lists = {f"{marks.id}.json": packs} if packs else {}
-        for file in before:
+        drop_list = DropList(version=VERSION, id=self.next_id(now), space=self.folder, packs=bitmaps)
+        if bitmaps:
+            await self.objects.put(f"{self.prefix}{drop_list.id}.json", seal_document(msgspec.json.encode(drop_list)))
+        self._drop_lists = {f"{drop_list.id}.json": bitmaps} if bitmaps else {}
+        for file in old_lists:
             await self.objects.delete(self.prefix + file)
 
-    async def repack(self, packs: Iterable[str], is_needed: BackupFilter, now: datetime) -> None:
-        """Replaces packs by fewer ones without the deleted backups, except those needed. Leaves a damaged pack while
-        anything in it stays. Does nothing if another client has been faster."""
-        writer, sources, copied = PackWriter(self, now), set[str](), defaultdict[str, set[str]](set)
+    async def compact_drop_lists(self, now: datetime) -> None:
+        """Merges the drop lists, and removes their entries for packs that no longer exist."""
+        await self.drop({}, now)
+
+    async def repack(self, packs: Iterable[str], is_referenced: BackupFilter, now: datetime) -> None:
+        """Replaces these packs with new ones that omit the dropped backups, unless a run references them.
+
+        A corrupt pack is left in place as long as any of its backups must be retained. If another client replaces one
+        of the copied packs concurrently, the new packs are discarded.
+        """
+        writer = PackWriter(self, now)
+        copied_packs: set[str] = set()
+        copied_spaces_by_id = defaultdict[str, set[str]](set)  # concurrent clients may have left a backup in two packs
         for pack in sorted(packs):
             with suppress(_PackReplaced):
                 if (index := await self._read_index(pack)) is None:
                     continue
-                staying = [
+                retained_backups = [
                     backup
                     for position, backup in enumerate(index.backups)
-                    if position not in index.dropped or is_needed(backup)
+                    if position not in index.dropped or is_referenced(backup)
                 ]
-                items = [(backup, it) for backup, it in await self.contents(index, staying) if isinstance(it, Content)]
-                if len(items) == len(staying):
-                    sources.add(pack)
-                    for backup, content in items:
-                        if backup.space not in copied[backup.id]:
-                            copied[backup.id].add(backup.space)
-                            await writer.add(backup, content)
+                items = [
+                    (backup, content)
+                    for backup, content in await self.contents(index, retained_backups)
+                    if isinstance(content, Content)
+                ]
+                if len(items) != len(retained_backups):
+                    continue
+                copied_packs.add(pack)
+                for backup, content in items:
+                    if backup.space not in copied_spaces_by_id[backup.id]:
+                        copied_spaces_by_id[backup.id].add(backup.space)
+                        await writer.add(backup, content)
         await writer.flush()
         await self.refresh()
-        # The other client may have erased a space, which these copies would bring back.
-        await self.delete(sorted(sources) if sources <= self.names else writer.names)
+        if copied_packs <= self.names:
+            await self.delete(sorted(copied_packs))
+        else:  # another client may have erased a space, which the copies would bring back
+            await self.delete(writer.names)
 
     async def delete(self, packs: Iterable[str]) -> None:
         """Deletes packs whose remaining backups also exist elsewhere."""
@@ -380,7 +402,7 @@ class Packs:
                 is_referenced = await read_references()
                 for pack in intact_packs:
                     await self.repack([pack], is_referenced, now)
-            elif corrupt_packs := affected_packs or sorted(self.unknown.keys() & self.names):
+            elif corrupt_packs := affected_packs or sorted(self.unknown_contents.keys() & self.names):
                 damage = self.damaged[f"{self.prefix}{corrupt_packs[0]}.pack"]
                 raise DamagedStream(f"{damage}; it may still contain data from the space until you delete that object")
             else:
@@ -392,8 +414,11 @@ class PackWriter:
     """Collects backups, and stores a pack whenever one is full."""
 
     def __init__(self, packs: Packs, now: datetime) -> None:
-        self.id, self.names = packs.next_id(now), list[str]()
-        self._packs, self._items, self._weight = packs, list[Item](), 0
+        self.id = packs.next_id(now)
+        self.names: list[str] = []  # the packs written so far
+        self._packs = packs
+        self._items: list[Item] = []
+        self._weight = 0
 
     async def add(self, backup: Packed, content: Content) -> list[Packed]:
         """Adds a backup to the current pack. If this fills the pack, stores it and returns its backups."""
@@ -402,7 +427,10 @@ class PackWriter:
         return await self.flush() if self._weight >= PACK_BYTES else []
 
     async def flush(self) -> list[Packed]:
-        items, self._items, self._weight = self._items, [], 0
+        """Stores the current pack unless it is empty, and returns its backups."""
+        items = self._items
+        self._items = []
+        self._weight = 0
         if not items:
             return []
         self.names.append(f"{self.id}-{len(self.names):06}")

@@ -94,7 +94,7 @@ async def _existing_parts(outgoing: Outgoing, objects: Objects, prefix: str) -> 
         try:
             stored_stream = await open_parts(objects, prefix)
         except NoObject:
-            return {}  # it is unknown to which stream they belong: store all again
+            return {}  # without the first part, the others cannot be attributed to a stream
         _check_same_stream(stored_stream, outgoing, objects)
     return {numbers_by_name[name]: nbytes for name, nbytes in sizes_by_name.items()}
 
@@ -115,31 +115,38 @@ async def _claim_prefix(outgoing: Outgoing, objects: Objects, prefix: str, body:
 
 
 def _missing_ranges(existing_parts: dict[int, int], part_count: int) -> list[tuple[int, int]]:
-    """Returns ranges [start, stop) of missing parts. The first part comes first: it identifies the stream."""
-    rows: list[tuple[int, int]] = []
+    """Returns the missing parts as ranges [start, stop). The first part identifies the stream and has its own range."""
+    ranges: list[tuple[int, int]] = []
     for number in range(part_count):
-        if number not in existing_parts:
-            if rows and rows[-1][1] == number and rows[-1][0] != _FIRST_PART:
-                rows[-1] = (rows[-1][0], number + 1)
-            else:
-                rows.append((number, number + 1))
-    return rows
+        if number in existing_parts:
+            continue
+        if ranges:
+            last_start, last_stop = ranges[-1]
+            if last_stop == number and last_start != _FIRST_PART:
+                ranges[-1] = (last_start, number + 1)
+                continue
+        ranges.append((number, number + 1))
+    return ranges
 
 
 async def _encode_parts(
     outgoing: Outgoing, codec: PageCodec, start: int, stop: int
 ) -> AsyncIterator[tuple[int, bytes]]:
-    """Makes the parts [start, stop)."""
-    head, part_count = outgoing.head, count_parts(outgoing.head.frames)
+    """Yields the number and the bytes of each part in [start, stop)."""
+    head = outgoing.head
+    part_count = count_parts(head.frames)
     pieces = [encode_head(head)] if start == _FIRST_PART else []
     part_number = start
     frames = encoded_frames(outgoing, codec, first=start * PART_FRAMES)
     try:
         async for frame_number, frame in frames:
             pieces.append(frame)
-            if (frame_number + 1) % PART_FRAMES == 0 and frame_number + 1 < head.frames:
+            ends_part = (frame_number + 1) % PART_FRAMES == 0
+            has_more_frames = frame_number + 1 < head.frames
+            if ends_part and has_more_frames:
                 yield part_number, b"".join(pieces)
-                pieces, part_number = [], part_number + 1
+                pieces = []
+                part_number += 1
                 if part_number == stop:
                     return
     finally:
@@ -168,9 +175,10 @@ class PartsSource(SingleStreamSource):
         self._cached_first_part = None
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        decoder, part_count = StreamDecoder(), count_parts(self.head.frames)
+        decoder = StreamDecoder()
+        part_count = count_parts(self.head.frames)
         start_part = min(first // PART_FRAMES, part_count - 1)
-        needs_only_header = start_part != _FIRST_PART  # only the head of the first part is wanted
+        needs_only_header = start_part != _FIRST_PART  # the decoder needs the header even if its part is skipped
 
         async def downloads() -> AsyncIterator[Callable[[], Any]]:
             for number in sorted({_FIRST_PART, *range(start_part, part_count)}):

@@ -45,35 +45,37 @@ _PERIODS: Final[Mapping[str, Callable[[datetime], tuple[int, ...]]]] = {
 }
 
 
-def retained_ids(backups: Sequence[DatedBackup], keep: Keep, made: str | None = None) -> set[str]:
-    """Returns the ids of the backups to keep, with all that they build on.
+def retained_ids(backups: Sequence[DatedBackup], rules: Keep, new_backup_id: str | None = None) -> set[str]:
+    """Returns the IDs of the backups to retain, including their bases.
 
-    `backups` are in order from oldest to newest, though their times may not ascend. The newest one is always kept, and
-    also the one just `made`, with the one before it.
+    `backups` are ordered from oldest to newest, even if their times do not ascend. The newest backup is always
+    retained. So are `new_backup_id`, which has just been created, and the newest backup other than that one.
     """
     newest_first = backups[::-1]
-    if keep.everything:
-        return {one.id for one in newest_first}
-    wanted = {one.id for one in newest_first[: max(1, keep.last)]}
-    if made is not None:  # with the one before: a backup made after an error must not push out the last good one
-        wanted |= {made, *[one.id for one in newest_first if one.id != made][:1]}
-    for name, period in _PERIODS.items():
-        seen: set[tuple[int, ...]] = set()
-        for one in newest_first:
-            if len(seen) >= getattr(keep, name):
+    if rules.everything:
+        return {backup.id for backup in newest_first}
+    selected_ids = {backup.id for backup in newest_first[: max(1, rules.last)]}
+    if new_backup_id is not None:
+        # A backup that is taken after the data was corrupted must not displace the last good backup.
+        other_ids = [backup.id for backup in newest_first if backup.id != new_backup_id]
+        selected_ids |= {new_backup_id, *other_ids[:1]}
+    for rule_name, period_of in _PERIODS.items():
+        covered_periods: set[tuple[int, ...]] = set()
+        for backup in newest_first:
+            if len(covered_periods) >= getattr(rules, rule_name):
                 break
-            if period(one.at) not in seen:
-                seen.add(period(one.at))
-                wanted.add(one.id)
-    return with_bases(wanted, {one.id: one.base for one in backups})
+            if period_of(backup.at) not in covered_periods:
+                covered_periods.add(period_of(backup.at))
+                selected_ids.add(backup.id)
+    return with_bases(selected_ids, {backup.id: backup.base for backup in backups})
 
 
 def with_bases(ids: set[str], base_of: Mapping[str, str | None]) -> set[str]:
-    """Returns the ids with all backups that they build on."""
-    found: set[str] = set()
-    for one in ids:
-        step: str | None = one
-        while step is not None and step not in found:
-            found.add(step)
-            step = base_of.get(step)
-    return found
+    """Returns the IDs of these backups and of all their direct and indirect bases."""
+    reachable_ids: set[str] = set()
+    for backup_id in ids:
+        current_id: str | None = backup_id
+        while current_id is not None and current_id not in reachable_ids:
+            reachable_ids.add(current_id)
+            current_id = base_of.get(current_id)
+    return reachable_ids

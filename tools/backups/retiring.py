@@ -22,7 +22,7 @@ async def retire(
 ) -> None:
     """Copies the retirable backups out of `source_packs`, and marks the originals as deleted. Skips corrupt packs."""
     target = await repository.packs(retired_directory(packs.folder, now))
-    if not target.names:  # once a day, because this visits every folder
+    if not target.names:  # sweeps only once a day, because it visits every directory
         await repository.objects.sweep(PACKS_PREFIX, now - UPLOAD_DURATION_MAX)
     writer = PackWriter(target, now)
     copied_positions: dict[str, list[int]] = {}
@@ -56,5 +56,5 @@ async def repair_indexes(repository: Repository, directory: str) -> None:
     for packs in await repository.all_packs():
         if packs.folder.startswith(f"{directory}-"):
             async for _ in packs.indexes():
-                pass
+                pass  # reading the indexes detects the corrupt ones
             await packs.repair_indexes()

@@ -15,8 +15,17 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
-from lastgood_server.tools.backups.documents import VERSION, Run, Withdrawal, is_id, seal_document
-from lastgood_server.tools.backups.packs import ID_CHARS, BackupFilter
+from lastgood_server.tools.backups.documents import (
+    ID_CHARS,
+    VERSION,
+    Run,
+    Withdrawal,
+    directory_of,
+    id_of,
+    is_id,
+    seal_document,
+)
+from lastgood_server.tools.backups.packs import BackupFilter
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
@@ -32,7 +41,7 @@ async def run_names(repository: Repository, directory: str | None = None) -> lis
     names = [
         entry.name async for entry in repository.objects.find("runs/" if directory is None else f"runs/{directory}/")
     ]
-    return [name for name in names if name.count("/") == 2 and is_id(name.split("/")[2].removesuffix(".json"))]
+    return [name for name in names if name.count("/") == 2 and is_id(id_of(name))]
 
 
 async def read_runs(repository: Repository, names: Sequence[str]) -> tuple[list[Run], dict[str, DamagedStream]]:
@@ -49,8 +58,8 @@ async def _read_in_batches(
         runs, damaged = await read_runs(repository, names[start : start + RUNS_PER_BATCH])
         for run in runs:
             yield run.name, run
-        for damage in damaged.items():
-            yield damage
+        for name, error in damaged.items():
+            yield name, error
 
 
 async def all_runs(repository: Repository) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
@@ -69,7 +78,8 @@ def without_spaces(run: Run, spaces: Set[str]) -> Run:
 
 async def withdrawn_spaces(repository: Repository, run: Run) -> set[str]:
     """Returns the spaces that have been withdrawn from a run."""
-    return (await _read_withdrawals(repository, run))[1]
+    _, spaces = await _read_withdrawals(repository, run)
+    return spaces
 
 
 async def _read_withdrawals(repository: Repository, run: Run) -> tuple[list[str], set[str]]:
@@ -77,9 +87,11 @@ async def _read_withdrawals(repository: Repository, run: Run) -> tuple[list[str]
     reports its backups as missing, and `backup delete` withdraws them again."""
     names: list[str] = []
     while True:
-        before, names = names, [entry.name async for entry in repository.objects.find(_withdrawal_prefix(run))]
+        previous_names = names
+        names = [entry.name async for entry in repository.objects.find(_withdrawal_prefix(run))]
         withdrawals, damaged = await repository.read_all(names, Withdrawal)
-        if len(withdrawals) + len(damaged) == len(names) or names == before:  # else another client has merged them
+        # If a listed object has disappeared, another client has merged it into a new one, so the listing is retried.
+        if len(withdrawals) + len(damaged) == len(names) or names == previous_names:
             return names, {space for withdrawal in withdrawals for space in withdrawal.spaces}
 
 
@@ -103,7 +115,8 @@ async def withdraw(repository: Repository, run: Run, spaces: Set[str]) -> None:
 async def sweep_withdrawals(repository: Repository, directory: str) -> None:
     """Deletes the withdrawals of runs that no longer exist."""
     prefix = f"withdrawn/{directory}/"
-    names = [entry.name async for entry in repository.objects.find(prefix)]  # listed first: they follow their runs
+    # Withdrawals are listed first. Each is stored after its run, so a run that is missing afterward was deleted.
+    names = [entry.name async for entry in repository.objects.find(prefix)]
     runs = set(await run_names(repository, directory)) if names else set()
     for name in names:
         if f"runs/{directory}/{name.removeprefix(prefix)[:ID_CHARS]}.json" not in runs:
@@ -111,51 +124,63 @@ async def sweep_withdrawals(repository: Repository, directory: str) -> None:
 
 
 class Named:
-    """Backups and keys that the runs of all clusters name. Each coroutine looks for new runs, and reads only those.
+    """Tracks which backups are referenced by the runs of all clusters.
 
-    `edit` is applied to each run when it is first read. It returns what remains of the run, or None.
+    The asynchronous methods first read any new runs, and the other methods use only the runs already read. `edit` is
+    applied to each run when it is first read. It returns what remains of the run, or None if it deleted the run.
     """
 
     def __init__(self, repository: Repository, edit: Callable[[Run], Awaitable[Run | None]] | None = None) -> None:
-        self._repository, self._edit, self._reading = repository, edit, asyncio.Lock()
-        self._runs: dict[str, Run | None] = {}  # by name, without their spaces; None if it can't be read
-        self._backups: dict[str, dict[str, list[str]]] = {}  # by folder and space; sets would take too much memory
+        self._repository = repository
+        self._edit = edit
+        self._refresh_lock = asyncio.Lock()
+        self._runs: dict[str, Run | None] = {}  # by object name, without their spaces; None if corrupt or deleted
+        self._backup_ids: dict[str, dict[str, list[str]]] = {}  # by directory and space; sets would use too much memory
 
-    async def read(self) -> None:
-        """Raises NewerStream. A damaged run needs nothing, because it can't be restored."""
+    async def refresh(self) -> None:
+        """Reads new runs. Raises NewerStream. A corrupt run cannot be restored, so it references nothing."""
         names = await run_names(self._repository)
-        async with self._reading:
-            async for name, stored in _read_in_batches(
-                self._repository, [name for name in names if name not in self._runs]
-            ):
-                if isinstance(stored, NewerStream):
-                    raise stored
-                run = await self._edit(stored) if self._edit is not None and isinstance(stored, Run) else stored
-                self._runs[name] = msgspec.structs.replace(run, spaces={}, gone=[]) if isinstance(run, Run) else None
-                spaces = self._backups.setdefault(name.split("/")[1], {})
-                for space, reference in run.spaces.items() if isinstance(run, Run) else ():
-                    ids, identity = spaces.setdefault(space, []), sys.intern(reference.backup)
-                    if not ids or ids[-1] is not identity:
-                        ids.append(identity)
+        async with self._refresh_lock:
+            new_names = [name for name in names if name not in self._runs]
+            async for name, run_or_error in _read_in_batches(self._repository, new_names):
+                if isinstance(run_or_error, NewerStream):
+                    raise run_or_error
+                run = run_or_error if isinstance(run_or_error, Run) else None
+                if run is not None and self._edit is not None:
+                    run = await self._edit(run)
+                self._add_run(name, run)
 
-    def of(self, directory: str, space: str) -> Sequence[str]:
-        """Returns the backups of a space that the runs of one folder name."""
-        return self._backups.get(directory, {}).get(space, ())
+    def _add_run(self, name: str, run: Run | None) -> None:
+        ids_by_space = self._backup_ids.setdefault(directory_of(name), {})
+        if run is None:
+            self._runs[name] = None
+            return
+        self._runs[name] = msgspec.structs.replace(run, spaces={}, gone=[])
+        for space, reference in run.spaces.items():
+            ids = ids_by_space.setdefault(space, [])
+            backup_id = sys.intern(reference.backup)
+            if not ids or ids[-1] is not backup_id:
+                ids.append(backup_id)
 
-    def known(self, space: str) -> set[str]:
-        return {identity for spaces in self._backups.values() for identity in spaces.get(space, ())}
+    def ids_in(self, directory: str, space: str) -> Sequence[str]:
+        """Returns the backups of a space that the runs in one directory reference."""
+        return self._backup_ids.get(directory, {}).get(space, ())
 
-    async def backups(self, space: str) -> set[str]:
-        await self.read()
-        return self.known(space)
+    def cached_ids(self, space: str) -> set[str]:
+        """Returns the backups of a space that any run references, as of the last refresh."""
+        return {backup_id for ids_by_space in self._backup_ids.values() for backup_id in ids_by_space.get(space, ())}
 
-    async def choice(self, directory: str) -> BackupFilter:
-        """Returns a function that tells whether a run names a backup in the packs of that folder."""
-        await self.read()
-        spaces = self._backups.get(directory, {})
-        return lambda one: one.id in spaces.get(one.space, ())
+    async def current_ids(self, space: str) -> set[str]:
+        await self.refresh()
+        return self.cached_ids(space)
+
+    async def reference_filter(self, directory: str) -> BackupFilter:
+        """Returns a predicate for whether a run in this directory references a packed backup."""
+        await self.refresh()
+        ids_by_space = self._backup_ids.get(directory, {})
+        return lambda backup: backup.id in ids_by_space.get(backup.space, ())
 
     async def runs(self) -> list[Run]:
         """Returns the runs without their spaces."""
-        await self.read()
+        await self.refresh()
         return [run for run in self._runs.values() if run is not None]

@@ -119,7 +119,7 @@ async def test_the_newest_is_that_of_the_latest_state_whatever_clocks_say() -> N
         await store(repository, one)
     assert await repository.backups("a") == states
     assert await repository.backup("a", None) == states[-1]
-    assert await repository.prune(SPACE, LAST, NOW, made=states[1].id) == [states[0].id]
+    assert await repository.prune(SPACE, LAST, NOW, new_backup_id=states[1].id) == [states[0].id]
     assert await repository.prune(SPACE, LAST, NOW) == [states[1].id]
 
     # The cluster is lost; in a new one the space begins again with the same uid, and its backups go on.

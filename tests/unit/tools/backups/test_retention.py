@@ -42,15 +42,15 @@ def test_the_newest_always_stays() -> None:
 def test_making_one_never_deletes_the_one_before() -> None:
     """Who notices an error and makes a backup first still has the last good one."""
     backups = hourly(5)
-    assert retained_ids(backups, Keep(last=1), made=backups[-1].id) == {"b0003", "b0004"}
-    assert retained_ids(backups, Keep(last=3), made=backups[-1].id) == {"b0002", "b0003", "b0004"}
+    assert retained_ids(backups, Keep(last=1), new_backup_id=backups[-1].id) == {"b0003", "b0004"}
+    assert retained_ids(backups, Keep(last=3), new_backup_id=backups[-1].id) == {"b0002", "b0003", "b0004"}
 
 
 def test_a_clock_that_goes_back_makes_nothing_older() -> None:
     one, two, three = hourly(3)
     assert retained_ids([three, two, one], Keep(last=1)) == {one.id}
     assert retained_ids([three, two, one], Keep(daily=1)) == {one.id}
-    assert retained_ids([three, two, one], Keep(last=1), made=two.id) == {one.id, two.id}
+    assert retained_ids([three, two, one], Keep(last=1), new_backup_id=two.id) == {one.id, two.id}
 
 
 def test_what_a_kept_one_builds_on_stays() -> None:
