@@ -21,7 +21,8 @@ import msgspec
 
 import lastgood
 from benchmarks.harness import leader_of, local_cluster, scratch
-from lastgood_server.tools.local import HOST, free_ports
+from lastgood_server.tools.local import free_ports
+from lastgood_server.tools.local_config import HOST
 
 CLIENTS = 16
 START_S = 60

@@ -23,16 +23,25 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from lastgood_server.cluster.config import NodeConfig, Peer, config_to_toml, field_values, load_config, toml_value
+from lastgood_server.cluster.config import field_values, load_config
 from lastgood_server.cluster.security.tokens import is_token_table
 from lastgood_server.cluster.storage.folder_lock import holder, started_with
-from lastgood_server.tools import localfiles
+from lastgood_server.tools import local_secrets
+from lastgood_server.tools.local_config import (
+    HOST,
+    PeersOf,
+    describe_node,
+    make_paths_relative,
+    peers_for,
+    write_config,
+    write_node,
+)
 from lastgood_server.tools.local_proxies import LISTENERS, LocalProxies
+from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.localfiles import (
     BadClusterFile,
     ClusterFile,
     LocalNode,
-    Secrets,
     former_directory,
     read_cluster,
     write_atomically,
@@ -142,10 +151,10 @@ class LocalCluster:
                 describe_node(root, number, node_ports, scheme, host_of) for number, node_ports in enumerate(ports, 1)
             ]
             if secure:
-                localfiles.make_secrets(root, [node.id for node in members], secure_like)
+                local_secrets.make_secrets(root, [node.id for node in members], secure_like)
             cluster_id = f"local-{random.SystemRandom().getrandbits(48):012x}"
             for node in members:
-                security = localfiles.security_settings(root, node.id) if secure else {}
+                security = local_secrets.security_settings(root, node.id) if secure else {}
                 write_node(root, node, members, cluster_id, {**security, **(settings or {})}, peers_of)
             write_cluster(root, ClusterFile(cluster_id, members))
         return cls(root, env=env, command=command, launch=launch)
@@ -174,9 +183,9 @@ class LocalCluster:
                 for item in field_values(template)
                 if item.name not in per_node_settings
             }
-            if localfiles.is_secured(self.folder):
-                localfiles.add_certificate(self.folder, node.id)
-                settings |= localfiles.security_settings(self.folder, node.id)
+            if local_secrets.is_secured(self.folder):
+                local_secrets.add_certificate(self.folder, node.id)
+                settings |= local_secrets.security_settings(self.folder, node.id)
             write_node(self.folder, node, nodes, self._cluster_file.cluster_id, settings, None)
             self._cluster_file = ClusterFile(self._cluster_file.cluster_id, nodes)
             write_cluster(self.folder, self._cluster_file)
@@ -245,7 +254,7 @@ class LocalCluster:
 
     def trust(self, role: str = "admin") -> Secrets:
         """Returns the CA bundle and the token for a client with this role."""
-        return localfiles.trust_of(self.folder, role)
+        return local_secrets.trust_of(self.folder, role)
 
     def node(self, node_id: str) -> LocalNode:
         """Returns a node. Raises LocalClusterError for an unknown id."""
@@ -565,63 +574,3 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
         return True
-
-
-# ------------------------------------------------------------------
-# Configuration of the nodes of a local cluster: their addresses, and their `node.toml`.
-
-HOST: Final = "127.0.0.1"
-
-PeersOf = Callable[[str, Sequence[LocalNode]], Sequence[Peer]]
-
-
-def describe_node(
-    root: Path, number: int, ports: tuple[int, int, int], scheme: str, host_of: Callable[[str], str] | None = None
-) -> LocalNode:
-    node_id = f"n{number}"
-    http, raft, bulk = ports
-    host = HOST if host_of is None else host_of(node_id)
-    data = root / node_id / "data"
-    return LocalNode(node_id, None, f"{scheme}://{host}:{http}", f"{host}:{raft}", f"{host}:{bulk}", str(data))
-
-
-def peers_for(node_id: str, nodes: Sequence[LocalNode], peers_of: PeersOf | None) -> tuple[Peer, ...]:
-    """Returns the addresses at which a node reaches its peers. These are the direct ones, unless `peers_of`
-    is given.
-    """
-    if peers_of is not None:
-        return tuple(peers_of(node_id, nodes))
-    return tuple(Peer(node.id, node.raft, node.bulk, node.http) for node in nodes)
-
-
-def write_node(
-    root: Path,
-    node: LocalNode,
-    nodes: Sequence[LocalNode],
-    cluster_id: str,
-    settings: dict[str, Any],
-    peers_of: PeersOf | None,
-) -> None:
-    """Creates a node's data directory and its `node.toml`."""
-    config = NodeConfig(
-        id=node.id,
-        cluster_id=cluster_id,
-        data=node.data,
-        http_listen=node.http.partition("://")[2],
-        raft_listen=node.raft,
-        bulk_listen=node.bulk,
-        peers=peers_for(node.id, nodes, peers_of),
-        **settings,
-    )
-    Path(node.data).mkdir(parents=True, exist_ok=True)
-    write_config(root, config)
-
-
-def write_config(root: Path, config: NodeConfig) -> None:
-    write_atomically(root / config.id / "node.toml", make_paths_relative(root, config_to_toml(config)))
-
-
-def make_paths_relative(root: Path, config_text: str) -> str:
-    """Rewrites the paths below `root` relative to DIR/<id>/node.toml, so that they remain valid if DIR is moved."""
-    quoted_root = toml_value(f"{root}/")[:-1]  # without the closing quote
-    return config_text.replace(quoted_root, '"../')

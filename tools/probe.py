@@ -11,7 +11,7 @@ from email.message import Message
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from lastgood_server.tools.localfiles import Secrets
+from lastgood_server.tools.local_secrets import Secrets
 
 NO_TRUST: Final = Secrets()
 PROBE_TIMEOUT_S: Final = 2.0

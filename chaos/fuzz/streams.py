@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 
 from lastgood_server.cluster.transfer.frames import PageCodec
+from lastgood_server.tools.backups.digest_tables import decode_table
 from lastgood_server.tools.backups.documents import Backup, Doom, Intent, decode_document, moment_of, seal_document
-from lastgood_server.tools.backups.make import decode_table
 from lastgood_server.tools.streams.format import (
     END_FRAME,
     HEAD_FRAME,
@@ -20,8 +20,8 @@ from lastgood_server.tools.streams.format import (
     split_frames,
     stream_id,
 )
-from lastgood_server.tools.streams.incoming import BadToken, parse_token
-from lastgood_server.tools.streams.outgoing import decode_rows
+from lastgood_server.tools.streams.page_selection import decode_rows
+from lastgood_server.tools.streams.resume_tokens import BadToken, parse_token
 from lastgood_server.wal.checks import invariant
 
 HEAD = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})

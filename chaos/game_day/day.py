@@ -28,7 +28,7 @@ from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.judge import patiently
 from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 from lastgood_server.tools.local import LocalClusterError
-from lastgood_server.tools.localfiles import TOKENS
+from lastgood_server.tools.local_secrets import TOKENS
 
 Event = tuple[str, Callable[[], Awaitable[None]]]
 ROUND_S: Final = 300.0  # a longer run repeats all events

@@ -18,7 +18,8 @@ from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_loss
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.cluster.config import load_config
-from lastgood_server.tools.local import NODES_MAX, write_config
+from lastgood_server.tools.local import NODES_MAX
+from lastgood_server.tools.local_config import write_config
 from lastgood_server.tools.probe import ready_checks
 
 T = TypeVar("T")

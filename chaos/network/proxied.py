@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, FabricError, NetworkProcess
 from lastgood_server.chaos.network.proxy import ANY_NODE
 from lastgood_server.cluster.config import Peer
-from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_ports
+from lastgood_server.tools.local import PROXY_PORTS, LocalCluster, free_ports
+from lastgood_server.tools.local_config import HOST
 from lastgood_server.tools.localfiles import LocalNode
 
 __all__ = ["LISTENERS", "Fabric", "FabricError", "SharedFabric"]

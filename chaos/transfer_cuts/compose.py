@@ -27,7 +27,7 @@ from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.titles import title_of
-from lastgood_server.tools.localfiles import Secrets
+from lastgood_server.tools.local_secrets import Secrets
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROJECT: Final = "lastgood-partition"

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.tools.local import HOST, LocalCluster, free_ports
+from lastgood_server.tools.local import LocalCluster, free_ports
+from lastgood_server.tools.local_config import HOST
 from tests.install.conftest import ROOT
 from tests.system.contract_client import get_json
 from tests.system.users import listens

@@ -14,7 +14,8 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from lastgood import space_key
-from lastgood_server.tools.local import HOST, LocalCluster, free_ports
+from lastgood_server.tools.local import LocalCluster, free_ports
+from lastgood_server.tools.local_config import HOST
 from tests.system.users import User, listens
 from tests.waiting import until
 

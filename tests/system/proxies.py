@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.tools.local import HOST, free_ports
+from lastgood_server.tools.local import free_ports
+from lastgood_server.tools.local_config import HOST
 from tests.contract.nginx import NGINX, TEMPORARY
 from tests.system.contract_client import PATIENCE_S, Reply, send
 from tests.system.users import listens

@@ -11,7 +11,8 @@ import pytest
 import lastgood
 from lastgood_server.chaos.network.proxied import Fabric, bound_socket
 from lastgood_server.cluster.config import Peer, load_config
-from lastgood_server.tools.local import LocalCluster, free_ports, write_config
+from lastgood_server.tools.local import LocalCluster, free_ports
+from lastgood_server.tools.local_config import write_config
 from lastgood_server.tools.probe import cluster_view, ready, ready_checks
 from tests.system.contract_client import get
 from tests.system.users import User

@@ -19,13 +19,13 @@ import pytest
 import lastgood
 from lastgood_server.tools.backups.deleting import delete
 from lastgood_server.tools.backups.documents import NoBackup, Run
-from lastgood_server.tools.backups.make import Chain
 from lastgood_server.tools.backups.parts import open_parts
 from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.restoring import Chain
 from lastgood_server.tools.backups.stored_runs import all_runs
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.streams.format import DamagedStream
-from lastgood_server.tools.streams.sinks import Pages
+from lastgood_server.tools.streams.sources import Pages
 from tests.system.recovering import recover
 from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory

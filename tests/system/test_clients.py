@@ -21,7 +21,8 @@ from click.testing import CliRunner
 
 from lastgood import space_key, space_name
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.local import HOST, LocalCluster, free_ports
+from lastgood_server.tools.local import LocalCluster, free_ports
+from lastgood_server.tools.local_config import HOST
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
 from tests.waiting import until

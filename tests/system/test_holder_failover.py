@@ -16,7 +16,8 @@ import pytest
 import lastgood
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.cluster.service.writing.holders import FAILOVER_S
-from lastgood_server.tools.local import HOST, LocalCluster
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.local_config import HOST
 from tests.compat.releases import change, environ_of, lead, today
 from tests.waiting import PATIENT
 

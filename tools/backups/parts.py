@@ -25,7 +25,8 @@ from lastgood_server.tools.streams.format import (
     split_frames,
 )
 from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, encoded_frames, run_pipelined
-from lastgood_server.tools.streams.sinks import OtherStream, Pages, Progress, SingleStreamSource, StateEnd
+from lastgood_server.tools.streams.sinks import OtherStream, Progress
+from lastgood_server.tools.streams.sources import Pages, SingleStreamSource, StateEnd
 
 PART_FRAMES: Final = 16
 PARALLEL_UPLOADS: Final = 3

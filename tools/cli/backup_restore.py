@@ -19,19 +19,16 @@ from lastgood_server.tools.backups.begin import has_state_of, living, owner_of
 from lastgood_server.tools.backups.cut import AT_ONCE
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Owner, Packed
 from lastgood_server.tools.backups.keys import KeysBackup
-from lastgood_server.tools.backups.make import restore as bring_back
 from lastgood_server.tools.backups.pack_format import Item
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.progress import CombinedProgress, Counted, told
 from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.restoring import restore as bring_back
 from lastgood_server.tools.backups.unpacking import SMALL_AT_ONCE, Unpacking, content_of
 from lastgood_server.tools.cli.backup_report import LARGE_AT_ONCE, LARGE_BYTES, Report
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import paced, size_text, warn
-from lastgood_server.tools.cli.send import (
-    made_of,
-    way_back,
-)
+from lastgood_server.tools.cli.send import made_of, way_back
 from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.incoming import Received
 from lastgood_server.tools.streams.sinks import Progress

@@ -11,15 +11,13 @@ import click
 from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.tools.backups import keys, runs
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Packed
-from lastgood_server.tools.backups.make import check
 from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.verifying import check
 from lastgood_server.tools.cli.client import REFUSED
 from lastgood_server.tools.cli.output import Output, paced, readable
-from lastgood_server.tools.cli.send import (
-    CAUGHT,
-)
+from lastgood_server.tools.cli.send import CAUGHT
 from lastgood_server.tools.streams.format import DamagedStream
 
 

@@ -11,7 +11,8 @@ from lastgood_server.tools import certs as authority
 from lastgood_server.tools.cli.client import Failure, json_option
 from lastgood_server.tools.cli.output import Output, rough_time
 from lastgood_server.tools.cli.refs import Integer
-from lastgood_server.tools.localfiles import CA_CERT, HOSTS
+from lastgood_server.tools.local_secrets import HOSTS
+from lastgood_server.tools.localfiles import CA_CERT
 
 IDS: Final = ("n1", "n2", "n3")
 

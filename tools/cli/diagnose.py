@@ -27,7 +27,8 @@ from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.node import UNIT_CONFIG
 from lastgood_server.tools.cli.output import announced
 from lastgood_server.tools.local import FATAL_LINE_PREFIX
-from lastgood_server.tools.localfiles import Secrets, default_folder, last_cluster
+from lastgood_server.tools.local_secrets import Secrets
+from lastgood_server.tools.localfiles import default_folder, last_cluster
 from lastgood_server.tools.probe import fetch
 
 T = TypeVar("T")

@@ -27,12 +27,12 @@ from lastgood_server.tools.cli.fleet import make_fleet
 from lastgood_server.tools.cli.output import Output, announced
 from lastgood_server.tools.cli.refs import Integer
 from lastgood_server.tools.local import LocalCluster, LocalClusterError, NotReady, OptionsDiffer
+from lastgood_server.tools.local_secrets import is_secured
 from lastgood_server.tools.localfiles import (
     CLUSTER_FILE,
     BadClusterFile,
     clusters_in,
     default_folder,
-    is_secured,
     note_last,
     read_cluster,
     state_folder,

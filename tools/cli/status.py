@@ -35,7 +35,7 @@ from lastgood_server.tools.cli.output import (
     warn,
 )
 from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration, Integer
-from lastgood_server.tools.localfiles import Secrets
+from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.probe import ask as probe
 from lastgood_server.tools.probe import why_not_ready
 

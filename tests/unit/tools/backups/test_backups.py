@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 import lastgood
-from lastgood_server.tools.backups import make as backups
+from lastgood_server.tools.backups import restoring
 from lastgood_server.tools.backups.begin import Begun, begin
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.streams.sinks import Pages
+from lastgood_server.tools.streams.sources import Pages
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 from tests.unit.tools.streams.made import frames, head
@@ -31,10 +31,10 @@ async def test_a_long_chain_is_read_with_little_of_it_in_memory(monkeypatch: pyt
         made = head(16, page_size=PAGE, root=bytes.fromhex(one.root), base=base)
         await repository.objects.put(f"{one.prefix}part-00000000", b"".join(frames(made)))
         chain.append(one)
-    monkeypatch.setattr(backups, "CACHED_BYTES_MAX", 3 << 20)
-    sources = await backups._open_all(repository, chain)
+    monkeypatch.setattr(restoring, "CACHED_BYTES_MAX", 3 << 20)
+    sources = await restoring._open_all(repository, chain)
     assert 0 < sum(source.cached_bytes for source in sources) <= 3 << 20
-    whole = backups.Chain(sources)
+    whole = restoring.Chain(sources)
     assert [item.frame.number async for item in whole.items(0) if isinstance(item, Pages)] == list(range(8))
 
 

@@ -11,7 +11,8 @@ import pytest
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups import parts
 from lastgood_server.tools.streams.format import DamagedStream, StreamHead
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, PageSet
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
+from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import OtherStream
 from tests.unit.tools.streams.made import frames, head, taken
 from tests.unit.tools.streams.stored import Memory

@@ -10,7 +10,7 @@ import pytest
 from lastgood_server.node.pages.digest import LEAF_PAGES, leaf_digest, page_digest, root_digest, zero_page_digest
 from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
-from lastgood_server.tools.streams.outgoing import PageSet, RowCursor, decode_rows, digests_of, select_pages
+from lastgood_server.tools.streams.page_selection import PageSet, RowCursor, decode_rows, digests_of, select_pages
 
 PAGE = 4096
 ZERO = zero_page_digest(PAGE)

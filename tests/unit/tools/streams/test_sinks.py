@@ -6,7 +6,8 @@ import os
 from pathlib import Path
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, PageSet
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
+from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import write_file
 from tests.unit.tools.streams.made import frames, head
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.tools.backups import make as backups
-from lastgood_server.tools.backups.make import decode_table, encode_table, put_tables, stored_rows
+from lastgood_server.tools.backups import digest_tables
+from lastgood_server.tools.backups.digest_tables import decode_table, encode_table, put_tables, stored_rows
 from lastgood_server.tools.backups.objects import FolderObjects, NoObject
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
@@ -36,7 +36,7 @@ def test_damage_is_found() -> None:
 
 
 async def test_large_tables_are_several_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backups, "ROWS_MAX", 4)
+    monkeypatch.setattr(digest_tables, "ROWS_MAX", 4)
     folder = FolderObjects(str(tmp_path))
     whole = {leaf: bytes([leaf]) * 4096 for leaf in range(1, 22, 2)}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.tools.streams.incoming import BadToken, ResumeToken, parse_token, token_text
+from lastgood_server.tools.streams.resume_tokens import BadToken, ResumeToken, parse_token, token_text
 
 TOKEN = ResumeToken(bytes(range(16)), bytes(range(16, 32)), 4711)
 

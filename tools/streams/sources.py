@@ -1,0 +1,153 @@
+"""Reads streams from files, pipes and clusters. `tools/backups/parts.py` reads them from object storage."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator
+from io import BufferedReader
+from typing import BinaryIO, NamedTuple, Protocol
+
+from lastgood_server.node.writes.catalogue import SPACE_BYTES_DEFAULT, SPACE_BYTES_MAX
+from lastgood_server.tools.streams.format import (
+    FRAME,
+    PAGES_FRAME,
+    CutStream,
+    DamagedStream,
+    EndFrame,
+    PageFrame,
+    StreamDecoder,
+    StreamHead,
+    decode_frame_head,
+)
+from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, read_frames
+
+
+class Pages(NamedTuple):
+    """A frame of a state of `size` bytes."""
+
+    frame: PageFrame
+    size: int
+
+
+class StateEnd(NamedTuple):
+    """Marks the end of a complete state, whose size is `size`."""
+
+    size: int
+
+
+def fallback_max_pages(size: int, page_size: int) -> int:
+    """Returns a `max_pages` for a space whose limit is unknown: the default, or the maximum if `size` exceeds that."""
+    return (SPACE_BYTES_DEFAULT if size <= SPACE_BYTES_DEFAULT else SPACE_BYTES_MAX) // page_size
+
+
+class StreamSource(Protocol):
+    """A readable stream, or a chain of streams that is read as one. `head` describes the final state."""
+
+    @property
+    def head(self) -> StreamHead: ...
+    @property
+    def identity(self) -> bytes: ...
+    @property
+    def frames_in_all(self) -> int: ...
+    @property
+    def bytes_in_all(self) -> int: ...
+    @property
+    def max_pages(self) -> int: ...
+    @property
+    def byte_counter(self) -> ByteCounter: ...
+    def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+        """Yields the frames up to the verified end, starting no later than `first` if it has them. Raises
+        DamagedStream.
+        """
+        ...
+
+
+class SingleStreamSource:
+    """The base class for sources that read a single stream."""
+
+    def __init__(self, head: StreamHead, identity: bytes) -> None:
+        self.head = head
+        self.identity = identity
+        self.frames_in_all = head.frames
+        self.bytes_in_all = head.bytes_in_all
+        self.max_pages = fallback_max_pages(head.size, head.page_size)
+        self.moved = ByteCounter()
+
+
+class ClusterSource(SingleStreamSource):
+    """Reads a stream directly from a cluster, without encoding or compressing it."""
+
+    def __init__(self, outgoing: Outgoing) -> None:
+        super().__init__(outgoing.head, outgoing.identity)
+        self._outgoing = outgoing
+
+    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+        size = self.head.size
+        async for pages in read_frames(self._outgoing, lambda frame: Pages(frame, size), first=first):
+            self.moved.nbytes += len(pages.frame.data)
+            self._outgoing.moved.nbytes += len(pages.frame.data)
+            yield pages
+        yield StateEnd(size)
+
+
+class ByteSource(SingleStreamSource):
+    """Reads a stream from a file or a pipe."""
+
+    def __init__(
+        self, decoder: StreamDecoder, head: StreamHead, file: BufferedReader, byte_counter: ByteCounter
+    ) -> None:
+        super().__init__(head, decoder.identity)
+        self._decoder = decoder
+        self._file = file
+        self.moved = byte_counter
+
+    @classmethod
+    async def open(cls, descriptor: int) -> ByteSource:
+        """Reads the head of a stream. Raises DamagedStream, OSError."""
+        return await cls._open_stream(os.fdopen(descriptor, "rb", closefd=False))
+
+    @classmethod
+    async def _open_stream(cls, file: BufferedReader) -> ByteSource:
+        decoder = StreamDecoder()
+        byte_counter = ByteCounter()
+        head = await asyncio.to_thread(_read_frame, decoder, file, byte_counter, 0)
+        if not isinstance(head, StreamHead):
+            raise DamagedStream("the stream does not begin with a header")
+        return cls(decoder, head, file, byte_counter)
+
+    async def following(self) -> ByteSource | None:
+        """Returns the next stream in the file or pipe, or None at its end. Raises DamagedStream or OSError."""
+        while await asyncio.to_thread(self._file.peek, 1):
+            if self._decoder.ended:
+                return await self._open_stream(self._file)
+            # Skips the rest of the current stream, which was not read because the cluster already had its state.
+            await asyncio.to_thread(_read_frame, self._decoder, self._file, self.moved, 0)
+        return None
+
+    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+        while True:
+            frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.moved, first)
+            if isinstance(frame, EndFrame):
+                yield StateEnd(self.head.size)
+                return
+            if isinstance(frame, PageFrame):
+                yield Pages(frame, self.head.size)
+
+
+def _read_frame(
+    decoder: StreamDecoder, file: BinaryIO, byte_counter: ByteCounter, first: int
+) -> StreamHead | PageFrame | EndFrame:
+    """Reads the next frame with blocking I/O. If the file is seekable, page frames before `first` are skipped."""
+    while True:
+        raw = file.read(FRAME.size)
+        if not raw:
+            raise CutStream("the stream is truncated: its end marker is missing")
+        frame = decode_frame_head(raw)
+        byte_counter.nbytes += len(raw)
+        if frame.kind == PAGES_FRAME and frame.number < first and file.seekable():
+            file.seek(frame.packed_bytes, os.SEEK_CUR)
+            continue
+        body = file.read(frame.packed_bytes)
+        byte_counter.nbytes += len(body)
+        return decoder.take(frame, body)
