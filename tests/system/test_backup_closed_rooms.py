@@ -16,7 +16,7 @@ from lastgood_server.tools.backups import packing, pruning, repository
 from lastgood_server.tools.cli import backup_report, backup_run
 from tests.system.backed_up_game import Game
 from tests.system.users import User
-from tests.unit.tools.streams.stored import Memory
+from tests.unit.tools.streams.memory_repository import Memory
 
 pytestmark = pytest.mark.cluster
 packed_or_not = pytest.mark.parametrize("is_packed", [True, False])

@@ -28,7 +28,7 @@ from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.sources import Pages
 from tests.system.recovering import recover
 from tests.system.users import User
-from tests.unit.tools.streams.stored import Memory
+from tests.unit.tools.streams.memory_repository import Memory
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOMS = ("room-a", "room-b", "room-c")

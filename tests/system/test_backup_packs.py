@@ -21,7 +21,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import environ_of, releases_since
 from tests.system.backed_up_game import ALL, Game
 from tests.system.users import User
-from tests.unit.tools.streams.stored import Memory
+from tests.unit.tools.streams.memory_repository import Memory
 
 pytestmark = pytest.mark.cluster
 

@@ -20,7 +20,7 @@ from lastgood_server.tools.backups.stored_runs import all_runs
 from lastgood_server.tools.cli import backup_run
 from tests.system.backed_up_game import Game
 from tests.system.users import User
-from tests.unit.tools.streams.stored import Memory
+from tests.unit.tools.streams.memory_repository import Memory
 
 pytestmark = pytest.mark.cluster
 

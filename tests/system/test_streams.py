@@ -19,7 +19,7 @@ import lastgood
 from lastgood_server.tools.local import LocalCluster
 from tests.system.filling import MIB, PAGE, fill
 from tests.system.users import User
-from tests.unit.tools.streams.made import frames, head
+from tests.unit.tools.streams.sample_streams import frames, head
 
 pytestmark = pytest.mark.cluster
 NODES = 3

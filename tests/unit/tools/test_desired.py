@@ -1,4 +1,4 @@
-"""Files of desired state as people write them, and what they are told when something is wrong."""
+"""Tests the parsing of desired-state files, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ backups:
     ],
     ids=["plain", "windows", "utf-16", "no last newline", "several documents"],
 )
-def test_ordinary_files_just_work(tmp_path: Path, raw: bytes) -> None:
+def test_typical_files_are_parsed(tmp_path: Path, raw: bytes) -> None:
     found = read(tmp_path, raw)
     assert list(found.spaces) == ["no", "007", "on"]
     small, on = found.spaces["007"].policy, found.spaces["on"].policy
@@ -66,15 +66,15 @@ def test_ordinary_files_just_work(tmp_path: Path, raw: bytes) -> None:
     assert (found.backups["nightly"].prefix, found.backups["nightly"].keep_last) == ("", 7)
 
 
-def test_what_was_applied_is_known_again_by_later_releases() -> None:
+def test_route_encoding_omits_unset_fields() -> None:
     assert msgspec.json.encode(DesiredRoute(default="v1")) == b'{"default":"v1"}'
 
 
-def test_an_empty_file_wants_nothing(tmp_path: Path) -> None:
+def test_empty_file_defines_nothing(tmp_path: Path) -> None:
     assert read(tmp_path, "") == read(tmp_path, "# later\n") == read(tmp_path, "spaces:\n") == Desired({}, {}, {})
 
 
-def test_json_is_yaml(tmp_path: Path) -> None:
+def test_json_is_accepted(tmp_path: Path) -> None:
     policy = read(tmp_path, '{"spaces": {"a": {"policy": {"ring": 4, "ttl_s": null}}}}', "a.json").spaces["a"].policy
     assert policy is not None and (policy.ring, policy.ttl_s, policy.labelled) == (4, None, None)
     left_out = read(tmp_path, "spaces: {a: {policy: {ring: 4}}}").spaces["a"].policy
@@ -125,21 +125,21 @@ def test_errors_name_file_line_and_field(tmp_path: Path, text: str, line: int, w
     assert words.replace("{path}", str(path)) in str(raised.value)
 
 
-def test_aliases_of_aliases_have_a_bound(tmp_path: Path) -> None:
+def test_alias_expansion_is_limited(tmp_path: Path) -> None:
     rows = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     rows += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
     with pytest.raises(NotDesired, match="more than 100000 values"):
         read(tmp_path, "\n".join(rows))
 
 
-def test_hidden_folders_are_left_out_also_where_no_file_lies_beside_them(tmp_path: Path) -> None:
+def test_hidden_directories_are_skipped_even_without_sibling_files(tmp_path: Path) -> None:
     for name in ("prod/a.yaml", ".github/workflows/ci.yml", "old/.trash/b.yaml"):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text("")
     assert files_of(tmp_path) == [tmp_path / "prod/a.yaml"]
 
 
-def test_linked_folders_are_read_once(tmp_path: Path) -> None:
+def test_linked_directories_are_read_once(tmp_path: Path) -> None:
     """`--prune` would delete the spaces of files that were passed over."""
     for name in ("conf/a.yaml", "shared/b.yaml"):
         (tmp_path / name).parent.mkdir()
@@ -157,7 +157,7 @@ def test_a_pipe_is_read_like_a_file(tmp_path: Path) -> None:
         assert read_desired(files_of(Path(f"/dev/fd/{reading}"))) == read(tmp_path, ORDINARY)
 
 
-def test_a_folder_is_all_that_one_sees_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_yields_all_visible_configuration_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(NotDesired, match="has no file"):
         files_of(tmp_path)
     for name in ("b.yml", "a.yaml", "deep/c.yaml", ".git/d.yaml", ".hidden.yaml", "notes.md"):

@@ -1,4 +1,4 @@
-"""Local clusters with a stand-in for the node: files, ports, locks, signals. The real ones are in tests/cluster."""
+"""Tests the files, ports, locks and signals of local clusters, using a stub instead of a real node."""
 
 import errno
 import io
@@ -43,7 +43,7 @@ def cluster(tmp_path):
     made.stop(grace_s=0.2)
 
 
-def test_lock_names_the_process_that_holds_it_and_dies_with_it(tmp_path):
+def test_lock_identifies_its_holder_and_is_released_on_exit(tmp_path):
     assert holder(tmp_path) is None
     with subprocess.Popen(
         [sys.executable, "-c", HOLD, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -58,7 +58,7 @@ def test_lock_names_the_process_that_holds_it_and_dies_with_it(tmp_path):
     assert holder(tmp_path) is None
 
 
-def test_asking_does_not_drop_the_own_lock(tmp_path):
+def test_querying_the_holder_does_not_release_the_lock(tmp_path):
     lock = DataLock.take(tmp_path)
     assert holder(tmp_path) == os.getpid()
     ask = "import sys; from lastgood_server.cluster.storage.folder_lock import holder; print(holder(sys.argv[1]))"
@@ -71,7 +71,7 @@ def test_asking_does_not_drop_the_own_lock(tmp_path):
     assert holder(tmp_path) is None
 
 
-def test_create_writes_files_that_nodes_and_people_can_read(cluster):
+def test_create_writes_cluster_and_node_files(cluster):
     raw = json.loads((cluster.folder / "cluster.json").read_text())
     assert [row["id"] for row in raw["nodes"]] == ["n1", "n2", "n3"]
     assert set(raw["nodes"][0]) == {"id", "pid", "http", "raft", "bulk", "data"}
@@ -88,7 +88,7 @@ def test_create_writes_files_that_nodes_and_people_can_read(cluster):
     assert not (cluster.folder.parent / "refused").exists()
 
 
-def test_a_moved_folder_is_the_same_cluster(tmp_path):
+def test_cluster_works_after_its_directory_is_moved(tmp_path):
     """Also one whose files an older release wrote, with whole paths."""
     cluster = LocalCluster.create(tmp_path / "c", command=DUMMY)
     own = cluster.folder / "n2" / "node.toml"
@@ -110,7 +110,7 @@ def test_a_moved_folder_is_the_same_cluster(tmp_path):
         moved.stop(grace_s=5)
 
 
-def test_a_copy_neither_starts_nor_stops_what_it_was_copied_from(tmp_path):
+def test_copied_directory_cannot_control_the_original_cluster(tmp_path):
     cluster = LocalCluster.create(tmp_path / "c", nodes=2, command=DUMMY)
     cluster.start()
     cluster.wait_ready(timeout_s=20)
@@ -128,7 +128,7 @@ def test_a_copy_neither_starts_nor_stops_what_it_was_copied_from(tmp_path):
     assert copy.stop(grace_s=5) == []
 
 
-def test_a_new_node_gets_no_port_of_one_that_is_stopped(tmp_path, monkeypatch):
+def test_added_node_does_not_reuse_the_ports_of_stopped_nodes(tmp_path, monkeypatch):
     start = free_ports(1)[0]
     monkeypatch.setattr(local, "FREE_PORTS", [port for port in range(start, start + 40) if local._is_free(port)][:10])
     cluster = LocalCluster.create(tmp_path / "c", nodes=2, command=DUMMY)
@@ -146,7 +146,7 @@ def test_the_node_limit_counts_current_nodes_and_not_replaced_ones(tmp_path):
     assert LocalCluster(cluster.folder, command=DUMMY).ids == [f"n{number}" for number in range(3, 12)]
 
 
-def test_another_name_of_the_folder_is_no_copy(cluster, tmp_path):
+def test_link_to_the_directory_is_not_treated_as_a_copy(cluster, tmp_path):
     (tmp_path / "link").symlink_to(cluster.folder)
     linked = LocalCluster(tmp_path / "link", command=DUMMY)
     assert linked.start() == cluster.ids
@@ -155,7 +155,7 @@ def test_another_name_of_the_folder_is_no_copy(cluster, tmp_path):
     linked.stop(grace_s=5)
 
 
-def test_start_kill_restart_stop(cluster):
+def test_nodes_can_be_started_killed_restarted_and_stopped(cluster):
     assert cluster.start() == ["n1", "n2", "n3"]
     cluster.wait_ready(timeout_s=20)
     assert cluster.start() == []
@@ -198,7 +198,7 @@ def test_a_node_that_has_no_lock_yet_is_seen_and_stopped(tmp_path):
     assert cluster.stop() == []
 
 
-def test_a_process_that_ends_during_the_search_for_nodes_is_passed_over(tmp_path, monkeypatch):
+def test_process_that_exits_during_the_node_search_is_skipped(tmp_path, monkeypatch):
     def ending(look):
         """Linux answers ESRCH, not ENOENT, if the process ends while a path below its folder is resolved."""
 
@@ -220,7 +220,7 @@ def test_a_process_that_ends_during_the_search_for_nodes_is_passed_over(tmp_path
         cluster.stop()
 
 
-def test_a_start_that_fails_half_way_leaves_nothing_running(tmp_path):
+def test_partly_failed_start_leaves_no_node_running(tmp_path):
     cluster = LocalCluster.create(tmp_path, nodes=2, command=DUMMY)
     (tmp_path / "n2" / "node.log").mkdir()
     with pytest.raises(IsADirectoryError):
@@ -228,7 +228,7 @@ def test_a_start_that_fails_half_way_leaves_nothing_running(tmp_path):
     assert cluster.running() == []
 
 
-def test_a_node_that_ends_is_reported_with_its_log(tmp_path):
+def test_exited_node_is_reported_with_its_log(tmp_path):
     cluster = LocalCluster.create(tmp_path, nodes=2, command=DUMMY, env={"DUMMY_FAILS": "n2"})
     cluster.start()
     try:
@@ -252,14 +252,14 @@ def test_an_installing_node_is_not_waited_for_but_a_missing_one_is(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["cluster", "node", "wal"])
-def test_modules_of_the_users_folder_are_not_the_nodes(tmp_path, name):
+def test_node_does_not_import_modules_from_the_working_directory(tmp_path, name):
     """`-m` alone would find a project's own cluster.py first."""
     (tmp_path / f"{name}.py").write_text("raise SystemExit('not yours')")
     ended = subprocess.run([*NODE_COMMAND, "--help"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0 and "--config" in ended.stdout, ended.stderr
 
 
-def test_settings_of_single_nodes_never_leak_from_the_environment(tmp_path, monkeypatch):
+def test_per_node_settings_are_not_inherited_from_the_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("LASTGOOD_ID", "evil")
     monkeypatch.setenv("LASTGOOD_ENV", "staging")
     env_check = "import os, time; print(os.environ.get('LASTGOOD_ID'), os.environ['LASTGOOD_ENV'], flush=True)"
@@ -270,7 +270,7 @@ def test_settings_of_single_nodes_never_leak_from_the_environment(tmp_path, monk
     cluster.stop()
 
 
-def test_ports():
+def test_ports_are_consecutive_and_conflicts_are_rejected():
     assert choose_ports(2, (20001, 20011, 20021)) == [(20001, 20011, 20021), (20002, 20012, 20022)]
     with pytest.raises(LocalClusterError, match="overlap"):
         choose_ports(3, (20001, 20002, 20021))
@@ -306,5 +306,5 @@ def test_a_damaged_cluster_file_is_refused(tmp_path):
         ({}, False),
     ],
 )
-def test_a_node_that_is_ready_or_installs_is_not_waited_for(checks, expected):
+def test_ready_or_installing_node_is_usable(checks, expected):
     assert usable(checks) is expected

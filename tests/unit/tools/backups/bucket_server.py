@@ -1,4 +1,4 @@
-"""A small S3 server that checks signatures by itself, and can be away, throttle, or die half way through an upload.
+"""A small S3 server that verifies signatures, and can simulate outages, throttling and interrupted uploads.
 
 Its check of signatures starts from the request as it came over the wire and shares nothing with the client's.
 """

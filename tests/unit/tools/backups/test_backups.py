@@ -1,4 +1,4 @@
-"""A chain of backups as one stream."""
+"""Tests the memory use of restoring a chain, and the order of steps when a backup begins."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.sources import Pages
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
-from tests.unit.tools.streams.made import frames, head
-from tests.unit.tools.streams.stored import Memory, backup
+from tests.unit.tools.streams.memory_repository import Memory, backup
+from tests.unit.tools.streams.sample_streams import frames, head
 
 PAGE = 65536
 
 
-async def test_a_long_chain_is_read_with_little_of_it_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_chain_is_read_in_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each begins with a part of up to 16 MiB, and there may be hundreds."""
     repository = Repository(Memory({}, random.Random(1)))
     chain = []
@@ -38,7 +38,7 @@ async def test_a_long_chain_is_read_with_little_of_it_in_memory(monkeypatch: pyt
     assert [item.frame.number async for item in whole.items(0) if isinstance(item, Pages)] == list(range(8))
 
 
-async def test_snapshots_are_held_before_anything_is_asked_of_the_repository() -> None:
+async def test_snapshots_are_pinned_before_backups_are_announced() -> None:
     """Rings go on turning: a service that takes a snapshot every second pushes one out in a quarter of a minute."""
     cluster = FakeCluster()
     node = FakeNode(cluster, 0)

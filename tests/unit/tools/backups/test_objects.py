@@ -1,4 +1,4 @@
-"""Folder and bucket alike: one suite for both. And what only buckets do: refuse, throttle, break off."""
+"""Tests object storage in directories and buckets, including S3 authentication, errors and retries."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def names(objects: Objects, prefix: str) -> list[tuple[str, int]]:
     return [tuple(one) async for one in objects.find(prefix)]
 
 
-async def test_put_get_find_delete(objects: Objects) -> None:
+async def test_objects_can_be_stored_read_listed_and_deleted(objects: Objects) -> None:
     assert await names(objects, "") == []
     with pytest.raises(NoObject):
         await objects.get("a/b")
@@ -92,14 +92,14 @@ async def test_put_get_find_delete(objects: Objects) -> None:
     assert await names(objects, "a/") == [("a/b", 5)]
 
 
-async def test_of_many_that_create_one_succeeds(objects: Objects) -> None:
+async def test_only_one_concurrent_create_succeeds(objects: Objects) -> None:
     told = await asyncio.gather(*(objects.create("a/b", b"%d" % who) for who in range(8)), return_exceptions=True)
     assert [type(one) for one in told if one is not None] == [ObjectExists] * 7
     assert await objects.get("a/b") == b"%d" % told.index(None)
     assert await names(objects, "") == [("a/b", 1)]
 
 
-async def test_what_knows_no_conditions_creates_all_the_same(
+async def test_create_works_without_conditional_writes_or_hard_links(
     server: BucketServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.knows_conditions = False
@@ -119,7 +119,7 @@ async def test_what_knows_no_conditions_creates_all_the_same(
     assert await folder.get("a") == b"x" and await names(folder, "") == [("a", 1)]
 
 
-async def test_a_bucket_that_can_not_say_yet_who_was_first_is_asked_again(server: BucketServer) -> None:
+async def test_create_is_retried_after_a_conflict_response(server: BucketServer) -> None:
     s3 = bucket(server)
     server.faults = ["conflict"]
     await s3.create("a", b"x")
@@ -142,7 +142,7 @@ async def test_the_size_limit_is_the_same_for_writing_and_reading(
         await objects.get(name)
 
 
-async def test_a_folder_is_not_left(tmp_path: Path) -> None:
+async def test_object_names_cannot_escape_the_directory(tmp_path: Path) -> None:
     folder = FolderObjects(str(tmp_path))
     for name in ("../x", "a/../../x", "", "a//b", "/etc/x"):
         with pytest.raises(StorageFailed):
@@ -153,7 +153,7 @@ def rights(root: Path) -> dict[str, str]:
     return {str(path.relative_to(root)): f"{path.stat().st_mode & 0o777:o}" for path in root.rglob("*")}
 
 
-async def test_backups_are_their_owners(tmp_path: Path) -> None:
+async def test_new_repository_is_private_to_its_owner(tmp_path: Path) -> None:
     folder = FolderObjects(str(tmp_path / "new" / "repository"))
     await folder.put("spaces/a/1", b"x")
     await folder.create("runs/1", b"x")
@@ -162,7 +162,7 @@ async def test_backups_are_their_owners(tmp_path: Path) -> None:
     assert rights(tmp_path) == dict.fromkeys(folders, "700") | dict.fromkeys(files, "600")
 
 
-async def test_a_group_that_has_a_repository_keeps_it(tmp_path: Path) -> None:
+async def test_new_files_inherit_the_group_access_of_the_repository(tmp_path: Path) -> None:
     (tmp_path / "spaces").mkdir()
     (tmp_path / "spaces").chmod(0o775)
     before = os.umask(0o002)
@@ -173,14 +173,12 @@ async def test_a_group_that_has_a_repository_keeps_it(tmp_path: Path) -> None:
     assert rights(tmp_path) == {"spaces": "775", "doomed": "770", "doomed/a": "770", "doomed/a/1": "660"}
 
 
-async def test_half_written_files_are_no_objects(tmp_path: Path) -> None:
+async def test_staging_files_are_not_listed(tmp_path: Path) -> None:
     (tmp_path / ".staged-0011").write_bytes(b"half")
     assert await names(FolderObjects(str(tmp_path)), "") == []
 
 
-async def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_listing_an_unreadable_directory_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk that fails, a server that is away, somebody else's files."""
     folder = FolderObjects(str(tmp_path))
     await folder.put("spaces/a/1/backup.json", b"x")
@@ -198,7 +196,7 @@ async def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
     assert await names(folder, "spaces/a/2/") == [("spaces/a/2/backup.json", 1)]
 
 
-async def test_clients_of_one_folder_do_not_trip_over_each_other(tmp_path: Path) -> None:
+async def test_concurrent_writes_survive_the_removal_of_empty_directories(tmp_path: Path) -> None:
     """A folder goes with the last object in it, and comes back with the next one."""
     folder = FolderObjects(str(tmp_path))
 
@@ -212,7 +210,7 @@ async def test_clients_of_one_folder_do_not_trip_over_each_other(tmp_path: Path)
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_long_lists_come_in_pages(server: BucketServer) -> None:
+async def test_paginated_listing_returns_all_objects(server: BucketServer) -> None:
     server.page = 3
     s3 = bucket(server)
     for number in range(10):
@@ -222,7 +220,7 @@ async def test_long_lists_come_in_pages(server: BucketServer) -> None:
     await s3.close()
 
 
-async def test_a_list_that_goes_on_without_saying_how_is_not_taken_for_whole() -> None:
+async def test_truncated_listing_without_continuation_token_fails() -> None:
     """What is not seen would be taken for deleted."""
     rows = "<Contents><Key>a</Key><Size>1</Size></Contents>"
     text = f"<ListBucketResult><IsTruncated>true</IsTruncated><NextMarker>a</NextMarker>{rows}</ListBucketResult>"
@@ -235,7 +233,7 @@ async def test_a_list_that_goes_on_without_saying_how_is_not_taken_for_whole() -
             await names(s3, "")
 
 
-async def test_what_is_no_list_is_not_taken_for_an_empty_one() -> None:
+async def test_malformed_listing_response_fails() -> None:
     """The page of a network that wants a login first."""
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
@@ -250,7 +248,7 @@ async def test_what_is_no_list_is_not_taken_for_an_empty_one() -> None:
     ("key_id", "secret", "code"),
     [(KEY_ID, "not-the-secret", "SignatureDoesNotMatch"), ("AKNOBODY", SECRET, "InvalidAccessKeyId")],
 )
-async def test_a_wrong_signature_is_refused_and_no_secret_is_said(
+async def test_authentication_error_does_not_reveal_the_secret(
     server: BucketServer, monkeypatch: pytest.MonkeyPatch, key_id: str, secret: str, code: str
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key_id)
@@ -263,7 +261,7 @@ async def test_a_wrong_signature_is_refused_and_no_secret_is_said(
     await s3.close()
 
 
-async def test_a_bucket_that_is_not_there_is_no_empty_one(server: BucketServer) -> None:
+async def test_missing_bucket_is_an_error(server: BucketServer) -> None:
     s3 = S3("s3://other", endpoint=server.url)
     for ask in (s3.get("a"), s3.delete("a"), names(s3, "")):
         with pytest.raises(StorageFailed, match=r"s3://other: .*NoSuchBucket.*create the bucket"):
@@ -271,7 +269,7 @@ async def test_a_bucket_that_is_not_there_is_no_empty_one(server: BucketServer) 
     await s3.close()
 
 
-def test_the_machine_is_asked_for_credentials_only_if_nothing_else_is_named(
+def test_instance_credentials_are_used_only_without_explicit_configuration(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     asked: list[object] = []
@@ -293,7 +291,7 @@ def test_the_machine_is_asked_for_credentials_only_if_nothing_else_is_named(
     assert len(asked) == 1
 
 
-async def test_a_file_of_credentials_counts_before_the_environment(
+async def test_credentials_file_overrides_the_environment(
     server: BucketServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
@@ -308,7 +306,7 @@ async def test_a_file_of_credentials_counts_before_the_environment(
         S3("s3://bucket", endpoint=server.url, credentials_file=str(file))
 
 
-async def test_a_throttled_or_broken_request_is_tried_again(server: BucketServer) -> None:
+async def test_throttled_or_interrupted_request_is_retried(server: BucketServer) -> None:
     s3 = bucket(server)
     server.faults = ["slow", "gone", "slow"]
     await s3.put("a", b"x" * 200_000)
@@ -320,7 +318,7 @@ async def test_a_throttled_or_broken_request_is_tried_again(server: BucketServer
     await s3.close()
 
 
-async def test_a_bucket_that_stays_away_is_given_up(server: BucketServer) -> None:
+async def test_retries_stop_at_the_time_limit(server: BucketServer) -> None:
     s3 = bucket(server, retry_s=0.3)
     server.faults = ["slow"] * 50
     with pytest.raises(StorageFailed, match=r"SlowDown.*tried \d+ times in 0.3 s"):
@@ -349,7 +347,7 @@ async def answering(
 
 
 @pytest.mark.parametrize("method", ["put", "get"])
-async def test_what_takes_long_and_moves_is_waited_for(method: str) -> None:
+async def test_slow_transfer_does_not_time_out_while_it_progresses(method: str) -> None:
     """A part has 16 MiB: on a slow line that is minutes."""
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
@@ -370,7 +368,7 @@ async def test_what_takes_long_and_moves_is_waited_for(method: str) -> None:
             assert await s3.get("part") == b"x" * 10
 
 
-async def test_the_time_for_trying_again_begins_with_the_first_failure() -> None:
+async def test_retry_period_starts_at_the_first_failure() -> None:
     """What had been on its way for longer than that when the line broke was given up at once."""
     tried: list[web.BaseRequest] = []
 
@@ -390,7 +388,7 @@ async def test_the_time_for_trying_again_begins_with_the_first_failure() -> None
     assert len(tried) == 2
 
 
-async def test_a_clock_that_is_off_is_corrected(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clock_skew_is_corrected(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server's word counts."""
     monkeypatch.setattr("botocore.auth.get_current_datetime", botocore.auth.get_current_datetime)  # and back
     server.ahead = timedelta(hours=2)
@@ -400,7 +398,7 @@ async def test_a_clock_that_is_off_is_corrected(server: BucketServer, monkeypatc
     await s3.close()
 
 
-async def test_a_bucket_is_followed_to_its_region(server: BucketServer) -> None:
+async def test_region_redirect_is_followed(server: BucketServer) -> None:
     server.region = "eu-west-1"
     s3 = bucket(server)
     await s3.put("a", b"x")
@@ -408,7 +406,7 @@ async def test_a_bucket_is_followed_to_its_region(server: BucketServer) -> None:
     await s3.close()
 
 
-async def test_the_loop_goes_on_and_a_program_ends_while_a_server_is_silent() -> None:
+async def test_unresponsive_server_blocks_neither_the_event_loop_nor_exit() -> None:
     """A line may be silent for a minute; nobody waits so long after Ctrl-C."""
     program = """
 import asyncio, sys
@@ -432,11 +430,11 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     "text", ["s3:/a/b", "http://a/b", "s3://", "s3://A_b/c", "s3://abc/../d", "s3://abc/a//b", "s3://abc/d?x=1"]
 )
-def test_bad_urls(text: str) -> None:
+def test_invalid_url_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="s3"):
         parse_url(text)
 
 
-def test_good_urls() -> None:
+def test_url_is_split_into_bucket_and_prefix() -> None:
     assert parse_url("s3://my-bucket.x") == ("my-bucket.x", "")
     assert parse_url("s3://abc/d/e/") == ("abc", "d/e/")

@@ -1,4 +1,4 @@
-"""Packs: their bytes, and clients that change them at once."""
+"""Tests the pack format, and concurrent changes to packs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lastgood_server.tools.backups.retiring import retire
 from lastgood_server.tools.backups.unpacking import content_of
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.tiers import slow_after
-from tests.unit.tools.streams.stored import NOW, Killed, Memory, backup, identity
+from tests.unit.tools.streams.memory_repository import NOW, Killed, Memory, backup, identity
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams" / "pack.bin"
 
@@ -31,13 +31,13 @@ def item(space, number):
     return Packed(**facts), Content({"ring": 4, "ttl_s": None}, data)
 
 
-def test_the_golden_pack():
+def test_golden_pack_is_decoded():
     items = [item("a", 1), item("b", 2)]
     for raw in (GOLDEN.read_bytes(), encode_pack(items)[2]):
         assert [(replace(one, bytes=1), content) for one, content in decode_pack(raw)] == items
 
 
-def test_each_changed_or_missing_byte_is_damage_and_no_newer_version():
+def test_changed_or_missing_byte_is_reported_as_corruption():
     raw = GOLDEN.read_bytes()
     for at in range(len(raw)):
         for wrong in (raw[:at], raw[:at] + bytes([raw[at] ^ 2]) + raw[at + 1 :]):
@@ -88,7 +88,7 @@ async def race(seed):
 
 
 @pytest.mark.slow
-async def test_clients_that_join_erase_read_and_die_at_once_lose_nothing():
+async def test_concurrent_repacks_erasures_and_crashes_lose_no_backup():
     for seed in range(300):
         await race(seed)
 

@@ -1,4 +1,4 @@
-"""A stream as a row of objects."""
+"""Tests the storage of a stream as a sequence of objects."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from lastgood_server.tools.streams.format import DamagedStream, StreamHead
 from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
 from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import OtherStream
-from tests.unit.tools.streams.made import frames, head, taken
-from tests.unit.tools.streams.stored import Memory
+from tests.unit.tools.streams.memory_repository import Memory
+from tests.unit.tools.streams.sample_streams import frames, head, taken
 
 
 def outgoing(of: StreamHead) -> Outgoing:
@@ -23,7 +23,7 @@ def outgoing(of: StreamHead) -> Outgoing:
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_two_streams_sent_to_one_place_at_once_do_not_mix(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_uploads_of_different_streams_do_not_mix(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One is there whole, and the other says why it isn't. Both would have said that they are there."""
 
     async def encoded(of: Outgoing, _codec: PageCodec, first: int) -> AsyncIterator[tuple[int, bytes]]:
@@ -44,7 +44,7 @@ async def test_two_streams_sent_to_one_place_at_once_do_not_mix(seed: int, monke
     assert taken(b"".join(kept[name] for name in sorted(kept)))[0] == there
 
 
-async def test_the_same_stream_sent_twice_at_once_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_uploads_of_the_same_stream_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
     kept: dict[str, bytes] = {}
     same = head(0)
     sent = (parts.put_stream(outgoing(same), Memory(kept, random.Random(1)), "", PageCodec.RAW) for _ in range(2))
@@ -52,7 +52,7 @@ async def test_the_same_stream_sent_twice_at_once_is_there(monkeypatch: pytest.M
     assert b"".join(kept.values()) == b"".join(frames(same))
 
 
-async def test_a_stream_that_takes_the_place_of_another_is_not_read_as_that() -> None:
+async def test_reader_detects_a_replaced_stream() -> None:
     """The beginnings of a long chain are read twice, with time in between."""
     objects = Memory({}, random.Random(1))
     first, second = (b"".join(frames(head(1, snapshot=number))) for number in (1, 2))

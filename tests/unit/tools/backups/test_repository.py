@@ -1,4 +1,4 @@
-"""Who deletes and who builds on what is deleted never miss each other; what breaks off is ended by the next one."""
+"""Tests that a repository remains consistent under concurrent backups, pruning, crashes and corruption."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from lastgood_server.tools.backups.repository import ABANDONED_AFTER, UPLOAD_DUR
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.tiers import slow_after
-from tests.unit.tools.streams.stored import (
+from tests.unit.tools.streams.memory_repository import (
     LAST,
     NOW,
     SPACE,
@@ -46,7 +46,7 @@ from tests.unit.tools.streams.stored import (
 )
 
 
-def test_an_id_is_for_one_stream_alone() -> None:
+def test_different_streams_get_different_backup_ids() -> None:
     """Two clients with the same timer take two snapshots of one state in one second."""
     one = lastgood.Snapshot(
         id=7, label="backup", space="a", uid=1, kind="full", reason="asked", base=None, lvc=3, epoch=1, root="11" * 16,
@@ -60,7 +60,7 @@ def test_an_id_is_for_one_stream_alone() -> None:
 
 
 @pytest.mark.parametrize("block", slow_after(1, range(4)))
-async def test_builders_and_deleters_at_once(block: int) -> None:
+async def test_concurrent_backups_and_pruning_leave_chains_intact(block: int) -> None:
     for seed in range(block * 100, block * 100 + 100):
         chance = random.Random(seed)
         count = chance.randrange(1, 10)
@@ -74,7 +74,7 @@ async def test_builders_and_deleters_at_once(block: int) -> None:
         assert identity(count + 1) in {one.id for one in backups}, f"seed {seed}"
 
 
-async def test_killed_at_every_request() -> None:
+async def test_repository_recovers_from_a_crash_at_any_request() -> None:
     """A deletion or a backup that breaks off anywhere leaves nothing half, and the next one ends it."""
     for requests in range(60):
         kept = await filled(6)
@@ -97,7 +97,7 @@ async def test_killed_at_every_request() -> None:
         assert not [name for name in kept if not name.startswith("spaces/")], f"killed after {requests}"
 
 
-async def test_what_is_being_built_on_stays() -> None:
+async def test_base_of_a_backup_in_progress_is_not_pruned() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
     assert await repository.begin(intent(3, 1))
@@ -110,7 +110,7 @@ async def test_what_is_being_built_on_stays() -> None:
     assert gone == [identity(1), identity(0)]
 
 
-async def test_the_newest_is_that_of_the_latest_state_whatever_clocks_say() -> None:
+async def test_newest_backup_is_chosen_by_version_instead_of_time() -> None:
     kept: dict[str, bytes] = {}
     repository = Repository(Memory(kept, random.Random(1)))
     made = [backup(number, None) for number in (50, 40, 30)]  # the clock goes back
@@ -130,7 +130,7 @@ async def test_the_newest_is_that_of_the_latest_state_whatever_clocks_say() -> N
     assert await repository.backup("a", None, preferred_origin=anew.origin) == anew
 
 
-async def test_spaces_of_one_name_in_two_clusters_keep_and_get_their_own() -> None:
+async def test_spaces_with_the_same_name_are_selected_and_pruned_separately() -> None:
     kept: dict[str, bytes] = {}
     repository = Repository(Memory(kept, random.Random(1)))
     ours = [backup(number, None) for number in (0, 3)]
@@ -148,7 +148,7 @@ async def test_spaces_of_one_name_in_two_clusters_keep_and_get_their_own() -> No
     assert await repository.backups("a") == [*ours, theirs[-1]]
 
 
-async def test_what_is_taken_from_under_somebody_who_works_is_no_backup() -> None:
+async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> None:
     """The clock of the one who deletes is eight days ahead."""
     kept = await filled(2)
     before = set(kept)
@@ -176,7 +176,7 @@ async def test_what_is_taken_from_under_somebody_who_works_is_no_backup() -> Non
     assert set(kept) == before
 
 
-async def test_a_run_reads_each_backup_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_backup_document_is_read_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """It looks at all again and again: with those of a year, one each hour, that took a bucket minutes."""
     kept = await filled(8)
     objects = Memory(kept, random.Random(1))
@@ -191,7 +191,7 @@ async def test_a_run_reads_each_backup_once(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(documents) == len(set(documents)) == 9
 
 
-async def test_who_works_says_so_again_and_again() -> None:
+async def test_refreshed_intent_does_not_expire() -> None:
     kept: dict[str, bytes] = {}
     repository = Repository(Memory(kept, random.Random(1)))
     days = iter(range(1000))
@@ -203,7 +203,7 @@ async def test_who_works_says_so_again_and_again() -> None:
     assert len(await repository.intents("a")) == 1
 
 
-async def test_half_written_files_of_killed_clients_go(tmp_path: Path) -> None:
+async def test_old_staging_files_are_removed(tmp_path: Path) -> None:
     repository = Repository(FolderObjects(str(tmp_path)))
     await store(repository, backup(0, None))
     now = datetime.now(UTC)
@@ -224,7 +224,7 @@ async def test_half_written_files_of_killed_clients_go(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ends_first", [False, True])
-async def test_nobody_builds_on_what_a_deletion_is_about_to_take(ends_first: bool) -> None:
+async def test_deletion_mark_survives_a_concurrent_deletion(ends_first: bool) -> None:
     """It has looked, and nobody built on the oldest. Now somebody begins to, and another deletion lets it be for him:
     that takes nothing back of what the first one has said."""
     kept: dict[str, bytes] = {}
@@ -247,7 +247,7 @@ async def test_nobody_builds_on_what_a_deletion_is_about_to_take(ends_first: boo
     assert await gone == [identity(0)]
 
 
-async def test_nothing_is_built_on_what_goes() -> None:
+async def test_backup_cannot_begin_on_a_marked_or_missing_base() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
     mark = Doom(version=VERSION, id=identity(99), space="a", ids=[identity(0)], begun=rfc3339(NOW))
@@ -257,7 +257,7 @@ async def test_nothing_is_built_on_what_goes() -> None:
     assert await repository.begin(intent(3, None))
 
 
-async def test_foreign_and_damaged_documents_are_named() -> None:
+async def test_foreign_and_corrupt_documents_are_reported() -> None:
     one = backup(0, None)
     for raw, kind in (
         (b"", DamagedStream),
@@ -276,7 +276,7 @@ async def test_foreign_and_damaged_documents_are_named() -> None:
             await repository.backup("a", None)
 
 
-async def test_a_damaged_one_keeps_nobody_from_the_others_and_nothing_is_deleted_that_it_may_need() -> None:
+async def test_corrupt_backup_blocks_pruning_but_does_not_hide_others() -> None:
     kept = await filled(6)
     repository = Repository(Memory(kept, random.Random(1)))
     name = f"{backup(1, 0).prefix}backup.json"
@@ -305,7 +305,7 @@ async def test_a_damaged_one_keeps_nobody_from_the_others_and_nothing_is_deleted
     assert (await repository.backup("a", identity(4))).snapshot == 4
 
 
-async def test_a_chain_with_a_hole_is_named() -> None:
+async def test_missing_base_is_reported() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
     del kept[f"{backup(1, 0).prefix}backup.json"]
@@ -316,6 +316,6 @@ async def test_a_chain_with_a_hole_is_named() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "0001-01-01T00:00:00+23:59", "2026-13-01T00:00:00Z"])
-def test_no_times_are_named(text: str) -> None:
+def test_invalid_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(DamagedStream, match="not a valid time"):
         moment_of(text)

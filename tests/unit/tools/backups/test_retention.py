@@ -1,4 +1,4 @@
-"""Which backups stay: never fewer than what a kept one builds on."""
+"""Tests which backups the retention rules retain."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def hourly(count: int, full_every: int = 1) -> list[DatedBackup]:
     return made
 
 
-def test_nothing_said_keeps_all() -> None:
+def test_empty_rules_retain_every_backup() -> None:
     assert len(retained_ids(hourly(50), Keep())) == 50
 
 
-def test_the_newest_ones_and_those_of_periods() -> None:
+def test_last_backups_and_newest_of_each_period_are_retained() -> None:
     backups = hourly(24 * 60)
     stay = sorted(retained_ids(backups, Keep(last=3, daily=4, weekly=2, monthly=3)))
     at = {one.id: one.at for one in backups}
@@ -34,26 +34,26 @@ def test_the_newest_ones_and_those_of_periods() -> None:
     }  # fmt: skip
 
 
-def test_the_newest_always_stays() -> None:
+def test_newest_backup_is_always_retained() -> None:
     assert retained_ids(hourly(5), Keep(monthly=1)) == {"b0004"}
     assert retained_ids([], Keep(last=1)) == set()
 
 
-def test_making_one_never_deletes_the_one_before() -> None:
+def test_new_backup_does_not_displace_its_predecessor() -> None:
     """Who notices an error and makes a backup first still has the last good one."""
     backups = hourly(5)
     assert retained_ids(backups, Keep(last=1), new_backup_id=backups[-1].id) == {"b0003", "b0004"}
     assert retained_ids(backups, Keep(last=3), new_backup_id=backups[-1].id) == {"b0002", "b0003", "b0004"}
 
 
-def test_a_clock_that_goes_back_makes_nothing_older() -> None:
+def test_backup_order_takes_precedence_over_timestamps() -> None:
     one, two, three = hourly(3)
     assert retained_ids([three, two, one], Keep(last=1)) == {one.id}
     assert retained_ids([three, two, one], Keep(daily=1)) == {one.id}
     assert retained_ids([three, two, one], Keep(last=1), new_backup_id=two.id) == {one.id, two.id}
 
 
-def test_what_a_kept_one_builds_on_stays() -> None:
+def test_bases_of_retained_backups_are_retained() -> None:
     chance = random.Random(1)
     for _ in range(200):
         backups = hourly(chance.randrange(1, 200), chance.randrange(1, 9))

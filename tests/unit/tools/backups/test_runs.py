@@ -1,4 +1,4 @@
-"""Notes of runs: whose backups of one moment are brought back, and which notes stay."""
+"""Tests which run is selected for a restore when several clusters share a repository."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lastgood_server.tools.backups.documents import (
     seal_document,
 )
 from lastgood_server.tools.backups.repository import Repository
-from tests.unit.tools.streams.stored import Memory, at
+from tests.unit.tools.streams.memory_repository import Memory, at
 
 NEW, ONE, TWO = Owner("new", "k0"), Owner("one", "k1"), Owner("two", "k2")
 
@@ -41,7 +41,7 @@ async def note(
     await repository.objects.put(f"runs/{run.space}/{run.id}.json", seal_document(msgspec.json.encode(run)))
 
 
-async def test_each_cluster_gets_its_own_and_a_new_one_the_only_ones_or_must_ask() -> None:
+async def test_restore_prefers_own_runs_and_rejects_an_ambiguous_cluster() -> None:
     repository = Repository(Memory({}, random.Random(1)))
     with pytest.raises(NoBackup):
         await consistent(repository, "", None, NEW)
@@ -63,7 +63,7 @@ async def test_each_cluster_gets_its_own_and_a_new_one_the_only_ones_or_must_ask
         await consistent(repository, "", "three", NEW)
 
 
-async def test_to_a_time_the_state_of_another_cluster_is_never_taken_in_its_place() -> None:
+async def test_restore_to_a_time_never_falls_back_to_another_cluster() -> None:
     repository = Repository(Memory({}, random.Random(1)))
     await note(repository, "one", "", 1, {"a": "a1"}, key="k1")  # the lost one
     await note(repository, "two", "", 5, {"a": "a5"}, key="k2")  # its successor, whose older runs have gone
@@ -75,7 +75,7 @@ async def test_to_a_time_the_state_of_another_cluster_is_never_taken_in_its_plac
     assert await consistent(repository, "", None, TWO, at(6)) == {"a": "a5"}
 
 
-async def test_clusters_of_one_name_are_told_apart_by_their_keys() -> None:
+async def test_clusters_with_the_same_name_are_distinguished_by_key() -> None:
     repository = Repository(Memory({}, random.Random(1)))
     await note(repository, "one", "", 1, {"a": "a1"})  # by a release that wrote the name alone
     assert await consistent(repository, "", None, ONE) == {"a": "a1"}

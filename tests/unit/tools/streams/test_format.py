@@ -1,4 +1,4 @@
-"""The bytes of a stream: what is written is read, what is damaged is found, what was written before stays readable."""
+"""Tests the stream format: round trips, detection of corruption, and compatibility with the golden files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lastgood_server.tools.streams.format import (
     split_frames,
     stream_id,
 )
-from tests.unit.tools.streams.made import frames, head, pages, taken
+from tests.unit.tools.streams.sample_streams import frames, head, pages, taken
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams"
 WRITTEN = head(4, size=6 * 4096 - 7, base=b"\x22" * 16)
@@ -35,7 +35,7 @@ WRITTEN = head(4, size=6 * 4096 - 7, base=b"\x22" * 16)
 
 @pytest.mark.parametrize("codec", list(PageCodec))
 @pytest.mark.parametrize("page_size", [4096, 65536])
-def test_there_and_back(codec: PageCodec, page_size: int) -> None:
+def test_stream_round_trips(codec: PageCodec, page_size: int) -> None:
     of = head(600 if page_size == 4096 else 40, page_size=page_size, size=1200 * page_size)
     raw = b"".join(frames(of, codec=codec, gaps=True))
     items = taken(raw)
@@ -48,7 +48,7 @@ def test_there_and_back(codec: PageCodec, page_size: int) -> None:
         assert len(raw) < of.bytes_in_all / 4
 
 
-def test_the_golden_stream_is_written_and_read() -> None:
+def test_uncompressed_stream_matches_the_golden_file() -> None:
     raw = b"".join(frames(WRITTEN, gaps=True))
     assert (GOLDEN / "raw.lgs").read_bytes() == raw, "written differently now: that needs a new version"
 
@@ -59,12 +59,12 @@ def test_golden_streams_are_read(name: str) -> None:
     assert pages((GOLDEN / name).read_bytes()) == pages(b"".join(frames(WRITTEN, gaps=True)))
 
 
-def test_the_same_snapshot_makes_the_same_stream() -> None:
+def test_stream_id_depends_only_on_the_header() -> None:
     assert stream_id(head(5)) == stream_id(head(5))
     assert stream_id(head(5)) != stream_id(head(5, base=b"\x01" * 16))
 
 
-def test_every_flipped_byte_is_found() -> None:
+def test_every_flipped_byte_is_detected() -> None:
     raw = b"".join(frames(head(3), codec=PageCodec.LZ4))
     chance = random.Random(4)
     for at in {*range(FRAME.size), *(chance.randrange(len(raw)) for _ in range(400))}:
@@ -74,7 +74,7 @@ def test_every_flipped_byte_is_found() -> None:
             taken(bytes(bad))
 
 
-def test_a_cut_at_any_place_is_known_as_one() -> None:
+def test_truncation_is_detected_at_any_offset() -> None:
     made = frames(head(300), codec=PageCodec.LZ4)
     raw = b"".join(made)
     ends = {sum(len(piece) for piece in made[:count]) for count in range(len(made) + 1)}
@@ -88,7 +88,7 @@ def test_a_cut_at_any_place_is_known_as_one() -> None:
         assert not decoder.ended
 
 
-def test_frames_of_another_stream_or_place_are_refused() -> None:
+def test_foreign_or_misplaced_frames_are_rejected() -> None:
     made, other = frames(head(600)), frames(head(600, lvc=13))
     for wrong in (
         [made[0], other[1], *made[2:]],  # from another stream
@@ -104,7 +104,7 @@ def test_frames_of_another_stream_or_place_are_refused() -> None:
             taken(b"".join(wrong))
 
 
-def test_a_resumed_stream_begins_later() -> None:
+def test_resumed_stream_may_omit_leading_frames() -> None:
     of, made = head(600), frames(head(600))
     items = taken(b"".join([made[0], *made[2:]]))
     assert [item.number for item in items if isinstance(item, PageFrame)] == list(range(1, of.frames))
@@ -128,7 +128,7 @@ def test_lengths_are_bounded_before_anything_is_read() -> None:
     assert BODY_BYTES_MAX < 2 * FRAME_BYTES
 
 
-def test_a_newer_version_is_called_that() -> None:
+def test_newer_version_is_reported_as_unsupported() -> None:
     raw = bytearray(encode_head(head(1)))
     raw[5] = 2
     with pytest.raises(NewerStream, match="version 2"):
@@ -136,7 +136,7 @@ def test_a_newer_version_is_called_that() -> None:
 
 
 @pytest.mark.parametrize("codec", [PageCodec.LZ4, PageCodec.ZSTD])
-def test_a_bomb_does_not_go_off(codec: PageCodec) -> None:
+def test_decompression_bomb_is_rejected(codec: PageCodec) -> None:
     import lz4.block
     import zstandard
 
@@ -149,7 +149,7 @@ def test_a_bomb_does_not_go_off(codec: PageCodec) -> None:
         unpack(packed, codec, 4096)
 
 
-def test_bad_heads_are_refused() -> None:
+def test_invalid_headers_are_rejected() -> None:
     for more in (
         {"page_size": 5000},
         {"root": b"short"},
@@ -163,7 +163,7 @@ def test_bad_heads_are_refused() -> None:
             taken(encode_head(head(**{"pages": 1, **more})))
 
 
-def test_an_empty_snapshot_is_a_stream_too() -> None:
+def test_empty_snapshot_round_trips() -> None:
     of = head(0, size=0)
     assert taken(encode_head(of) + encode_end(stream_id(of), of)) == [of, EndFrame(of.root, 0, 0)]
     assert isinstance(taken(encode_head(of))[0], StreamHead)

@@ -1,4 +1,4 @@
-"""Where a stream is written to."""
+"""Tests writing streams to named pipes and symbolic links."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
 from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import write_file
-from tests.unit.tools.streams.made import frames, head
+from tests.unit.tools.streams.sample_streams import frames, head
 
 
 def empty() -> Outgoing:
@@ -17,7 +17,7 @@ def empty() -> Outgoing:
     return Outgoing(None, None, head(0), PageSet(), ByteCounter())
 
 
-async def test_a_pipe_takes_the_stream_and_stays_one(tmp_path: Path) -> None:
+async def test_named_pipe_is_written_without_being_replaced(tmp_path: Path) -> None:
     """So it is with /dev/null, which root could replace by a file."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -28,7 +28,7 @@ async def test_a_pipe_takes_the_stream_and_stays_one(tmp_path: Path) -> None:
     assert (count, before) == (len(got), 0) and list(tmp_path.iterdir()) == [pipe] and pipe.is_fifo()
 
 
-async def test_a_link_stays_one(tmp_path: Path) -> None:
+async def test_symbolic_link_is_followed_without_being_replaced(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("file")
     await write_file(empty(), str(tmp_path / "link"), PageCodec.RAW)
     assert (tmp_path / "link").is_symlink() and (tmp_path / "file").read_bytes() == b"".join(frames(head(0)))

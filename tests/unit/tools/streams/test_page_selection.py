@@ -1,4 +1,4 @@
-"""Which pages travel, against a slow and obvious twin."""
+"""Tests the selection of the pages that a stream contains."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def some(seed: int, pages: int, bound: int) -> dict[int, bytes]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_as_the_twin_says(seed: int) -> None:
+async def test_selected_pages_match_a_reference_implementation(seed: int) -> None:
     chance = random.Random(seed)
     bound = chance.choice([1, 300, 5000])
     old = some(seed, chance.randrange(200), chance.choice([bound, 3 * bound]))
@@ -70,7 +70,7 @@ async def test_as_the_twin_says(seed: int) -> None:
             assert digests_of(table, pages, PAGE) == digests
 
 
-async def test_a_cursor_takes_what_is_asked_for() -> None:
+async def test_cursor_returns_rows_up_to_the_requested_leaf() -> None:
     table = {leaf: bytes(16 * LEAF_PAGES) for leaf in (1, 2, 5, 9)}
     cursor = RowCursor(batches(table, 2))
     assert list(await cursor.take_through(0)) == []
@@ -80,7 +80,7 @@ async def test_a_cursor_takes_what_is_asked_for() -> None:
     assert list(await cursor.take_through(None)) == []
 
 
-def test_rows_of_other_lengths_or_out_of_order_are_refused() -> None:
+def test_incomplete_or_unordered_rows_are_rejected() -> None:
     row = bytes(16 * LEAF_PAGES)
     assert decode_rows(DIGEST_ROW.pack(3, row)) == {3: row}
     for raw in (b"x", DIGEST_ROW.pack(3, row) + b"x", DIGEST_ROW.pack(3, row) * 2):
@@ -90,7 +90,7 @@ def test_rows_of_other_lengths_or_out_of_order_are_refused() -> None:
         decode_rows(DIGEST_ROW.pack(3, row) + DIGEST_ROW.pack(1, row))
 
 
-def test_nothing_chosen_has_no_frames() -> None:
+def test_empty_page_set_has_no_frames() -> None:
     chosen = PageSet()
     chosen.add(4, np.zeros(LEAF_PAGES, np.bool_))
     assert (len(chosen), list(chosen.frames(16)), list(chosen.frames(16, 3))) == (0, [], [])

@@ -1,4 +1,4 @@
-"""Resume tokens survive being copied by hand, or are refused."""
+"""Tests the formatting and parsing of resume tokens."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from lastgood_server.tools.streams.resume_tokens import BadToken, ResumeToken, p
 TOKEN = ResumeToken(bytes(range(16)), bytes(range(16, 32)), 4711)
 
 
-def test_there_and_back() -> None:
+def test_token_round_trips() -> None:
     text = token_text(TOKEN)
     assert text == "lgs1-000102030405060708090a0b0c0d0e0f-101112131415161718191a1b1c1d1e1f-4711-" + text[-8:]
     assert parse_token(f"  {text}\n") == TOKEN
 
 
-def test_what_was_not_copied_whole_is_refused() -> None:
+def test_incomplete_or_altered_token_is_rejected() -> None:
     text = token_text(TOKEN)
     for spoiled in (text[:-1], text.replace("4711", "4712"), "", text + "0"):
         with pytest.raises(BadToken):

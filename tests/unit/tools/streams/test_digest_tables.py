@@ -1,4 +1,4 @@
-"""Tables of digests beside a backup."""
+"""Tests the tables of page digests that are stored with a backup."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "streams"
 ROWS = {3: bytes(range(256)) * 16, 9: bytes(4096)}
 
 
-def test_the_golden_table() -> None:
+def test_table_matches_the_golden_file() -> None:
     assert (GOLDEN / "table.bin").read_bytes() == encode_table(ROWS), "written differently now: a new version"
     assert decode_table((GOLDEN / "table.bin").read_bytes()) == ROWS
 
 
-def test_damage_is_found() -> None:
+def test_corrupt_table_is_rejected() -> None:
     raw = encode_table(ROWS)
     for at in random.Random(1).sample(range(len(raw)), 300):
         bad = bytearray(raw)
@@ -35,7 +35,7 @@ def test_damage_is_found() -> None:
         decode_table(raw[:5] + b"\x02" + raw[6:])
 
 
-async def test_large_tables_are_several_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_table_is_split_into_several_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest_tables, "ROWS_MAX", 4)
     folder = FolderObjects(str(tmp_path))
     whole = {leaf: bytes([leaf]) * 4096 for leaf in range(1, 22, 2)}

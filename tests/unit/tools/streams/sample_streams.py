@@ -1,4 +1,4 @@
-"""Streams made without a cluster."""
+"""Builds and decodes sample streams without a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A repository in memory whose clients take their turns by chance, halt, or die; and what they do with it."""
+"""Provides an in-memory repository whose clients can be interleaved, paused and killed, and sample backups."""
 
 from __future__ import annotations
 
