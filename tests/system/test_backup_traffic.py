@@ -151,7 +151,7 @@ def test_a_run_above_64_mib_that_an_older_release_wrote_is_restored(game):
 
 
 @pytest.mark.parametrize("rooms", [3, 20])
-@pytest.mark.parametrize("call", ["note_run", "put_run", "_lost"])
+@pytest.mark.parametrize("call", ["note_run", "put_run", "_spaces_with_lost_backups"])
 def test_deleting_backups_during_a_run_leaves_every_run_restorable(game, monkeypatch, call, rooms):
     game.play(1, range(rooms))
     game.back_up()
