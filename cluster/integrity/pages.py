@@ -1,8 +1,9 @@
-"""Repairs rotten pages with bytes from any peer, found by digest, before any client sees wrong ones.
+"""Repairs corrupt pages by fetching them from peers by digest, so that no client sees corrupt data.
 
-When a read finds a damaged slot, its heap reports it here, from any thread. The loop keeps the slot from being used
-again, asks one peer after another for the page, has a thread write it, and wakes the waiting operations. A page that no
-peer has is logged and requested again and again, because a peer that is down may have it.
+A heap reports a corrupt slot from any thread. The repairer then holds a reference to the slot, so that it is not
+reused, until the page is either repaired or no longer needed. In each *round*, it requests the page from one peer after
+another. When it receives the page, it writes it on a worker thread and wakes the waiting operations. A page that no
+peer has is logged and retried indefinitely, because a peer that is offline may have it.
 """
 
 from __future__ import annotations
@@ -30,60 +31,64 @@ from lastgood_server.node.state.registry import Registry
 
 log = get_log("cluster.repair")
 
-Fetch = Callable[[PeerAddress, int, np.ndarray], list[bytes | None]]
-Done = Callable[[str | None], None]  # gets None once settled, else the reason
+Fetch = Callable[[PeerAddress, int, np.ndarray], list[bytes | None]]  # see `fetch_pages`
+RepairCallback = Callable[[str | None], None]  # receives None on success, or the reason for the failure
 
-RETRY_S: Final = 0.2  # pause between two rounds over all peers, doubled up to …
-RETRY_S_MAX: Final = 5.0
-LOOK_S: Final = 0.5
-OWNERS_KEPT: Final = 64  # remembered places of one slot
-WAY_ON: Final = (
+RETRY_DELAY_S: Final = 0.2  # the delay between rounds, which doubles after each round without progress
+RETRY_DELAY_S_MAX: Final = 5.0
+POLL_INTERVAL_S: Final = 0.5
+REFERENCES_MAX: Final = 64  # per slot
+REMEDY: Final = (
     "start a node that has the page, or restore the affected data from a backup; all other data remains available"
 )
 DOES_NOT_HAVE: Final = "does not have it"
-HOPELESS_ROUNDS: Final = 3
-HOPELESS_ROUNDS_AWAY: Final = 20  # a minute or two: a peer that is down for so long may never return
-STUCK_S: Final = 2.0  # an entry may wait for so long, then this node should not lead
+# A page is considered unobtainable once it reaches either of these two limits.
+UNANIMOUS_MISSES_MAX: Final = 3
+MISSES_MAX: Final = 20  # this takes a minute or two, and a peer that is offline for that long may never return
+APPLY_BLOCKED_S_MAX: Final = 2.0  # a node whose apply waits longer for a repair should not be the leader
 
 
 @dataclass(eq=False)
-class Lost:
-    """One rotten slot, to which the repairer has a reference of its own."""
+class CorruptPage:
+    """A page that is waiting for its repair. The repairer holds a reference to its slot."""
 
     heap: Heap
     slot: int
-    owners: list[Owner] = field(default_factory=list)
-    rounds: int = 0  # rounds over all peers without success
-    refusals: int = 0  # rounds in which every peer answered and none had the page
-    denials: int = 0  # rounds in which at least one peer answered and none had the page
-    why: str = ""
+    references: list[PageReference] = field(default_factory=list)
+    failed_rounds: int = 0
+    unanimous_misses: int = 0  # the rounds in which every peer responded that it does not have the page
+    misses: int = 0  # the failed rounds in which at least one peer responded that it does not have the page
+    last_error: str = ""
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """Names the affected pages for people."""
-        if not self.owners:
+        if not self.references:
             return f"slot {self.slot} of {self.heap.path}"
-        first = self.owners[0]
+        first = self.references[0]
         places = [
-            "the live state" if one.snapshot is None else f"snapshot {one.snapshot}" if one.snapshot else "the undo log"
-            for one in self.owners
-            if (one.uid, one.page) == (first.uid, first.page)
+            "the live state"
+            if page.snapshot is None
+            else f"snapshot {page.snapshot}"
+            if page.snapshot
+            else "the undo log"
+            for page in self.references
+            if (page.uid, page.page) == (first.uid, first.page)
         ]
-        spaces = sorted({one.space for one in self.owners} - {first.space})
+        spaces = sorted({page.space for page in self.references} - {first.space})
         more = f", and its forks {', '.join(spaces)}" if spaces else ""
         return f"page {first.page} of space {first.space!r} ({', '.join(dict.fromkeys(places))}{more})"
 
 
 @dataclass
-class Counts:
-    found: int = 0
+class RepairCounts:
+    detected: int = 0
     repaired: int = 0
-    asked: int = 0  # requests to peers
+    requests: int = 0
 
 
 class Repairer:
-    """Repairs all rotten pages of this node. Loop thread only, except `note`. `pool` has a thread of its own, which
-    waits for peers. See `run`."""
+    """Repairs the corrupt pages of this node. Loop thread only, except for `report_corrupt_slot`."""
 
     def __init__(
         self,
@@ -94,345 +99,367 @@ class Repairer:
         fetch: Fetch,
         pool: Pool,
         post: Post,
-        tell: Callable[..., None],
+        emit_event: Callable[..., None],
         on_fatal: Callable[[BaseException], None],
         on_stuck: Callable[[bool], object],
     ) -> None:
-        """`tell(type, **facts)` records an event of this node.
+        """Registers the repairer with the state machine and the heaps.
 
-        `on_stuck(hopeless)` is called when apply has waited too long for a repair. `hopeless`: every peer says that it
-        does not have the page, or those that can be reached have said so for a long time.
+        - `pool` must have a dedicated thread, because requests to peers block it.
+        - `emit_event(type, **fields)` records an event of this node.
+        - `on_stuck(is_unobtainable)` is called when apply has waited too long for a repair. A page is unobtainable if
+          every peer lacks it, or if the reachable peers have lacked it for a long time.
         """
-        self.counts = Counts()
+        self.counts = RepairCounts()
         self._machine = machine
         self._heaps = heaps
         self._peers = peers
         self._fetch = fetch
         self._pool = pool
         self._post = post
-        self._tell = tell
+        self._emit_event = emit_event
         self._on_fatal = on_fatal
         self._on_stuck = on_stuck
-        self._lost: dict[tuple[int, int], Lost] = {}  # by page size and slot
-        self._silent: set[str] = set()  # peers that did not answer last time; the others are asked first
-        self._waiting: list[tuple[Repairable, list[Done]]] = []
+        self._corrupt_pages: dict[tuple[int, int], CorruptPage] = {}  # by (page size, slot)
+        self._unreachable_peers: set[str] = set()  # their last request failed, so they are tried last
+        # Each list holds one callback, and is emptied by the repair or the timeout, whichever comes first.
+        self._waiters: list[tuple[Repairable, list[RepairCallback]]] = []
         self._wake = asyncio.Event()
         machine.repairs = True
-        heaps.tell_rotten(self.note)
+        heaps.tell_rotten(self.report_corrupt_slot)
 
-    # ------------------------------------------------------------ used by other parts
+    # ------------------------------------------------------------ interface
 
     @property
     def repairing(self) -> bool:
-        return bool(self._lost)
+        return bool(self._corrupt_pages)
 
     @property
-    def lost(self) -> list[Lost]:
-        return list(self._lost.values())
+    def corrupt_pages(self) -> list[CorruptPage]:
+        return list(self._corrupt_pages.values())
 
-    def note(self, heap: Heap, slot: int) -> None:
-        """Reports a rotten slot. Any thread."""
-        self._post(partial(self._noted, heap, slot))
+    def report_corrupt_slot(self, heap: Heap, slot: int) -> None:
+        """Schedules the repair of a slot. May be called from any thread."""
+        self._post(partial(self._begin_repair, heap, slot))
 
-    def when_settled(self, damage: Repairable, timeout_s: float, done: Done) -> None:
-        """Calls `done(None)` when an operation that found `damage` may try again, or `done(why)` after `timeout_s`."""
-        waiting = [done]
-        self._waiting.append((damage, waiting))
+    def when_settled(self, damage: Repairable, timeout_s: float, done: RepairCallback) -> None:
+        """Calls `done(None)` when the operation that hit `damage` can be retried, or `done(reason)` on timeout."""
+        pending_callback = [done]
+        self._waiters.append((damage, pending_callback))
 
-        def over() -> None:
-            if waiting:
-                waiting.clear()
-                done(self._why(damage))
+        def on_timeout() -> None:
+            if pending_callback:
+                pending_callback.clear()
+                done(self._describe_failure(damage))
 
-        asyncio.get_running_loop().call_later(timeout_s, over)
+        asyncio.get_running_loop().call_later(timeout_s, on_timeout)
         self._wake.set()
 
-    def _why(self, damage: Repairable) -> str:
-        lost = self._lost.get((damage.heap.page_size, damage.slot)) if isinstance(damage, RottenSlot) else None
-        if lost is None or not lost.why:
+    def _describe_failure(self, damage: Repairable) -> str:
+        page = self._page_of(damage)
+        if page is None or not page.last_error:
             return f"{damage}; the repair is not done yet"
-        return f"{lost.where} is corrupt on this node: {lost.why}"
+        return f"{page.location} is corrupt on this node: {page.last_error}"
 
-    # ------------------------------------------------------------ the work
+    def _page_of(self, damage: Repairable | None) -> CorruptPage | None:
+        return self._corrupt_pages.get((damage.heap.page_size, damage.slot)) if isinstance(damage, RottenSlot) else None
+
+    # ------------------------------------------------------------ repair rounds
 
     async def run(self) -> None:
+        """Runs repair rounds with exponential backoff, and reports a blocked apply, until cancelled."""
         loop = asyncio.get_running_loop()
-        pause_s, waits_since = RETRY_S, None
+        delay_s, blocked_since_s = RETRY_DELAY_S, None
         while True:
             try:
-                async with asyncio.timeout(pause_s if self._lost else LOOK_S):
+                async with asyncio.timeout(delay_s if self._corrupt_pages else POLL_INTERVAL_S):
                     await self._wake.wait()
-                    pause_s = RETRY_S
+                    delay_s = RETRY_DELAY_S
             except TimeoutError:
                 pass
             self._wake.clear()
-            if self._lost:
-                before = self.counts.repaired
-                await self._round()
-                pause_s = RETRY_S if self.counts.repaired > before else min(2 * pause_s, RETRY_S_MAX)
-            self._answer()
+            if self._corrupt_pages:
+                repaired_before = self.counts.repaired
+                await self._run_round()
+                has_progressed = self.counts.repaired > repaired_before
+                delay_s = RETRY_DELAY_S if has_progressed else min(2 * delay_s, RETRY_DELAY_S_MAX)
+            self._wake_waiters()
             if self._machine.waits_for is None:
-                waits_since = None
-            elif waits_since is None:
-                waits_since = loop.time()
-            elif loop.time() - waits_since > STUCK_S:
-                self._on_stuck(self._is_hopeless(self._machine.waits_for))
+                blocked_since_s = None
+            elif blocked_since_s is None:
+                blocked_since_s = loop.time()
+            elif loop.time() - blocked_since_s > APPLY_BLOCKED_S_MAX:
+                self._on_stuck(self._is_unobtainable(self._machine.waits_for))
 
-    def _is_hopeless(self, damage: Repairable | None) -> bool:
-        lost = self._lost.get((damage.heap.page_size, damage.slot)) if isinstance(damage, RottenSlot) else None
-        return lost is not None and (lost.refusals >= HOPELESS_ROUNDS or lost.denials >= HOPELESS_ROUNDS_AWAY)
+    def _is_unobtainable(self, damage: Repairable | None) -> bool:
+        page = self._page_of(damage)
+        return page is not None and (page.unanimous_misses >= UNANIMOUS_MISSES_MAX or page.misses >= MISSES_MAX)
 
-    def _noted(self, heap: Heap, slot: int) -> None:
+    def _begin_repair(self, heap: Heap, slot: int) -> None:
         """Begins the repair of a slot, unless it is no longer used."""
         key = (heap.page_size, slot)
-        if key in self._lost or slot not in heap.rotten:
+        if key in self._corrupt_pages or slot not in heap.rotten:
             return
         if not heap.ref_of[slot] or not heap.flag_of[slot] & HASHED:
             heap.rotten.discard(slot)
             return
         heap.retain(np.array([slot], np.uint32))  # keeps the slot from being freed or written during the repair
-        self._lost[key] = Lost(heap, slot)
-        self.counts.found += 1
+        self._corrupt_pages[key] = CorruptPage(heap, slot)
+        self.counts.detected += 1
         log.error("page.rotten", path=heap.path, slot=slot)
         self._wake.set()
 
-    async def _round(self) -> None:
-        """Asks every peer once for all lost pages, some at a time."""
-        for page_size in sorted({key[0] for key in self._lost}):
-            lost = [one for key, one in self._lost.items() if key[0] == page_size]
-            step = max(1, frames.FRAME_BYTES // page_size)
-            for start in range(0, len(lost), step):
-                await self._repair(lost[start : start + step])
+    async def _run_round(self) -> None:
+        """Tries once to repair every corrupt page, in batches."""
+        for page_size in sorted({size for size, _ in self._corrupt_pages}):
+            pages = [page for (size, _), page in self._corrupt_pages.items() if size == page_size]
+            pages_per_frame = max(1, frames.FRAME_BYTES // page_size)
+            for start in range(0, len(pages), pages_per_frame):
+                await self._repair_batch(pages[start : start + pages_per_frame])
 
-    async def _repair(self, batch: list[Lost]) -> None:
-        """Repairs pages of one size, for one frame at most."""
+    async def _repair_batch(self, batch: list[CorruptPage]) -> None:
+        """Requests pages from one peer after another. They must have the same size, and fit into one frame."""
         heap = batch[0].heap
-        await self._name(batch)
+        await self._identify_pages(batch)
         while heap.released:  # a deleted space leaves many unused leaves, too many for one tick
             heap.collect_some()
             await asyncio.sleep(0)
-        missing = [one for one in batch if not self._let_go_if_unused(one)]
-        said: list[str] = []
-        for peer in sorted(self._peers(), key=lambda peer: peer.id in self._silent):
-            if not missing:
+        missing_pages = [page for page in batch if not self._release_if_unneeded(page)]
+        errors: list[str] = []
+        for peer in sorted(self._peers(), key=lambda peer: peer.id in self._unreachable_peers):
+            if not missing_pages:
                 return
-            self.counts.asked += 1
+            self.counts.requests += 1
             try:
-                ask = partial(self._fetch, peer, heap.page_size, _wants(missing))
-                pages = await in_thread(self._pool.submit, self._post, ask)
+                fetch = partial(self._fetch, peer, heap.page_size, _build_request_rows(missing_pages))
+                contents = await in_thread(self._pool.submit, self._post, fetch)
             except (OSError, Damaged) as error:
-                self._silent.add(peer.id)
-                said.append(f"{peer.id} is unreachable ({error})")
+                self._unreachable_peers.add(peer.id)
+                errors.append(f"{peer.id} is unreachable ({error})")
                 continue
-            self._silent.discard(peer.id)
-            came = {one.slot: page for one, page in zip(missing, pages, strict=True) if page is not None}
-            if len(came) < len(missing):
-                said.append(f"{peer.id} {DOES_NOT_HAVE}")
-            if came:
-                await self._restore(heap, came, said)
-            for one in [one for one in missing if one.slot in came and one.slot not in heap.rotten]:
-                self._repaired(one, peer.id)
-                missing.remove(one)
-        for one in missing:
-            self._not_found(one, said)
+            self._unreachable_peers.discard(peer.id)
+            data_by_slot = {
+                page.slot: data for page, data in zip(missing_pages, contents, strict=True) if data is not None
+            }
+            if len(data_by_slot) < len(missing_pages):
+                errors.append(f"{peer.id} {DOES_NOT_HAVE}")
+            if data_by_slot:
+                await self._restore(heap, data_by_slot, errors)
+            repaired_pages = [
+                page for page in missing_pages if page.slot in data_by_slot and page.slot not in heap.rotten
+            ]
+            for page in repaired_pages:
+                self._record_success(page, peer.id)
+                missing_pages.remove(page)
+        for page in missing_pages:
+            self._record_failure(page, errors)
 
-    async def _restore(self, heap: Heap, came: dict[int, bytes], said: list[str]) -> None:
-        """Writes the received pages. Repaired slots are removed from the heap's set of rotten ones."""
+    async def _restore(self, heap: Heap, data_by_slot: dict[int, bytes], errors: list[str]) -> None:
+        """Writes the received pages. The heap removes each repaired slot from its set of corrupt slots."""
         try:
-            await in_thread(self._pool.submit, self._post, partial(heap.restore, came))
+            await in_thread(self._pool.submit, self._post, partial(heap.restore, data_by_slot))
         except StillRotten as error:
-            said.append(str(error))
+            errors.append(str(error))
         except asyncio.CancelledError:
             raise
         except BaseException as error:
             self._on_fatal(error)
 
-    async def _name(self, batch: list[Lost]) -> None:
-        """Finds out which pages the slots belong to, some leaves in each tick of the loop."""
-        wanted = {one.slot: one for one in batch if not one.owners}
-        if not wanted:
+    async def _identify_pages(self, batch: list[CorruptPage]) -> None:
+        """Finds the spaces and versions that use each slot, yielding to the loop periodically."""
+        page_by_slot = {page.slot: page for page in batch if not page.references}
+        if not page_by_slot:
             return
-        for found in owners_of(self._machine.registry, batch[0].heap, wanted):
-            if found is None:
+        for match in find_references(self._machine.registry, batch[0].heap, page_by_slot):
+            if match is None:
                 await asyncio.sleep(0)
-            elif len(wanted[found[0]].owners) < OWNERS_KEPT:
-                wanted[found[0]].owners.append(found[1])
+                continue
+            slot, reference = match
+            references = page_by_slot[slot].references
+            if len(references) < REFERENCES_MAX:
+                references.append(reference)
 
-    def _let_go_if_unused(self, one: Lost) -> bool:
-        """Drops a slot that nothing else refers to any more. Its content does not matter."""
-        one.heap.collect()
-        if one.heap.ref_of[one.slot] > 1 and one.slot in one.heap.rotten:
+    def _release_if_unneeded(self, page: CorruptPage) -> bool:
+        """Ends a repair and returns True if only the repairer references the slot, or if it is no longer corrupt."""
+        page.heap.collect()
+        if page.heap.ref_of[page.slot] > 1 and page.slot in page.heap.rotten:
             return False
-        one.heap.rotten.discard(one.slot)
-        self._forget(one)
+        page.heap.rotten.discard(page.slot)
+        self._release(page)
         return True
 
-    def _repaired(self, one: Lost, peer: str) -> None:
+    def _record_success(self, page: CorruptPage, peer: str) -> None:
         self.counts.repaired += 1
-        first = one.owners[0] if one.owners else None
-        facts: dict[str, Any] = {
-            "space": first.space if first else None,
-            "page": first.page if first else None,
+        reference = page.references[0] if page.references else None
+        fields: dict[str, Any] = {
+            "space": reference.space if reference else None,
+            "page": reference.page if reference else None,
             "peer": peer,
         }
-        log.info("page.repaired", path=one.heap.path, slot=one.slot, **facts)
-        self._tell("page.repaired", **facts)
-        self._forget(one)
+        log.info("page.repaired", path=page.heap.path, slot=page.slot, **fields)
+        self._emit_event("page.repaired", **fields)
+        self._release(page)
 
-    def _not_found(self, one: Lost, said: list[str]) -> None:
-        one.rounds += 1
-        denied = [answer.endswith(DOES_NOT_HAVE) for answer in said]
-        one.refusals += any(denied) and all(denied)
-        one.denials += any(denied)
-        one.why = f"no copy was found yet: {'; '.join(said) or 'this node has no peers'}"
-        if one.rounds == 1 or one.rounds & (one.rounds - 1) == 0:
-            log.error(
-                "page.lost",
-                where=one.where,
-                tries=one.rounds,
-                why=one.why,
-                way_on=WAY_ON,
-            )
+    def _record_failure(self, page: CorruptPage, errors: list[str]) -> None:
+        page.failed_rounds += 1
+        miss_flags = [error.endswith(DOES_NOT_HAVE) for error in errors]
+        if any(miss_flags):
+            page.misses += 1
+            if all(miss_flags):
+                page.unanimous_misses += 1
+        page.last_error = f"no copy was found yet: {'; '.join(errors) or 'this node has no peers'}"
+        is_power_of_two = page.failed_rounds & (page.failed_rounds - 1) == 0
+        if is_power_of_two:  # logs at growing intervals
+            log.error("page.lost", where=page.location, tries=page.failed_rounds, why=page.last_error, way_on=REMEDY)
 
-    def _forget(self, one: Lost) -> None:
-        self._lost.pop((one.heap.page_size, one.slot), None)
-        one.heap.drop(one.slot)
-        self._answer()
+    def _release(self, page: CorruptPage) -> None:
+        self._corrupt_pages.pop((page.heap.page_size, page.slot), None)
+        page.heap.drop(page.slot)
+        self._wake_waiters()
 
-    def _answer(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wakes operations whose damage is repaired."""
-        left = []
-        for damage, waiting in self._waiting:
-            if not waiting:
+        remaining_waiters = []
+        for damage, pending_callback in self._waiters:
+            if not pending_callback:
                 continue
             if damage.settled:
-                (done,) = waiting
-                waiting.clear()
-                done(None)
+                (callback,) = pending_callback
+                pending_callback.clear()
+                callback(None)
             else:
-                left.append((damage, waiting))
-        self._waiting = left
+                remaining_waiters.append((damage, pending_callback))
+        self._waiters = remaining_waiters
 
 
-def _wants(lost: list[Lost]) -> np.ndarray:
-    """Makes rows of frames.WANT. Each round names another place where the page may be."""
-    wants = np.zeros(len(lost), frames.WANT)
-    for row, one in zip(wants, lost, strict=True):
-        row["digest"] = one.heap.digests[one.slot]
-        if one.owners:
-            owner = one.owners[one.rounds % len(one.owners)]
-            row["uid"], row["page"], row["version"] = owner.uid, owner.page, owner.version
-    return wants
+def _build_request_rows(pages: list[CorruptPage]) -> np.ndarray:
+    """Builds a frames.WANT row for each page. Each round uses another reference as a hint for finding the page."""
+    rows = np.zeros(len(pages), frames.WANT)
+    for row, page in zip(rows, pages, strict=True):
+        row["digest"] = page.heap.digests[page.slot]
+        if page.references:
+            reference = page.references[page.failed_rounds % len(page.references)]
+            row["uid"], row["page"], row["version"] = reference.uid, reference.page, reference.version
+    return rows
 
 
 # ------------------------------------------------------------------
 # Requests pages from one peer by their digests, at its transfer listener. Blocking, for a thread of its own.
 
 PURPOSE: Final = "repair"
-SILENCE_MS: Final = 2_000
-WAITS_MAX: Final = 100  # one every 100 ms: a peer that only sends these is left after ten seconds
-REQUEST: Final = 1
+TIMEOUT_MS: Final = 2_000
+WAIT_FRAMES_MAX: Final = 100  # a busy peer sends one every 100 ms, so a request fails after ten seconds
+REQUEST_ID: Final = 1
 
 
-def fetch_pages(link: TransferContext, peer: PeerAddress, page_size: int, wants: np.ndarray) -> list[bytes | None]:
-    """Returns the pages of `wants` (rows of frames.WANT, one frame at most) that `peer` has, each verified by its
-    digest.
+def fetch_pages(
+    context: TransferContext, peer: PeerAddress, page_size: int, request_rows: np.ndarray
+) -> list[bytes | None]:
+    """Returns the verified content of each requested page, or None for a page that `peer` does not have.
 
-    Raises OSError if the peer can't be asked, Damaged if it breaks the protocol.
+    `request_rows` has the type frames.WANT, and the pages must fit into one frame. Raises OSError if the peer is
+    unreachable, or Damaged if it violates the protocol.
     """
-    kind, body = _ask(
-        link, peer, "", frames.encode_frame(FrameKind.FIND_PAGES, REQUEST, frames.encode_wants(page_size, wants))
-    )
+    request = frames.encode_frame(FrameKind.FIND_PAGES, REQUEST_ID, frames.encode_wants(page_size, request_rows))
+    kind, body = _send_request(context, peer, "", request)
     if kind is not FrameKind.FOUND_PAGES:
         raise Damaged(f"expected pages, got {kind.name}")
-    pages = frames.decode_found(body, len(wants), page_size)
-    for page, want in zip(pages, wants, strict=True):
-        if page is not None and page_digest(page) != want["digest"].tobytes():
+    pages = frames.decode_found(body, len(request_rows), page_size)
+    for page, row in zip(pages, request_rows, strict=True):
+        if page is not None and page_digest(page) != row["digest"].tobytes():
             raise Damaged(f"a page from {peer.id} does not match its digest")
     return pages
 
 
-def has_state(link: TransferContext, peer: PeerAddress, index_min: int) -> bool:
-    """True if `peer` serves a state that has applied everything up to `index_min`. Raises OSError or Damaged."""
-    asked = frames.encode_control(FrameKind.GET_MANIFEST, frames.GetManifest(index_min, b""), REQUEST)
-    return _ask(link, peer, "probe", asked)[0] is FrameKind.MANIFEST
+def has_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
+    """Returns whether `peer` can serve a state that includes the entry `index_min`. Raises OSError or Damaged."""
+    request = frames.encode_control(FrameKind.GET_MANIFEST, frames.GetManifest(index_min, b""), REQUEST_ID)
+    response_kind, _ = _send_request(context, peer, "probe", request)
+    return response_kind is FrameKind.MANIFEST
 
 
-def _ask(link: TransferContext, peer: PeerAddress, transfer: str, frame: bytes) -> tuple[FrameKind, bytearray]:
-    wire = dial(
+def _send_request(
+    context: TransferContext, peer: PeerAddress, transfer_id: str, frame: bytes
+) -> tuple[FrameKind, bytearray]:
+    """Sends one frame over a new connection, and returns the kind and body of the response."""
+    connection = dial(
         peer.host,
         peer.port,
         peer=peer.id,
-        connect_ms=SILENCE_MS,
-        silence_ms=SILENCE_MS,
-        tls=link.tls,
-        sockets=link.sockets,
+        connect_ms=TIMEOUT_MS,
+        silence_ms=TIMEOUT_MS,
+        tls=context.tls,
+        sockets=context.sockets,
     )
     try:
-        wire.send(
-            frames.encode_control(FrameKind.HELLO, frames.TransferHello(link.cluster_id, link.node, transfer, PURPOSE))
+        connection.send(
+            frames.encode_control(
+                FrameKind.HELLO, frames.TransferHello(context.cluster_id, context.node, transfer_id, PURPOSE)
+            )
         )
-        header = wire.receive_header()
-        body = wire.receive_body(header)
+        header = connection.receive_header()
+        body = connection.receive_body(header)
         if header.kind is not FrameKind.WELCOME:
             refusal = frames.decode_control(header.kind, body) if header.kind is FrameKind.REFUSED else header.kind.name
             raise Damaged(f"the handshake was refused: {refusal}")
-        wire.send(frame)
-        for _ in range(WAITS_MAX):
-            header = wire.receive_header()
-            body = wire.receive_body(header)
+        connection.send(frame)
+        for _ in range(WAIT_FRAMES_MAX):
+            header = connection.receive_header()
+            body = connection.receive_body(header)
             if header.kind is not FrameKind.WAIT:
                 return header.kind, body
     finally:
-        wire.release()
-    raise Damaged(f"the peer responded with WAIT {WAITS_MAX} times in a row")
+        connection.release()
+    raise Damaged(f"the peer responded with WAIT {WAIT_FRAMES_MAX} times in a row")
 
 
 # ------------------------------------------------------------------
 # Finds the spaces, pages and versions that refer to a slot, to name damage and to ask peers. Examines every leaf.
 
-LEAVES_A_SLICE: Final = 256
+STEPS_PER_YIELD: Final = 256  # each space and each distinct leaf is one step
 
 
-class Owner(NamedTuple):
-    """Place where a slot is used as a page. `snapshot` is an id; None = the live state, 0 = an undo record."""
+class PageReference(NamedTuple):
+    """One use of a slot as a page of a space."""
 
     space: str
     uid: int
     page: int
     version: int
-    snapshot: int | None
+    snapshot: int | None  # a snapshot ID, None for the live state, or 0 for an undo record
 
 
-def owners_of(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[tuple[int, Owner] | None]:
-    """Yields (slot, owner) for every reference to one of `slots`; and None now and then, so that the caller can let
-    others run.
+def find_references(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[tuple[int, PageReference] | None]:
+    """Yields (slot, reference) for every use of one of `slots`, and None whenever the caller should yield to the loop.
 
-    The state may change between two ticks, so each result is only as new as its tick.
+    The state may change while the caller yields, so earlier results may be outdated.
     """
-    wanted = np.fromiter(slots, np.uint32)
-    seen: dict[int, list[tuple[int, int, int]]] = {}  # id of a leaf -> (slot, entry, version); leaves are shared
-    kept: list[Leaf] = []  # keeps the leaves alive while their ids are in use
-    looked = 0
+    target_slots = np.fromiter(slots, np.uint32)
+    matches_by_leaf_id: dict[int, list[tuple[int, int, int]]] = {}  # page tables share leaves; each is scanned once
+    scanned_leaves: list[Leaf] = []  # keeps the leaves alive while their ids are in use
+    step_count = 0
     for uid in registry.by_uid:
-        tables = registry.spaces.tables_with(uid, heap, wanted)
-        name = registry.spaces.name_of(uid) if tables else ""
+        tables = registry.spaces.tables_with(uid, heap, target_slots)
+        space_name = registry.spaces.name_of(uid) if tables else ""
         for snapshot, leaves in tables:
-            for number, leaf in list(leaves.items()):
-                rows = seen.get(id(leaf))
-                if rows is None:
-                    rows = seen[id(leaf)] = _rows(leaf, wanted)
-                    kept.append(leaf)
-                    looked += 1
-                    if looked % LEAVES_A_SLICE == 0:
+            for leaf_number, leaf in list(leaves.items()):
+                matches = matches_by_leaf_id.get(id(leaf))
+                if matches is None:
+                    matches = matches_by_leaf_id[id(leaf)] = _matching_entries(leaf, target_slots)
+                    scanned_leaves.append(leaf)
+                    step_count += 1
+                    if step_count % STEPS_PER_YIELD == 0:
                         yield None
-                for slot, at, version in rows:
-                    yield slot, Owner(name, uid, number << 8 | at, version, snapshot)
-        looked += 1
-        if looked % LEAVES_A_SLICE == 0:
+                for slot, position, version in matches:
+                    page = leaf_number << 8 | position  # a leaf maps 256 pages
+                    yield slot, PageReference(space_name, uid, page, version, snapshot)
+        step_count += 1
+        if step_count % STEPS_PER_YIELD == 0:
             yield None
 
 
-def _rows(leaf: Leaf, wanted: np.ndarray) -> list[tuple[int, int, int]]:
-    hits = np.flatnonzero(np.isin(leaf.slots, wanted)) if len(wanted) > 1 else np.flatnonzero(leaf.slots == wanted[0])
-    return [(leaf.slot_of[at], at, leaf.version_of[at]) for at in hits.tolist()]
+def _matching_entries(leaf: Leaf, target_slots: np.ndarray) -> list[tuple[int, int, int]]:
+    """Returns (slot, position in the leaf, version) for each page of a leaf that uses one of the slots."""
+    is_match = np.isin(leaf.slots, target_slots) if len(target_slots) > 1 else leaf.slots == target_slots[0]
+    positions = np.flatnonzero(is_match)
+    return [(leaf.slot_of[position], position, leaf.version_of[position]) for position in positions.tolist()]

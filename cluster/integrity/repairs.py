@@ -1,4 +1,8 @@
-"""Joins the repair of lost data and the scrub with the other parts of a node."""
+"""Connects the scrubber and the repair of pages and logs to the rest of a node, and implements `lastgood verify`.
+
+Damage that cannot be repaired in place is escalated: the node first gives up any leadership, and then replaces its
+whole state with a peer's. At most one leadership transfer, one probe of the peers and one verification run at a time.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +33,12 @@ from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.repair")
 T = TypeVar("T")
-REPAIR_WAIT_S: Final = 10.0  # time to repair the pages that a requested pass has found
-LOOK_S: Final = 0.05
+REPAIR_WAIT_S: Final = 10.0  # how long a verification waits for the repair of the corrupt pages that it has found
+POLL_INTERVAL_S: Final = 0.05
 
 
 class NodeRepairs:
-    """Repairs and checks of one node's storage. Created on the loop after recovery, before the first apply."""
+    """Checks and repairs one node's storage. It is created on the loop after recovery, before the first apply."""
 
     def __init__(
         self,
@@ -51,16 +55,17 @@ class NodeRepairs:
         on_fatal: Callable[[BaseException], None],
         probe: Callable[[TransferContext, PeerAddress, int], bool] = has_state,
     ) -> None:
-        """`probe(link, peer, index)`: tells whether that peer serves a state that has applied `index`."""
-        self._node = config.id
+        """`probe(context, peer, index)` returns whether a peer can serve a state that includes the entry `index`."""
+        self._node_id = config.id
         self._probe = probe
         self._replica = replica
         self._storage = storage
         self._keeper = keeper
         post = loop.call_soon_threadsafe
-        self._pools = [threads.pool(1, name="repair"), threads.pool(1, name="scrub")]  # a repair may wait for peers
-        self._moving: asyncio.Task[bool] | None = None
-        self._probing: asyncio.Task[None] | None = None
+        self._repair_pool = threads.pool(1, name="repair")  # separate, because a repair may block on a peer
+        self._scrub_pool = threads.pool(1, name="scrub")
+        self._handover_task: asyncio.Task[bool] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
         self._transfers = transfers
         self._post = post
         self._on_fatal = on_fatal
@@ -73,48 +78,51 @@ class NodeRepairs:
             heaps=storage.heaps,
             peers=transfers.peers,
             fetch=partial(fetch_pages, transfers.link),
-            pool=self._pools[0],
+            pool=self._repair_pool,
             post=post,
-            tell=feed.add_own,
+            emit_event=feed.add_own,
             on_fatal=on_fatal,
-            on_stuck=self._stuck,
+            on_stuck=self._on_apply_blocked,
         )
         self.damages = LogDamages(
-            journal=storage.journal, keeper=keeper, cut=replica.cut_journal, undo_damaged=self._undo_damaged
+            journal=storage.journal,
+            keeper=keeper,
+            drop_segment=replica.cut_journal,
+            on_undo_damage=self._on_undo_damage,
         )
         self.scrubber = Scrubber(
-            parts=self._parts,
-            pool=self._pools[1],
+            plan_pass=self._plan_pass,
+            pool=self._scrub_pool,
             post=post,
             now=now,
             bytes_per_s=config.scrub_bytes_per_s,
             pause_s=config.scrub_pause_ms / 1000,
-            on_pass=lambda report: self.damages.passed(),
+            on_pass=lambda report: self.damages.on_scrub_pass(),
         )
-        self._verified = 0  # number of requested passes
+        self._verify_count = 0
         self._verified_index = 0
-        self._report = ScrubReport()
-        self._failure: str | None = None
-        self._verifying: asyncio.Task[None] | None = None
+        self._verify_report = ScrubReport()
+        self._verify_error: str | None = None
+        self._verify_task: asyncio.Task[None] | None = None
 
-    def _parts(self, report: ScrubReport) -> list[Steps]:
+    def _plan_pass(self, report: ScrubReport) -> list[Steps]:
         storage, damages = self._storage, self.damages
         return [
-            journal_steps(storage.journal, report, damages.in_journal),
-            row_steps(self._keeper.checkpointer, report, damages.in_rows),
-            undo_steps(lambda: storage.machine.registry.book, storage.stored.undo, report, damages.in_undo),
+            journal_steps(storage.journal, report, damages.report_journal_damage),
+            row_steps(self._keeper.checkpointer, report, damages.report_checkpoint_damage),
+            undo_steps(lambda: storage.machine.registry.book, storage.stored.undo, report, damages.report_undo_damage),
             heap_steps(storage.heaps, report),
         ]
 
     @property
     def repairing(self) -> bool:
-        return self.repairer.repairing or self.damages.open > 0
+        return self.repairer.repairing or self.damages.unrepaired_count > 0
 
     def on_damage(self, damage: Corrupt | LocalCorruption) -> None:
         """Handles damage that a read has found.
 
-        The undo log is repaired as if the scrub had found it. `LocalCorruption`: its checksums are right, but it holds
-        other records than this node wrote, so it is another node's file or an older one.
+        The undo log is repaired as if the scrub had found the damage. `LocalCorruption` means that its checksums are
+        valid but its records are not those that this node wrote, so the file is outdated or belongs to another node.
         """
         undo = self._storage.stored.undo
         if isinstance(damage, LocalCorruption):
@@ -125,120 +133,128 @@ class NodeRepairs:
     async def run(self) -> None:
         await asyncio.gather(self.repairer.run(), self.scrubber.run(), self.damages.run())
 
-    def _stuck(self, no_peer_has_it: bool) -> None:
-        """Reacts to an entry that waits too long for a repair. A leader that can't apply hands the leadership over.
+    def _on_apply_blocked(self, is_page_unobtainable: bool) -> None:
+        """Handles an entry that has waited too long for a repair. A leader that cannot apply entries steps down.
 
-        If no peer has the page any more, this node copies a peer's whole state, but only from one that has applied this
-        entry. Then the page was replaced there; otherwise it is lost everywhere, and a copy would not help.
+        If no peer has the page, this node copies the whole state of a peer that has applied the entry, where the page
+        has been replaced. If there is no such peer, the page is lost everywhere, and a copy would not help.
         """
         damage = self._storage.machine.waits_for
-        leads = self._hand_over(f"an entry waits for a repair: {damage}", answered=False)
-        if not leads and no_peer_has_it and self._probing is None:
-            self._probing = self._begin(self._fetch_afresh(str(damage)))
+        is_leader = self._step_down_if_leader(f"an entry waits for a repair: {damage}", answered=False)
+        if not is_leader and is_page_unobtainable and self._probe_task is None:
+            self._probe_task = self._start_task(self._replace_state_if_peer_is_ahead(str(damage)))
 
-    def _hand_over(self, why: str, *, answered: bool = True) -> bool:
-        """Begins to hand the leadership over if this node has it. True: it still leads, so try again later. `answered`:
-        see `Replica.move_leadership`."""
-        if self._replica.role == "leader" and (self._moving is None or self._moving.done()):
-            log.warning("repair.leader_gives_way", reason=why)
-            self._moving = self._begin(self._replica.move_leadership(answered=answered))
+    def _step_down_if_leader(self, reason: str, *, answered: bool = True) -> bool:
+        """Starts a leadership transfer if this node is the leader. Returns True while it still is.
+
+        `answered` is passed to `Replica.move_leadership`.
+        """
+        if self._replica.role == "leader" and (self._handover_task is None or self._handover_task.done()):
+            log.warning("repair.leader_gives_way", reason=reason)
+            self._handover_task = self._start_task(self._replica.move_leadership(answered=answered))
         return self._replica.role == "leader"
 
-    def _begin(self, job: Coroutine[None, None, T]) -> asyncio.Task[T]:
-        """Starts a job. If it fails, the node ends: otherwise the repair would silently never happen."""
+    def _start_task(self, job: Coroutine[None, None, T]) -> asyncio.Task[T]:
+        """Starts a task whose failure stops the node, because the repair would otherwise silently never happen."""
         task = asyncio.get_running_loop().create_task(job)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[T]) -> None:
+    def _on_task_done(self, task: asyncio.Task[T]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._on_fatal(error)
 
-    async def _fetch_afresh(self, reason: str) -> None:
-        index = self._storage.machine.applied_index + 1
+    async def _replace_state_if_peer_is_ahead(self, reason: str) -> None:
+        blocked_index = self._storage.machine.applied_index + 1
         try:
             for peer in self._transfers.peers():
-                probe = partial(self._probe, self._transfers.link, peer, index)
+                probe = partial(self._probe, self._transfers.link, peer, blocked_index)
                 try:
-                    went_on = await in_thread(self._pools[0].submit, self._post, probe)
+                    is_peer_ahead = await in_thread(self._repair_pool.submit, self._post, probe)
                 except (OSError, Damaged) as error:
                     log.info("repair.not_probed", peer=peer.id, reason=str(error))
                     continue
-                if went_on:
-                    self.on_state_damaged(f"no peer has what this node needs to apply entry {index}: {reason}")
+                if is_peer_ahead:
+                    self.on_state_damaged(f"no peer has what this node needs to apply entry {blocked_index}: {reason}")
                     return
         finally:
-            self._probing = None
+            self._probe_task = None
 
-    def _undo_damaged(self, damage: Corrupt) -> None:
-        """Asks for a copy of another node's state, which contains the undo log, once all peers can be reached. Until
-        then the scrub repeats the call."""
+    def _on_undo_damage(self, damage: Corrupt) -> None:
+        """Requests a copy of another node's state, which includes the undo log, provided that all peers are reachable.
+
+        `LogDamages` calls this periodically for as long as the damage exists.
+        """
         peers = self._replica.peers()
-        if not peers or self._replica.installing or self._hand_over("the undo log is damaged"):
+        if not peers or self._replica.installing or self._step_down_if_leader("the undo log is damaged"):
             return
         if self._replica.leader is not None and all(peer.reachable for peer in peers):
             self.on_state_damaged(f"the undo log is damaged: {damage}")
 
     def sample(self, metrics: Metrics) -> None:
-        counts, scrub = self.repairer.counts, self.scrubber.counts
-        metrics.counters["pages_found_rotten"] = counts.found
-        metrics.counters["pages_repaired"] = counts.repaired
-        metrics.counters["scrub_bytes"] = scrub.nbytes
-        metrics.counters["scrub_passes"] = scrub.passes
-        metrics.set("pages_rotten", len(self.repairer.lost))
-        metrics.set("scrub_pass_seconds", scrub.last_pass_s)
-        metrics.set("scrub_damages", self.damages.open)
+        repair_counts, scrub_counts = self.repairer.counts, self.scrubber.counts
+        metrics.counters["pages_found_rotten"] = repair_counts.detected
+        metrics.counters["pages_repaired"] = repair_counts.repaired
+        metrics.counters["scrub_bytes"] = scrub_counts.nbytes
+        metrics.counters["scrub_passes"] = scrub_counts.passes
+        metrics.set("pages_rotten", len(self.repairer.corrupt_pages))
+        metrics.set("scrub_pass_seconds", scrub_counts.last_pass_s)
+        metrics.set("scrub_damages", self.damages.unrepaired_count)
 
     # ------------------------------------------------------------ `lastgood verify` on a running node
 
     def verify(self) -> None:
-        """Begins a pass of the scrub at full speed, unless a requested one is running."""
-        if self._verifying is None or self._verifying.done():
-            self._verified += 1
-            self._verified_index, self._report = self._storage.machine.applied_index, ScrubReport()
-            self._failure, self._archive_damages = None, []
-            self._verifying = asyncio.get_running_loop().create_task(self._verify())
+        """Starts a verification, which is a scrub pass at full speed, unless one is already running."""
+        if self._verify_task is None or self._verify_task.done():
+            self._verify_count += 1
+            self._verified_index, self._verify_report = self._storage.machine.applied_index, ScrubReport()
+            self._verify_error, self._archive_damages = None, []
+            self._verify_task = asyncio.get_running_loop().create_task(self._verify())
 
     async def _verify(self) -> None:
         try:
-            await self.scrubber.scrub(0, self._report)
+            await self.scrubber.scrub(0, self._verify_report)
             if self.verify_archive is not None:
                 self._archive_damages = await self.verify_archive()
-            for _ in range(int(REPAIR_WAIT_S / LOOK_S)):
+            for _ in range(int(REPAIR_WAIT_S / POLL_INTERVAL_S)):
                 if not self.repairer.repairing:
                     break
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         except Exception as error:
             log.error("verify.failed", error=error)
-            self._failure = str(error)
+            self._verify_error = str(error)
 
     def report(self) -> StorageReport:
-        """Result of the last requested pass. `whole` is None until it is complete."""
-        report, running = self._report, self._verifying is not None and not self._verifying.done()
-        lost = [f"{one.where}: {one.why or 'not repaired yet'}" for one in self.repairer.lost]
-        damages = [
-            *map(str, report.damages),
-            *lost,
-            *self._archive_damages,
-            *([self._failure] if self._failure else []),
+        """Returns the result of the last verification. Its field `whole` (intact) is None until that is complete."""
+        report = self._verify_report
+        page_damages = [
+            f"{page.location}: {page.last_error or 'not repaired yet'}" for page in self.repairer.corrupt_pages
         ]
-        done = self._verified > 0 and not running
+        damages = [*map(str, report.damages), *page_damages, *self._archive_damages]
+        if self._verify_error:
+            damages.append(self._verify_error)
+        if self._verify_task is not None and not self._verify_task.done():
+            state = "running"
+        elif self._verify_count > 0:
+            state = "done"
+        else:
+            state = "none"
         return StorageReport(
-            node=self._node,
-            pass_=self._verified,
-            state="running" if running else "done" if done else "none",
-            whole=not damages if done else None,
+            node=self._node_id,
+            pass_=self._verify_count,
+            state=state,
+            whole=not damages if state == "done" else None,
             applied_index=self._verified_index,
             **{**vars(report), "damages": damages},
         )
 
     def stop(self) -> None:
         """Stops running repairs. The damage will be found again."""
-        for task in (self._moving, self._probing, self._verifying):
+        for task in (self._handover_task, self._probe_task, self._verify_task):
             if task is not None:
                 task.cancel()
-        for pool in self._pools:
+        for pool in (self._repair_pool, self._scrub_pool):
             pool.shutdown(wait=True, cancel_futures=True)
 
 
@@ -248,10 +264,10 @@ class NodeRepairs:
 # Steps are made and finished on the loop, and executed in a thread of the pool. In between it sleeps as the rate limit
 # requires. There is one pass at a time; a requested pass begins after the running one, which then hurries too.
 
-BUSY_S: Final = 0.01  # pause before a part is tried again that has nothing to check just now
-TOLD_EVERY_S: Final = 86_400  # for passes that found nothing
+RETRY_DELAY_S: Final = 0.01  # applies when a part of the storage cannot be checked at the moment
+CLEAN_PASS_LOG_INTERVAL_S: Final = 86_400  # a pass that finds damage is always logged
 
-Parts = Callable[[ScrubReport], list[Steps]]  # makes the steps of one pass
+PassPlanner = Callable[[ScrubReport], list[Steps]]  # returns the steps for each part of the storage
 
 
 @dataclass
@@ -262,10 +278,12 @@ class ScrubCounts:
 
 
 class Scrubber:
+    """Runs scrub passes over a node's storage, within a rate limit."""
+
     def __init__(
         self,
         *,
-        parts: Parts,
+        plan_pass: PassPlanner,
         pool: Pool,
         post: Post,
         now: Callable[[], float],
@@ -273,9 +291,9 @@ class Scrubber:
         pause_s: float,
         on_pass: Callable[[ScrubReport], None],
     ) -> None:
-        """`bytes_per_s` 0: only on request. `on_pass` is called after every complete pass."""
+        """If `bytes_per_s` is 0, passes run only on request. `on_pass` is called after every complete pass."""
         self.counts = ScrubCounts()
-        self._parts = parts
+        self._plan_pass = plan_pass
         self._pool = pool
         self._post = post
         self._now = now
@@ -283,41 +301,44 @@ class Scrubber:
         self._pause_s = pause_s
         self._on_pass = on_pass
         self._lock = asyncio.Lock()
-        self._hurry = asyncio.Event()  # set while a requested pass runs or waits
-        self._told_at: float | None = None
+        self._full_speed_requested = asyncio.Event()  # set while a requested pass runs or waits
+        self._last_logged_s: float | None = None
 
     async def run(self) -> None:
         if not self._bytes_per_s:
             return
         while True:
             await self.scrub(self._bytes_per_s)
-            await asyncio.sleep(max(self._pause_s, BUSY_S))
+            await asyncio.sleep(max(self._pause_s, RETRY_DELAY_S))
 
     async def scrub(self, bytes_per_s: int, report: ScrubReport | None = None) -> ScrubReport:
-        """Runs one whole pass at that rate (0 = full speed). Returns what it has read and found, in `report` if
-        given."""
+        """Runs one pass, at full speed if `bytes_per_s` is 0. Fills in and returns `report`, or a new report."""
         report = report if report is not None else ScrubReport()
         if not bytes_per_s:
-            self._hurry.set()
+            self._full_speed_requested.set()
         try:
             async with self._lock:
-                started = self._now()
-                for steps in self._parts(report):
-                    await self._go(steps, report, started, bytes_per_s)
+                started_s = self._now()
+                for steps in self._plan_pass(report):
+                    await self._run_steps(steps, report, started_s, bytes_per_s)
                 self.counts.passes += 1
-                self.counts.last_pass_s = self._now() - started
+                self.counts.last_pass_s = self._now() - started_s
         finally:
             if not bytes_per_s:
-                self._hurry.clear()
-        self._tell(report)
+                self._full_speed_requested.clear()
+        self._log_pass(report)
         self._on_pass(report)
         return report
 
-    def _tell(self, report: ScrubReport) -> None:
-        now, found = self._now(), report.pages_rotten or report.damages
-        if not found and self._told_at is not None and now - self._told_at < TOLD_EVERY_S:
+    def _log_pass(self, report: ScrubReport) -> None:
+        now_s = self._now()
+        has_damage = report.pages_rotten or report.damages
+        was_logged_recently = (
+            self._last_logged_s is not None and now_s - self._last_logged_s < CLEAN_PASS_LOG_INTERVAL_S
+        )
+        if not has_damage and was_logged_recently:
             return
-        self._told_at = now
+        self._last_logged_s = now_s
         log.info(
             "scrub.pass",
             passes=self.counts.passes,
@@ -327,20 +348,20 @@ class Scrubber:
             damages=len(report.damages),
         )
 
-    async def _go(self, steps: Steps, report: ScrubReport, started: float, bytes_per_s: int) -> None:
+    async def _run_steps(self, steps: Steps, report: ScrubReport, started_s: float, bytes_per_s: int) -> None:
         for step in steps:
             if step is None:
-                await asyncio.sleep(BUSY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
                 continue
-            before = report.nbytes
+            bytes_before = report.nbytes
             try:
-                found = await in_thread(self._pool.submit, self._post, step.look)
+                findings = await in_thread(self._pool.submit, self._post, step.look)
             except BaseException:
                 step.drop()
                 raise
-            step.finish(found)
-            self.counts.nbytes += report.nbytes - before
+            step.finish(findings)
+            self.counts.nbytes += report.nbytes - bytes_before
             if bytes_per_s:
-                ahead_s = started + report.paced_bytes / bytes_per_s - self._now()
+                ahead_of_schedule_s = started_s + report.paced_bytes / bytes_per_s - self._now()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._hurry.wait(), max(ahead_s, 0))
+                    await asyncio.wait_for(self._full_speed_requested.wait(), max(ahead_of_schedule_s, 0))

@@ -124,7 +124,9 @@ class CopyRun:
         self._follower.start()
         self._require_reason("no member has 1 of its pages")
         repairer = _runtime(self._follower).repairs.repairer
-        self._until("the page is named", lambda: any("space 'junk'" in lost.where for lost in repairer.lost))
+        self._until(
+            "the page is named", lambda: any("space 'junk'" in page.location for page in repairer.corrupt_pages)
+        )
 
     def lost_receiver(self) -> None:
         """The follower dies in the middle of its copy, and stays away."""

@@ -1,4 +1,4 @@
-"""A repairer between a node with damaged pages and peers that have them."""
+"""Connects a repairer to a node with corrupt pages and to fake peers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Bench:
             fetch=self._fetch,
             pool=AtOnce(),
             post=lambda work: work(),
-            tell=lambda kind, **facts: self.told.append((kind, facts)),
+            emit_event=lambda kind, **facts: self.told.append((kind, facts)),
             on_fatal=self.fatal.append,
             on_stuck=self._stuck,
         )
@@ -56,7 +56,7 @@ class Bench:
 
     def repair(self) -> None:
         """One round over all peers."""
-        asyncio.run(self.repairer._round())
+        asyncio.run(self.repairer._run_round())
 
 
 def finder(rig: Rig) -> Callable[[int, np.ndarray], list[bytes | None]]:

@@ -1,4 +1,4 @@
-"""Who is right where digests of states differ."""
+"""The verdicts of audits in which the state digests differ."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ X, Y, Z = b"x" * 16, b"y" * 16, b"z" * 16
         (THREE, "b", {"a": X, "l": Y, "m": Y}, UNDECIDED, None),
     ],
 )
-def test_verdicts(voters, leader, digests, verdict, right):
+def test_verdict_follows_the_majority_or_the_leader(voters, leader, digests, verdict, right):
     found, expected = judge(digests, next(iter(digests)), leader, voters, settled=True)
     assert found == verdict
     assert right in (None, expected)
 
 
-def test_a_majority_is_waited_for_before_the_leader_decides():
+def test_leader_decides_only_after_the_round_is_settled():
     """A leader whose memory has a flipped bit, and who installed from it, speak first."""
     early = {"a": X, "b": Y, "l": Y}
     assert judge(early, "a", "b", THREE, settled=False)[0] == UNDECIDED
@@ -47,7 +47,7 @@ def test_a_majority_is_waited_for_before_the_leader_decides():
     assert judge({"a": X, "b": Y, "d": Y}, "a", "b", five, settled=True)[0] == DIVERGES
 
 
-def test_thousands_of_changed_spaces_are_compared_less_often():
+def test_audit_interval_grows_with_the_number_of_changed_spaces():
     assert interval_for(100, 5.0) == 5.0
     assert interval_for(10_000, 5.0) == 50.0
 
@@ -58,12 +58,12 @@ def test_an_old_audit_is_judged_once_and_again_after_a_late_digest(monkeypatch):
     parts = {name: MagicMock() for name in ("machine", "metrics", "feed", "lost_state", "submit", "post", "on_fatal")}
     replica = MagicMock(state_invalid=False, leader="b", **{"core.membership.voters": frozenset(FIVE)})
     node = auditing.Auditing(node_id="a", interval_s=5, bytes_max=1, replica=replica, now=lambda: now_s[0], **parts)
-    node._known(7, X)
+    node._on_own_digest(7, X)
     replica.core.on_audit("b", 7, Y)
-    now_s[0] += auditing.SETTLED_S
+    now_s[0] += auditing.ROUND_TIMEOUT_S
     for _ in range(3):
-        node._settle()
+        node._settle_old_rounds()
     assert len(verdicts) == 3 and not parts["lost_state"].lose.called
     replica.core.on_audit("c", 7, Y)
-    node._settle()
+    node._settle_old_rounds()
     assert verdicts[-1] == (DIVERGES, Y) and parts["lost_state"].lose.call_count == 1

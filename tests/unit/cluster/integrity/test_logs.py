@@ -1,4 +1,4 @@
-"""What is done about damage in journal, checkpoint and undo log, and about an entry that waits for a page too long."""
+"""Repair of the journal, checkpoint and undo log, and escalation when apply waits too long for a page."""
 
 from __future__ import annotations
 
@@ -45,30 +45,33 @@ class Logs:
             self.journal.sync_now()
         self.undo: list[Corrupt] = []
         self.damages = LogDamages(
-            journal=self.journal, keeper=self.keeper, cut=self.journal.drop_through, undo_damaged=self.undo.append
+            journal=self.journal,
+            keeper=self.keeper,
+            drop_segment=self.journal.drop_through,
+            on_undo_damage=self.undo.append,
         )
 
     def scrub(self) -> ScrubReport:
         report = ScrubReport()
-        run(journal_steps(self.journal, report, self.damages.in_journal))
+        run(journal_steps(self.journal, report, self.damages.report_journal_damage))
         return report
 
 
-def test_a_rotten_segment_is_cut_once_a_checkpoint_covers_it():
+def test_corrupt_segment_is_dropped_once_a_checkpoint_covers_it():
     logs = Logs()
     victim = logs.journal.segments[2]
     logs.disk.flip(victim.path, victim.offsets[3] + 40)
-    assert len(logs.scrub().damages) == 1 and logs.damages.open == 1
-    logs.damages.look()
-    assert logs.keeper.wanted and logs.damages.open == 1 and victim in logs.journal.segments
+    assert len(logs.scrub().damages) == 1 and logs.damages.unrepaired_count == 1
+    logs.damages.advance_repairs()
+    assert logs.keeper.wanted and logs.damages.unrepaired_count == 1 and victim in logs.journal.segments
     logs.keeper.wanted, stop = False, victim.stop_index
     logs.journal.compact_to(stop - 1)  # a checkpoint that does not reach to its end
-    logs.damages.look()
-    assert logs.keeper.wanted and logs.damages.open == 1
+    logs.damages.advance_repairs()
+    assert logs.keeper.wanted and logs.damages.unrepaired_count == 1
     logs.keeper.wanted = False
     logs.journal.compact_to(stop + 5)
-    logs.damages.look()
-    assert logs.damages.open == 0 and not logs.keeper.wanted
+    logs.damages.advance_repairs()
+    assert logs.damages.unrepaired_count == 0 and not logs.keeper.wanted
     assert victim not in logs.journal.segments and logs.journal.first_index == stop
     assert not logs.scrub().damages
     logs.journal.sync_now()
@@ -78,47 +81,47 @@ def test_a_rotten_segment_is_cut_once_a_checkpoint_covers_it():
     assert (again.first_index, again.last_index) == (stop, 199)
 
 
-def test_a_rotten_row_ends_in_a_checkpoint_written_anew():
+def test_corrupt_row_causes_a_checkpoint_rewrite():
     logs = Logs()
     checkpointer = logs.keeper.checkpointer
-    logs.damages.in_rows(ROT)
-    assert checkpointer.anew and logs.damages.open == 1
-    logs.damages.look()
+    logs.damages.report_checkpoint_damage(ROT)
+    assert checkpointer.anew and logs.damages.unrepaired_count == 1
+    logs.damages.advance_repairs()
     assert logs.keeper.wanted
     checkpointer.anew, checkpointer.running = False, True  # it has begun
-    logs.damages.look()
-    assert logs.damages.open == 1
+    logs.damages.advance_repairs()
+    assert logs.damages.unrepaired_count == 1
     checkpointer.running = False
-    logs.damages.look()
-    assert logs.damages.open == 0
+    logs.damages.advance_repairs()
+    assert logs.damages.unrepaired_count == 0
 
 
-def test_rotten_undo_records_are_told_until_they_are_gone():
+def test_corrupt_undo_records_are_reported_until_deleted_or_replaced():
     logs = Logs()
-    logs.damages.in_undo(4, ROT)
-    logs.damages.in_undo(5, ROT)
-    logs.damages.look()
-    logs.damages.look()
-    assert logs.undo == [ROT, ROT] and logs.damages.open == 2
-    logs.damages.passed()
-    logs.damages.in_undo(5, ROT)
-    assert logs.damages.open == 2
-    logs.damages.passed()  # in this pass 4 was not found any more
-    assert logs.damages.open == 1
+    logs.damages.report_undo_damage(4, ROT)
+    logs.damages.report_undo_damage(5, ROT)
+    logs.damages.advance_repairs()
+    logs.damages.advance_repairs()
+    assert logs.undo == [ROT, ROT] and logs.damages.unrepaired_count == 2
+    logs.damages.on_scrub_pass()
+    logs.damages.report_undo_damage(5, ROT)
+    assert logs.damages.unrepaired_count == 2
+    logs.damages.on_scrub_pass()  # in this pass 4 was not found any more
+    assert logs.damages.unrepaired_count == 1
     logs.damages.fetched()
-    logs.damages.look()
-    assert logs.damages.open == 0 and len(logs.undo) == 2
+    logs.damages.advance_repairs()
+    assert logs.damages.unrepaired_count == 0 and len(logs.undo) == 2
 
 
-def test_an_undo_record_that_a_read_met_is_told_until_a_pass_has_not_found_it():
+def test_undo_damage_found_by_a_read_is_reported_until_a_clean_pass():
     logs = Logs()
     logs.damages.on_damage(ROT)
-    logs.damages.look()
+    logs.damages.advance_repairs()
     assert logs.undo == [ROT]
-    logs.damages.passed()  # a pass that had been there before
-    assert logs.damages.open == 1
-    logs.damages.passed()
-    assert logs.damages.open == 0
+    logs.damages.on_scrub_pass()  # a pass that had been there before
+    assert logs.damages.unrepaired_count == 1
+    logs.damages.on_scrub_pass()
+    assert logs.damages.unrepaired_count == 0
 
 
 class Peers:
@@ -170,20 +173,20 @@ def stuck() -> Rig:
     return rig
 
 
-async def test_a_leader_that_waits_gives_way_without_waiting_for_answers():
+async def test_blocked_leader_steps_down_without_waiting_for_responses():
     peers = Peers(stuck(), role="leader", n1=True)
     for hopeless in (False, True, True):
-        peers.repairs._stuck(hopeless)
+        peers.repairs._on_apply_blocked(hopeless)
     await peers.settle()
     assert peers.moves == [False] and not peers.lost, "asked once, and nothing is fetched while it leads"
-    peers.repairs._stuck(False)
+    peers.repairs._on_apply_blocked(False)
     await peers.settle()
     assert peers.moves == [False, False], "it did not work out: again"
 
 
-async def test_a_job_of_the_repairs_that_fails_ends_the_node():
+async def test_failed_repair_task_stops_the_node():
     peers = Peers(stuck(), n1=ValueError("nobody expected this"))
-    peers.repairs._stuck(True)
+    peers.repairs._on_apply_blocked(True)
     await peers.settle()
     assert [str(error) for error in peers.lost] == ["nobody expected this"]
     peers.repairs.stop()  # what is given up is no failure
@@ -199,44 +202,44 @@ async def test_a_job_of_the_repairs_that_fails_ends_the_node():
         (True, {"n1": True, "n2": True}, 1),
     ],
 )
-async def test_a_hopeless_page_is_fetched_with_a_state_if_somebody_went_on(hopeless, states, fetched):
+async def test_unobtainable_page_causes_a_state_copy_if_a_peer_is_ahead(hopeless, states, fetched):
     peers = Peers(stuck(), **states)
-    peers.repairs._stuck(hopeless)
-    peers.repairs._stuck(hopeless)  # while the first probe runs
+    peers.repairs._on_apply_blocked(hopeless)
+    peers.repairs._on_apply_blocked(hopeless)  # while the first probe runs
     await peers.settle()
     assert len(peers.lost) == fetched and not peers.moves
     if not fetched:
         for name in states:
             states[name] = peers.states[name] = True  # a peer came back that went on
-        peers.repairs._stuck(True)
+        peers.repairs._on_apply_blocked(True)
         await peers.settle()
         assert len(peers.lost) == 1
 
 
 async def test_damaged_undo_records_wait_until_a_state_can_be_fetched():
     peers = Peers(Rig(), role="leader")
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     await peers.settle()
     assert peers.moves == [True] and not peers.lost
     peers.replica.role = "follower"
     peers.reachable[1].reachable = False
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     peers.reachable[1].reachable = True
     peers.replica.leader = None
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     peers.replica.leader, peers.replica.installing = "n1", True
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     assert not peers.lost
     peers.replica.installing = False
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     assert len(peers.lost) == 1 and "/n/undo/1" in peers.lost[0]
     peers.reachable.clear()
-    peers.repairs._undo_damaged(ROT)
+    peers.repairs._on_undo_damage(ROT)
     assert len(peers.lost) == 1, "nobody to fetch from"
 
 
 @pytest.mark.parametrize("away", [False, True])
-async def test_the_repairer_says_so_after_two_seconds(away: bool):
+async def test_repairer_reports_a_blocked_apply_after_two_seconds(away: bool):
     """Virtual time: the loop's clock is what `run` waits by. Hopeless is only what every peer has said no to."""
     peers = Peers(stuck(), role="leader", n1=True)
     repairer, told = peers.repairs.repairer, []
@@ -282,7 +285,7 @@ class BadSectors:
         return getattr(self.file, name)
 
 
-def test_pages_that_the_disk_cannot_read_are_rotten_pages():
+def test_unreadable_pages_count_as_corrupt():
     from lastgood_server.node.checkpoint.scrub import heap_steps
     from tests.unit.cluster.integrity.bench import Bench, finder, story
 
@@ -301,7 +304,7 @@ def test_pages_that_the_disk_cannot_read_are_rotten_pages():
     Rotter(rig.heaps).repair()
 
 
-def test_undo_records_that_the_disk_cannot_read_are_damaged_records(tmp_path):
+def test_unreadable_undo_records_count_as_corrupt(tmp_path):
     from lastgood_server.node.checkpoint.scrub import undo_steps
 
     node, random_log = DurableNode(str(tmp_path / "n"), []), RandomLog(2).start()

@@ -1,4 +1,4 @@
-"""The repairer, without sockets: whom it asks, what it believes, what it says of what nobody has."""
+"""The page repairer without sockets: choice of peers, verification, and pages that no peer has."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from lastgood_server.cluster.integrity.pages import HOPELESS_ROUNDS_AWAY
+from lastgood_server.cluster.integrity.pages import MISSES_MAX
 from lastgood_server.cluster.transfer.frames import WANT, Damaged
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage
@@ -31,7 +31,7 @@ def meet(rig: Rig) -> None:
             pass
 
 
-def test_pages_come_from_whoever_has_them():
+def test_pages_are_fetched_from_any_peer_that_has_them():
     rig, right = rotten(0, 2, 3)
     one, other = story(), story()
     half = finder(one)
@@ -42,16 +42,16 @@ def test_pages_come_from_whoever_has_them():
         whole=finder(other),
     )
     meet(rig)
-    assert bench.repairer.repairing and len(bench.repairer.lost) == 3
+    assert bench.repairer.repairing and len(bench.repairer.corrupt_pages) == 3
     bench.repair()
     assert rig.bytes_of("a") == right and not bench.repairer.repairing
     facts = {(facts["page"], facts["peer"]) for kind, facts in bench.told if kind == "page.repaired"}
     assert facts == {(0, "half"), (2, "whole"), (3, "whole")}
-    assert bench.repairer.counts.found == bench.repairer.counts.repaired == 3
+    assert bench.repairer.counts.detected == bench.repairer.counts.repaired == 3
     check_references(rig.heaps)
 
 
-def test_many_pages_are_looked_for_in_one_way_through_the_heap(monkeypatch):
+def test_many_pages_are_found_in_one_scan_of_the_heap(monkeypatch):
     """With one for each of 64 pages a heap of 40 GiB took half a minute, and who asks waits for ten seconds."""
     monkeypatch.setattr("lastgood_server.cluster.transfer.page_finder.SLOTS_PER_STEP", 3)
     rig, looked = story(), []
@@ -73,14 +73,14 @@ def refuses(error: Exception):
     return fetch
 
 
-def test_what_nobody_has_is_named_and_asked_for_again():
+def test_page_that_no_peer_has_is_reported_and_retried():
     rig, right = rotten(1)
     bench = Bench(rig, n2=lambda size, wants: [None] * len(wants), n3=refuses(Damaged("nonsense")))
     meet(rig)
     bench.repair()
-    (lost,) = bench.repairer.lost
-    assert lost.where == "page 1 of space 'a' (the live state, snapshot 1)"
-    assert lost.why == "no copy was found yet: n2 does not have it; n3 is unreachable (nonsense)"
+    (lost,) = bench.repairer.corrupt_pages
+    assert lost.location == "page 1 of space 'a' (the live state, snapshot 1)"
+    assert lost.last_error == "no copy was found yet: n2 does not have it; n3 is unreachable (nonsense)"
     with pytest.raises(RottenPage):
         rig.bytes_of("a")
     bench.peers["n3"] = finder(story())
@@ -88,7 +88,7 @@ def test_what_nobody_has_is_named_and_asked_for_again():
     assert rig.bytes_of("a") == right and bench.told[0][1]["peer"] == "n3"
 
 
-def test_a_page_that_lies_is_not_believed():
+def test_page_with_a_wrong_digest_is_rejected():
     """`fetch_pages` compares; if it did not, `Heap.restore` would halt the node instead of taking a wrong page."""
     rig, _ = rotten(1)
     bench = Bench(rig, liar=lambda size, wants: [b"z" * PAGE for _ in wants])
@@ -99,7 +99,7 @@ def test_a_page_that_lies_is_not_believed():
         rig.bytes_of("a")
 
 
-def test_dead_leaves_are_settled_in_turns(monkeypatch):
+def test_released_leaves_are_collected_over_several_ticks(monkeypatch):
     """Those of 50 GiB took a third of a second in one."""
     monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECTED_LEAVES", 1)
     rig, right = rotten(1)
@@ -111,7 +111,7 @@ def test_dead_leaves_are_settled_in_turns(monkeypatch):
     turns: list[int] = []
 
     async def scene() -> None:
-        running = asyncio.get_running_loop().create_task(bench.repairer._round())
+        running = asyncio.get_running_loop().create_task(bench.repairer._run_round())
         while not running.done():
             turns.append(len(heap.released))
             await asyncio.sleep(0)
@@ -121,7 +121,7 @@ def test_dead_leaves_are_settled_in_turns(monkeypatch):
     assert rig.bytes_of("a") == right
 
 
-def test_a_slot_that_does_not_keep_its_page_holds_up_no_other(monkeypatch):
+def test_unwritable_slot_does_not_block_other_repairs(monkeypatch):
     rig, _ = rotten(0, 1, 2, 3)
     bench = Bench(rig, n2=finder(story()))
     meet(rig)
@@ -130,12 +130,12 @@ def test_a_slot_that_does_not_keep_its_page_holds_up_no_other(monkeypatch):
     stored = heap.stored
     monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot == bad else stored(slot, count))
     bench.repair()
-    assert [one.slot for one in bench.repairer.lost] == [bad], "the others are not called lost"
+    assert [one.slot for one in bench.repairer.corrupt_pages] == [bad], "the others are not called lost"
     assert bench.repairer.counts.repaired == len(bench.told) == 3
     assert job.step(1000) is not None
 
 
-def test_a_slot_that_is_let_go_is_let_go_here_too():
+def test_repair_ends_when_its_slot_is_no_longer_used():
     rig, _ = rotten(1)
     bench = Bench(rig, n2=lambda size, wants: [None] * len(wants))
     meet(rig)
@@ -147,26 +147,26 @@ def test_a_slot_that_is_let_go_is_let_go_here_too():
     assert bench.repairer.counts.repaired == 0
 
 
-def test_a_peer_that_stays_away_is_not_waited_for_without_end():
+def test_offline_peer_is_not_awaited_forever():
     """The others went on and no longer have the page. Once the entry waited as long as one node was down."""
     rig, _ = rotten(2)
     bench = Bench(rig, n2=lambda size, wants: [None] * len(wants), n3=refuses(OSError("no route")))
     begin(rig, Tx("a", [(2 * PAGE + 5, b"new")]))
     hopeless = []
-    for _ in range(HOPELESS_ROUNDS_AWAY):
-        hopeless.append(bench.repairer._is_hopeless(bench.rig.machine.waits_for))
+    for _ in range(MISSES_MAX):
+        hopeless.append(bench.repairer._is_unobtainable(bench.rig.machine.waits_for))
         bench.repair()
-    assert not any(hopeless) and bench.repairer._is_hopeless(bench.rig.machine.waits_for)
+    assert not any(hopeless) and bench.repairer._is_unobtainable(bench.rig.machine.waits_for)
     bench.peers["n2"] = refuses(OSError("no route"))  # nobody can be asked: that says nothing
     other, _ = rotten(2)
     alone = Bench(other, **bench.peers)
     begin(other, Tx("a", [(2 * PAGE + 5, b"new")]))
-    for _ in range(HOPELESS_ROUNDS_AWAY):
+    for _ in range(MISSES_MAX):
         alone.repair()
-    assert not alone.repairer._is_hopeless(alone.rig.machine.waits_for)
+    assert not alone.repairer._is_unobtainable(alone.rig.machine.waits_for)
 
 
-def test_waiting_reads_hear_of_it_or_of_the_reason():
+def test_waiting_read_is_notified_of_the_repair_or_the_error():
     rig, right = rotten(1)
     bench = Bench(rig, n2=lambda size, wants: [None] * len(wants))
     heard: list[str | None] = []
@@ -189,7 +189,7 @@ def test_waiting_reads_hear_of_it_or_of_the_reason():
     assert heard[1] is None and rig.bytes_of("a") == right
 
 
-def test_an_entry_goes_on_after_the_repair():
+def test_blocked_entry_continues_after_the_repair():
     rig, _ = rotten(2)
     bench = Bench(rig, n2=finder(story()))
     job = begin(rig, Tx("a", [(2 * PAGE + 5, b"new")]))
@@ -230,7 +230,7 @@ def test_a_page_of_any_version_in_the_window_is_found(seed):
     assert not list(page_at_version(rig.machine.registry, 99, 0, 1))
 
 
-def test_a_finder_hands_out_only_what_was_asked_for():
+def test_finder_returns_only_pages_that_match_the_requested_digest():
     rig = story()
     wants = np.zeros(3, WANT)
     wants[0]["digest"] = np.frombuffer(page_digest(b"\2" * PAGE), np.uint8)
@@ -241,7 +241,7 @@ def test_a_finder_hands_out_only_what_was_asked_for():
     assert finder(rig)(8192, wants) == [None, None, None]
 
 
-def test_a_peer_that_could_not_be_asked_comes_last():
+def test_unreachable_peer_is_tried_last():
     rig, right = rotten(0)
     asked: list[str] = []
     whole = finder(story())

@@ -1,4 +1,4 @@
-"""The background check of stored data: its pace, and what it logs."""
+"""The rate limit and the logging of the background scrub."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from lastgood_server.cluster.telemetry import logs as log
 from lastgood_server.node.checkpoint.scrub import ScrubReport, ScrubStep, Steps
 
 
-async def test_quiet_passes_are_told_once_a_day_and_damage_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clean_passes_are_logged_daily_and_damage_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     now, rotten, written = [0.0], [0], io.StringIO()
     monkeypatch.setattr(log._sink, "stream", written)
 
-    def parts(report: ScrubReport) -> list[Steps]:
+    def plan_pass(report: ScrubReport) -> list[Steps]:
         report.pages_rotten = rotten[0]
         return []
 
     with ThreadPoolExecutor(1) as pool:
         scrubber = Scrubber(
-            parts=parts,
+            plan_pass=plan_pass,
             pool=pool,
             post=lambda call: call(),
             now=lambda: now[0],
@@ -42,10 +42,10 @@ async def test_quiet_passes_are_told_once_a_day_and_damage_at_once(monkeypatch: 
 HOURS = 24
 
 
-async def test_a_requested_pass_does_not_wait_for_the_pace_of_the_running_one():
+async def test_requested_pass_lifts_the_rate_limit_of_the_running_pass():
     read = []
 
-    def parts(report):
+    def plan_pass(report):
         def finish(_):
             report.row_bytes += 1
             read.append(report)
@@ -55,7 +55,7 @@ async def test_a_requested_pass_does_not_wait_for_the_pace_of_the_running_one():
     with ThreadPoolExecutor(1) as pool:
         loop = asyncio.get_running_loop()
         scrubber = Scrubber(
-            parts=parts,
+            plan_pass=plan_pass,
             pool=pool,
             post=loop.call_soon_threadsafe,
             now=loop.time,
@@ -74,7 +74,7 @@ async def test_a_requested_pass_does_not_wait_for_the_pace_of_the_running_one():
     ("counts", "seconds"),
     [({"page_bytes": 1 << 20}, 1), ({"rows": 640, "row_bytes": 1 << 20}, 11), ({"undo_records": 64}, 1)],
 )
-async def test_the_pace_counts_each_small_read(monkeypatch, counts, seconds):
+async def test_rate_limit_counts_each_small_read(monkeypatch, counts, seconds):
     waited = []
 
     async def wait_for(hurry, timeout):
@@ -84,7 +84,7 @@ async def test_the_pace_counts_each_small_read(monkeypatch, counts, seconds):
     monkeypatch.setattr(asyncio, "wait_for", wait_for)
     with ThreadPoolExecutor(1) as pool:
         scrubber = Scrubber(
-            parts=lambda report: [iter([ScrubStep(lambda: counts, vars(report).update)])],
+            plan_pass=lambda report: [iter([ScrubStep(lambda: counts, vars(report).update)])],
             pool=pool,
             post=asyncio.get_running_loop().call_soon_threadsafe,
             now=lambda: 0.0,
