@@ -26,7 +26,7 @@ def _asks_nobody(patches: Patches) -> None:
     async def nothing_applied(self: Skips, peer: str) -> int:
         return 0
 
-    patches.set(Skips, "_applied_by", nothing_applied)
+    patches.set(Skips, "_fetch_applied_index", nothing_applied)
     patches.set(Skips, "_require_all_halted", lambda *_: None)
 
 

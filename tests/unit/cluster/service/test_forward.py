@@ -1,4 +1,4 @@
-"""Passing on: small and large requests apart, one answer each, and what is known when the way breaks."""
+"""Forwarding to the leader: separate links by request size, limits, leader changes and broken connections."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def ask(forwarder: Forwarder, size: int, to: str = "n2") -> Answer:
     return await asyncio.wait_for(answered, 20)
 
 
-async def test_a_large_request_goes_on_a_stream_of_its_own(leader: Any) -> None:
+async def test_large_requests_use_a_separate_link(leader: Any) -> None:
     # Behind a message of 64 MiB a ping waits: the small stream's silence would end it, and what else is on its way.
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     sizes = [10, MESSAGE_BYTES_MAX + 1, 20, 2 * MESSAGE_BYTES_MAX]
@@ -82,7 +82,7 @@ async def test_a_rollback_of_many_spaces_may_take_longer_than_other_requests(lea
     await forwarder.close()
 
 
-async def test_a_way_that_breaks_leaves_the_outcome_open(leader: Any) -> None:
+async def test_broken_connection_reports_an_unknown_outcome(leader: Any) -> None:
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     leader.breaks = True
     assert (await ask(forwarder, 10)).status == 504
@@ -91,7 +91,7 @@ async def test_a_way_that_breaks_leaves_the_outcome_open(leader: Any) -> None:
     assert len(leader.sockets) == 2
 
 
-async def test_what_the_old_leader_was_sent_it_may_still_answer(leader: Any) -> None:
+async def test_former_leader_can_complete_requests_in_flight(leader: Any) -> None:
     """A planned hand-over: requests on their way to the old leader are not unknown because the next one goes on."""
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     leader.held = asyncio.Event()
@@ -108,21 +108,21 @@ async def test_what_the_old_leader_was_sent_it_may_still_answer(leader: Any) -> 
 
 
 @pytest.mark.parametrize(("heard", "status"), [(True, 200), (False, 504)])
-async def test_a_former_leader_is_waited_for_only_while_it_is_heard(leader: Any, heard: bool, status: int) -> None:
+async def test_former_leader_is_awaited_only_while_it_is_responsive(leader: Any, heard: bool, status: int) -> None:
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     leader.held = asyncio.Event()
     asked = asyncio.ensure_future(ask(forwarder, 10))
     while not leader.seen:
         await asyncio.sleep(0.001)
     forwarder.follow("n3", lambda node: heard)
-    await asyncio.sleep(2 * forward.LAST_WORDS_S)
+    await asyncio.sleep(2 * forward.ABANDON_DELAY_S)
     leader.held.set()
     assert (await asked).status == status
     await forwarder.close()
 
 
-async def test_bytes_on_their_way_are_bounded(leader: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forward, "OPEN_BYTES_MAX", 1000)
+async def test_bytes_in_flight_are_limited(leader: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forward, "IN_FLIGHT_BYTES_MAX", 1000)
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     answers = await asyncio.gather(*(ask(forwarder, 400) for _ in range(4)))
     assert sorted(answer.status for answer in answers) == [200, 200, 429, 429]
