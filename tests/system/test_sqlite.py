@@ -175,7 +175,7 @@ LONG_LEASES = """
 import sys
 from lastgood_server.cluster.node_main import main
 from lastgood_server.cluster.service.writing import write_leases
-write_leases.LOST_S *= 4
+write_leases.CLIENT_TIMEOUT_S *= 4
 sys.exit(main())
 """
 

@@ -1,10 +1,12 @@
-"""Group commit: operations that arrive while a batch is on its way form the next one.
+"""Group commit: the operations that arrive while a batch is in flight form the next batch.
 
-A plain object without I/O. `add` queues an operation with its reply; `take` returns the next batch while fewer than
-`in_flight_max` are on their way; `finished` ends one. The queue is bounded in bytes, count and time. While more waits
-than fits into the next batch, further operations that need disk space are refused in two cases: the oldest one has
-waited too long, or the new one would have to, at the pace of the last batches. A bound in bytes alone would answer
-everything, but seconds late. Age alone would let in seconds of work before the oldest operation is old.
+This module performs no I/O. An operation is *queued* from `add` until `take` returns it in a batch. That batch is *in
+flight* until `finish_batch`. Operations are never reordered.
+
+The queue is limited in bytes, operations and waiting time. While it holds at least a full batch, operations that need
+disk space are refused in two cases: the oldest operation has waited too long, or the new one would, judging by the
+duration of recent batches. With only the byte limit, every request would succeed, but seconds late. With only the age
+of the oldest operation, seconds of work would be admitted before that operation became overdue.
 """
 
 from __future__ import annotations
@@ -26,25 +28,25 @@ from lastgood_server.node.log.commands import (
 )
 
 Reply = Callable[[Any], None]
-BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry
-PACE_WEIGHT: Final = 0.25  # weight of the newest batch in the average duration
-OPERATION_BYTES: Final = 160  # upper estimate of the bytes that msgpack and names add to the data of one operation
-# A part, because each node copies an entry several times without a pause. An audit, because it does not see what
-# follows it, and its whole entry counts as audited.
-LAST_OF_A_BATCH: Final = (StagePart, Audit)
+BUSY_BATCH_OPERATIONS_MIN: Final = 8  # with smaller batches, latency matters more than the cost of an entry
+NEWEST_BATCH_WEIGHT: Final = 0.25  # in the moving average of the duration of a batch
+OPERATION_BYTES: Final = 160  # an upper estimate of the bytes that msgpack and names add to the data of one operation
+# A staged part ends its batch to keep the entry small, because each node copies an entry several times without
+# yielding. An audit ends its batch because it would not see later operations, although its whole entry counts as
+# audited.
+BATCH_ENDING_OPERATIONS: Final = (StagePart, Audit)
 
 
 class Overloaded(Exception):
     """Raised if the queue is full. The operation was not queued."""
 
-    def __init__(self, queued_operations: int, queued_bytes: int, bound: str) -> None:
-        super().__init__(f"{queued_operations} operations with {queued_bytes} bytes are queued; the limit is {bound}")
+    def __init__(self, queued_operations: int, queued_bytes: int, limit: str) -> None:
+        super().__init__(f"{queued_operations} operations with {queued_bytes} bytes are queued; the limit is {limit}")
 
 
 @dataclass(frozen=True)
 class BatchLimits:
-    """Bounds of the queue: `batch_*` for one command, `queue_*` for all that waits, `in_flight_max` for commands on
-    their way."""
+    """The limits of one batch (`batch_*`), of all queued operations (`queue_*`), and of the batches in flight."""
 
     batch_bytes_max: int
     batch_operations_max: int
@@ -56,7 +58,7 @@ class BatchLimits:
 
 @dataclass
 class Batch:
-    """Operations in the order of their arrival, with the reply of each."""
+    """The operations of one log entry in arrival order, with the reply callback of each."""
 
     operations: list[LogOperation]
     replies: list[Reply]
@@ -64,140 +66,156 @@ class Batch:
 
 
 class Batcher:
-    """Queue between the API and consensus. Used on the loop's thread only."""
+    """Queues operations between the API and consensus, and groups them into batches. Loop thread only."""
 
     def __init__(self, limits: BatchLimits) -> None:
         self.limits = limits
         self.in_flight = 0
         self.queued_bytes = 0
-        self._queue: deque[tuple[LogOperation, Reply, int]] = deque()
-        self._ticks: deque[tuple[int, float]] = deque()  # number of the tick's first operation, and when the tick began
-        self._added = self._taken = 0  # operations so far
-        self._last_operations = self._last_bytes = 0  # of the newest batch
-        self._late = False  # the oldest operation has waited too long
-        self._paced_at_ms: float | None = None  # when a batch was taken that left operations in the queue
-        self._batch_ms: float | None = None  # average time between such batches; None = not yet known in this burst
-        self._batches_room = inf  # batches that fit into `queue_age_ms_max` at that pace
-        self._tick_ms = 0.0  # when this tick began
+        self._queue: deque[tuple[LogOperation, Reply, int]] = deque()  # the last field is the estimated size in bytes
+        # Arrival times are recorded per loop tick, as (`_added_count` at the start of the tick, start time).
+        self._ticks: deque[tuple[int, float]] = deque()
+        self._added_count = 0
+        self._taken_count = 0
+        self._last_batch_operations = 0
+        self._last_batch_bytes = 0
+        self._is_overdue = False  # a full batch is queued, and the oldest operation has waited too long
+        self._backlog_batch_taken_ms: float | None = None  # None if the last batch emptied the queue
+        self._average_batch_ms: float | None = None  # None until it has been measured in the current burst
+        self._queued_batches_max = inf  # how many average batches complete within `queue_age_ms_max`
+        self._tick_started_ms = 0.0
         self._refused_at_ms = -inf
 
     def begin_tick(self, now_ms: float) -> None:
         """Begins a tick of the loop. Operations added in it count as queued at `now_ms`."""
-        self._tick_ms = now_ms
+        self._tick_started_ms = now_ms
         if not self._queue:
             self._ticks.clear()
-            self._late = False
-            # A burst says nothing about the next one. But a queue that refusals have emptied is still under the same
-            # load, and without a pace it would take seconds of work, again and again.
-            if self._batch_ms is not None and now_ms - self._refused_at_ms > self._overload_lasts_ms(self._batch_ms):
-                self._batch_ms, self._batches_room = None, inf
-        elif self._ticks and self._ticks[-1][0] == self._added:
+            self._is_overdue = False
+            # One burst does not predict the next, so the measured duration expires. However, a queue that was emptied
+            # by refusals is still under the same load, and would repeatedly admit seconds of work without it.
+            if self._average_batch_ms is not None and now_ms - self._refused_at_ms > self._overload_cooldown_ms(
+                self._average_batch_ms
+            ):
+                self._average_batch_ms, self._queued_batches_max = None, inf
+        elif self._ticks and self._ticks[-1][0] == self._added_count:
             self._ticks.pop()  # nothing was queued in that tick
-        self._ticks.append((self._added, now_ms))
+        self._ticks.append((self._added_count, now_ms))
         if self._queue:
-            self._look(now_ms)
+            self._update_overdue(now_ms)
 
-    def _overload_lasts_ms(self, batch_ms: float) -> float:
-        """Time after the last refusal: the queue empties in the first half, and nothing is refused in the second."""
+    def _overload_cooldown_ms(self, batch_ms: float) -> float:
+        """Returns how long after the last refusal an overload is considered to be over.
+
+        The queue empties during the first half of this time, and the second half shows that nothing more is refused.
+        """
         return 2 * max(self.limits.queue_age_ms_max, batch_ms)
 
-    def oldest_ms(self, now_ms: float) -> float:
-        """Time that the oldest queued operation has waited; 0 if the queue is empty."""
+    def oldest_wait_ms(self, now_ms: float) -> float:
+        """Returns how long the oldest queued operation has waited, or 0 if the queue is empty."""
         return now_ms - self._ticks[0][1] if self._queue and self._ticks else 0.0
 
-    def _look(self, now_ms: float) -> None:
+    def _update_overdue(self, now_ms: float) -> None:
         ticks = self._ticks
-        while len(ticks) > 1 and ticks[1][0] <= self._taken:
+        # A tick is dropped once all operations before the next tick have been taken.
+        while len(ticks) > 1 and ticks[1][0] <= self._taken_count:
             ticks.popleft()
         limits = self.limits
-        more_than_a_batch = (
-            len(self._queue) >= limits.batch_operations_max or self.queued_bytes >= limits.batch_bytes_max
-        )
-        self._late = more_than_a_batch and self.oldest_ms(now_ms) > limits.queue_age_ms_max
+        has_full_batch = len(self._queue) >= limits.batch_operations_max or self.queued_bytes >= limits.batch_bytes_max
+        self._is_overdue = has_full_batch and self.oldest_wait_ms(now_ms) > limits.queue_age_ms_max
 
     def __len__(self) -> int:
         return len(self._queue)
 
-    def refuses(self) -> bool:
-        """Decides whether an operation that needs disk space is refused now: the oldest one has waited too long, or the
-        new one would have to."""
-        if not self._late and self._batches_room == inf:
+    def check_overload(self) -> bool:
+        """Returns whether an operation that needs disk space must be refused now. If so, records the time."""
+        if not self._is_overdue and self._queued_batches_max == inf:
             return False
         limits = self.limits
-        behind = max(len(self._queue) / limits.batch_operations_max, self.queued_bytes / limits.batch_bytes_max)
-        if not self._late and behind < self._batches_room:
+        queued_batches = max(len(self._queue) / limits.batch_operations_max, self.queued_bytes / limits.batch_bytes_max)
+        if not self._is_overdue and queued_batches < self._queued_batches_max:
             return False
-        self._refused_at_ms = self._tick_ms
+        self._refused_at_ms = self._tick_started_ms
         return True
 
     def add(self, operation: LogOperation, data_bytes: int, reply: Reply, was_deferred: bool = False) -> None:
-        """Queues an operation. Raises Overloaded if the queue is full. `data_bytes`: size of its writes; headers are
-        estimated. An operation that `was_deferred` has already been accepted, so the age limit does not apply."""
-        size = data_bytes + OPERATION_BYTES
+        """Queues an operation, or raises Overloaded if the queue is full.
+
+        `data_bytes` is the size of its writes without headers. An operation that `was_deferred` has already been
+        accepted, so the age limit does not apply to it.
+        """
+        size_bytes = data_bytes + OPERATION_BYTES
         limits = self.limits
-        if (self._late or self._batches_room < inf) and not was_deferred and takes_room(operation) and self.refuses():
-            # Rollbacks, deletes and unpins are accepted, because an overloaded service may need them.
+        may_be_overloaded = self._is_overdue or self._queued_batches_max < inf
+        # Rollbacks, deletes and unpins are still accepted, because an overloaded service may need them.
+        if may_be_overloaded and not was_deferred and takes_room(operation) and self.check_overload():
             raise Overloaded(len(self._queue), self.queued_bytes, f"{limits.queue_age_ms_max} ms in the queue")
-        if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size > limits.queue_bytes_max:
+        if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size_bytes > limits.queue_bytes_max:
             raise Overloaded(
                 len(self._queue),
                 self.queued_bytes,
                 f"{limits.queue_operations_max} operations or {limits.queue_bytes_max} bytes",
             )
-        self._queue.append((operation, reply, size))
-        self.queued_bytes += size
-        self._added += 1
+        self._queue.append((operation, reply, size_bytes))
+        self.queued_bytes += size_bytes
+        self._added_count += 1
 
     def take(self, now_ms: float) -> Batch | None:
-        """Returns the next batch, with at least one operation, however large. None if nothing waits, too many are on
-        their way, or a larger one is."""
+        """Dequeues the next batch, which contains at least one operation, however large that is.
+
+        Returns None if the queue is empty, if too many batches are in flight, or if the batch should grow first.
+        """
         limits = self.limits
         if not self._queue or self.in_flight >= limits.in_flight_max:
             return None
-        # An entry costs all nodes as much as several small writes. So a few wait for the end of a fuller batch.
-        is_smaller = len(self._queue) < self._last_operations and self.queued_bytes < self._last_bytes
-        if self.in_flight and is_smaller and self._last_operations >= BUSY_OPERATIONS:
+        # An entry costs every node as much as several small writes, so a small batch waits for a larger one to finish.
+        is_smaller_than_last = (
+            len(self._queue) < self._last_batch_operations and self.queued_bytes < self._last_batch_bytes
+        )
+        if self.in_flight and is_smaller_than_last and self._last_batch_operations >= BUSY_BATCH_OPERATIONS_MIN:
             return None
         operations: list[LogOperation] = []
         replies: list[Reply] = []
-        total = 0
+        batch_bytes = 0
         queue = self._queue
         while queue and len(operations) < limits.batch_operations_max:
-            operation, reply, size = queue[0]
-            # Headers are not counted here: an operation with exactly `batch_bytes_max` of data fits alone.
-            if operations and total + size > limits.batch_bytes_max:
+            operation, reply, size_bytes = queue[0]
+            # The first operation is always taken, so one with `batch_bytes_max` of data fits despite its headers.
+            if operations and batch_bytes + size_bytes > limits.batch_bytes_max:
                 break
-            alone = type(operation) is BulkSnapshotOp  # later operations name it by the index of its entry
-            if alone and operations:
+            needs_own_entry = type(operation) is BulkSnapshotOp  # later operations identify it by its log index
+            if needs_own_entry and operations:
                 break
             queue.popleft()
             operations.append(operation)
             replies.append(reply)
-            total += size
-            if alone or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
+            batch_bytes += size_bytes
+            if needs_own_entry or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
                 break
-            if type(operation) in LAST_OF_A_BATCH:
+            if type(operation) in BATCH_ENDING_OPERATIONS:
                 break
-        self.queued_bytes -= total
-        self._last_operations, self._last_bytes = len(operations), total
-        self._taken += len(operations)
+        self.queued_bytes -= batch_bytes
+        self._last_batch_operations, self._last_batch_bytes = len(operations), batch_bytes
+        self._taken_count += len(operations)
         self.in_flight += 1
-        if queue or self._paced_at_ms is not None:
-            self._see_pace(now_ms)
-        return Batch(operations, replies, total)
+        if queue or self._backlog_batch_taken_ms is not None:
+            self._measure_batch_duration(now_ms)
+        return Batch(operations, replies, batch_bytes)
 
-    def _see_pace(self, now_ms: float) -> None:
-        """Measures how long a batch takes. That is known only while each one leaves operations for the next."""
-        if self._paced_at_ms is not None:
-            took_ms = now_ms - self._paced_at_ms
-            before_ms = took_ms if self._batch_ms is None else self._batch_ms
-            self._batch_ms = before_ms + PACE_WEIGHT * (took_ms - before_ms)
-        self._paced_at_ms = now_ms if self._queue else None
-        # At least one batch, so that the next one can be filled, however slow the disk is.
-        self._batches_room = max(1.0, self.limits.queue_age_ms_max / self._batch_ms) if self._batch_ms else inf
+    def _measure_batch_duration(self, now_ms: float) -> None:
+        """Updates the average duration of a batch, which equals the interval between batches only during a backlog."""
+        if self._backlog_batch_taken_ms is not None:
+            duration_ms = now_ms - self._backlog_batch_taken_ms
+            average_ms = duration_ms if self._average_batch_ms is None else self._average_batch_ms
+            self._average_batch_ms = average_ms + NEWEST_BATCH_WEIGHT * (duration_ms - average_ms)
+        self._backlog_batch_taken_ms = now_ms if self._queue else None
+        # At least one batch may be queued, so that the next one can be filled however slow the disk is.
+        self._queued_batches_max = (
+            max(1.0, self.limits.queue_age_ms_max / self._average_batch_ms) if self._average_batch_ms else inf
+        )
 
-    def halves(self, batch: Batch) -> tuple[Batch, Batch]:
-        """Splits a batch that was taken. Both halves count as on their way, even if that is one too many."""
+    def split_in_half(self, batch: Batch) -> tuple[Batch, Batch]:
+        """Splits a batch that was taken. Both halves count as in flight, even if that exceeds `in_flight_max`."""
         middle = len(batch.operations) // 2
         self.in_flight += 1
         return (
@@ -205,59 +223,60 @@ class Batcher:
             Batch(batch.operations[middle:], batch.replies[middle:], batch.bytes_estimated // 2),
         )
 
-    def finished(self) -> None:
-        """Ends a batch, whatever its outcome."""
+    def finish_batch(self) -> None:
+        """Records that a batch is no longer in flight, whatever its outcome."""
         self.in_flight -= 1
 
     def drain(self) -> list[Reply]:
-        """Empties the queue after the leadership was lost. Returns the replies of its operations, none of which was
-        submitted."""
+        """Empties the queue after a loss of leadership. Returns the replies of its operations; none was proposed."""
         replies = [reply for _, reply, _ in self._queue]
         self._queue.clear()
         self._ticks.clear()
-        self._taken = self._added
+        self._taken_count = self._added_count
         self.queued_bytes = 0
-        self._late = False
-        self._paced_at_ms = self._batch_ms = None
-        self._batches_room = inf
+        self._is_overdue = False
+        self._backlog_batch_taken_ms = self._average_batch_ms = None
+        self._queued_batches_max = inf
         return replies
 
 
 class Stamper:
-    """Replicated time: the newest stamp in the log, plus the time that has passed since on this node's monotonic clock.
+    """Provides the timestamps of log entries: the newest one in the log, plus the monotonic time that has passed since.
 
-    It continues while nothing is written and while others lead, so that a change of leader does not extend deadlines.
-    It `stands` on a node that has not seen the cluster run since its start: if that node leads, its first entry tells
-    how long the cluster was off (`RESUMED`), and that time must not count twice.
+    This clock advances while nothing is written and while other nodes lead, so that a leader change does not extend
+    deadlines. It is paused (`stands`) on a node that has not seen the cluster running since it started. If such a node
+    becomes the leader, its first entry records how long the cluster was down (`RESUMED`), and that time must not count
+    twice.
     """
 
     def __init__(self, monotonic_ms: Callable[[], float], *, stands: bool = False) -> None:
         self._monotonic_ms = monotonic_ms
         self.stands = stands
-        self._seen_ms = self._base_ms = 0
-        self._started_ms = monotonic_ms()
-        self.last_ms = 0  # newest stamp made by this node
+        self._log_ms = 0  # the newest timestamp seen in the applied log
+        self._base_ms = 0  # the time of this clock at `_base_monotonic_ms`
+        self._base_monotonic_ms = monotonic_ms()
+        self.last_ms = 0  # the newest timestamp issued by this node
 
     def run(self) -> None:
-        """Lets time pass from now on, because the cluster runs."""
+        """Starts a paused clock, because the cluster is known to be running."""
         if self.stands:
-            self.stands, self._started_ms = False, self._monotonic_ms()
+            self.stands, self._base_monotonic_ms = False, self._monotonic_ms()
 
-    def follow(self, now_ms: int) -> None:
-        """Follows the time of another leader. `now_ms` is the newest stamp in the applied log. Called often."""
-        if now_ms != self._seen_ms:
-            self._seen_ms = self._base_ms = now_ms
-            self._started_ms = self._monotonic_ms()
+    def follow(self, log_ms: int) -> None:
+        """Synchronizes with another leader. Called periodically with the newest timestamp in the applied log."""
+        if log_ms != self._log_ms:
+            self._log_ms = self._base_ms = log_ms
+            self._base_monotonic_ms = self._monotonic_ms()
 
-    def catch_up(self, now_ms: int) -> None:
-        """Adopts later stamps of the previous leader, whose entries may still be applied here. Called often on the
-        leader."""
-        if now_ms > self.stamp():
-            self.follow(now_ms)
-        self._seen_ms = now_ms  # mostly the leader's own stamp; the next leader's time must not be taken for a new one
+    def catch_up(self, log_ms: int) -> None:
+        """Adopts later timestamps from the previous leader's entries. Called periodically on the leader."""
+        if log_ms > self.stamp():
+            self.follow(log_ms)
+        # This is usually the node's own timestamp, which `follow` must not mistake for a new one after a leader change.
+        self._log_ms = log_ms
 
     def stamp(self) -> int:
-        """Returns the stamp for a command made now. It is never lower than an earlier one."""
-        passed_ms = 0 if self.stands else int(self._monotonic_ms() - self._started_ms)
-        self.last_ms = max(self.last_ms, self._base_ms + passed_ms)
+        """Returns the timestamp for a new entry. It never decreases."""
+        elapsed_ms = 0 if self.stands else int(self._monotonic_ms() - self._base_monotonic_ms)
+        self.last_ms = max(self.last_ms, self._base_ms + elapsed_ms)
         return self.last_ms

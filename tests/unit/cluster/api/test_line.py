@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from lastgood_server.cluster.service.writing.holders import PATIENCE_S, HolderConnection
+from lastgood_server.cluster.service.writing.holders import TCP_ACK_TIMEOUT_S, HolderConnection
 
 CLIENT = """
 import asyncio, sys, time, aiohttp
@@ -54,6 +54,6 @@ async def ask_before_and_after_a_kill(stall_s: float) -> tuple[bool, bool]:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-@pytest.mark.parametrize("stall_s", [0, 2 * PATIENCE_S])
+@pytest.mark.parametrize("stall_s", [0, 2 * TCP_ACK_TIMEOUT_S])
 def test_a_busy_process_lives_and_a_dead_one_does_not(run, stall_s) -> None:
     assert run(ask_before_and_after_a_kill(stall_s)) == (True, False)

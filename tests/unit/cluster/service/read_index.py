@@ -1,4 +1,4 @@
-"""A read barrier over a replica whose ReadIndex rounds the test answers."""
+"""A read barrier over a fake replica whose ReadIndex rounds the test completes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads that wait for a ReadIndex round: an answer comes, or the reason why none can come now."""
+"""The read barrier runs a read after a ReadIndex round, or refuses it with a reason."""
 
 import asyncio
 import weakref
@@ -28,7 +28,7 @@ async def asked(replica):
     return replica.rounds[0]
 
 
-async def test_a_read_that_waits_when_an_install_begins_is_refused_at_once():
+async def test_waiting_read_is_refused_when_a_snapshot_transfer_starts():
     replica = Replica()
     answered = reading(replica)
     confirm = await asked(replica)
@@ -39,7 +39,7 @@ async def test_a_read_that_waits_when_an_install_begins_is_refused_at_once():
 
 
 @pytest.mark.parametrize(("index", "expected"), [(7, "read"), (None, "no_leader")])
-async def test_a_round_that_ends_answers(index, expected):
+async def test_completed_round_runs_or_refuses_its_read(index, expected):
     replica = Replica()
     answered = reading(replica)
     (await asked(replica))(index)
@@ -47,13 +47,13 @@ async def test_a_round_that_ends_answers(index, expected):
     assert (answer if index else answer.body["code"]) == expected
 
 
-async def test_nobody_waits_longer_than_the_limit():
+async def test_read_fails_after_the_request_timeout():
     answered = reading(Replica(), request_timeout_ms=250)
     answer = await asyncio.wait_for(answered, WAIT_S)
     assert answer.body["code"] == "no_leader"
 
 
-async def test_what_waited_for_one_round_leaves_the_loop_to_others():
+async def test_reads_of_one_round_are_spread_over_loop_ticks():
     """After an election the reads of a second are let in at once: in one tick, they cost the leader its place."""
     replica, now_s, read = Replica(), [0.0], []
     replica.now = lambda: now_s[0]
@@ -76,14 +76,14 @@ async def test_what_waited_for_one_round_leaves_the_loop_to_others():
     assert read == [None] * 100
 
 
-async def test_a_node_without_a_cluster_answers_no_stale_read():
+async def test_node_without_a_cluster_refuses_stale_reads():
     replica, answers = Replica(), []
     replica.configuration = None
     barrier_over(replica, 60_000).run("stale", lambda: answers.append("read"), answers.append)
     assert [answer.body["code"] for answer in answers] == ["no_leader"]
 
 
-async def test_a_round_leaves_nothing_for_the_garbage_collector():
+async def test_completed_round_leaves_no_reference_cycle():
     replica, reply = Replica(), lambda answer: None
     barrier_over(replica, 60_000).run("linearizable", lambda: None, reply)
     left = weakref.ref(reply)

@@ -1,4 +1,4 @@
-"""Group commit without I/O: order, bounds, and what happens at each bound."""
+"""The ordering, limits and overload control of group commit, and the timestamps of log entries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def fill(batcher: Batcher, sizes: list[int]) -> list[Tick]:
     return operations
 
 
-def test_what_waits_goes_together_up_to_the_bounds() -> None:
+def test_queued_operations_share_a_batch_up_to_its_limits() -> None:
     batcher = Batcher(SMALL)
     operations = fill(batcher, [400, 400, 400, 10, 10])
     first = batcher.take(0)
@@ -48,27 +48,27 @@ def test_what_waits_goes_together_up_to_the_bounds() -> None:
 @pytest.mark.parametrize(
     ("first", "sizes", "waits"), [(20, [1] * 19, True), (20, [1] * 20, False), (20, [9_000], False), (7, [1], False)]
 )
-def test_few_small_writes_wait_behind_many(first, sizes, waits) -> None:
+def test_small_batch_waits_while_a_larger_one_is_in_flight(first, sizes, waits) -> None:
     batcher = Batcher(BatchLimits(10**6, 100, 10**9, 10**6, 2))
     fill(batcher, [1] * first)
     batcher.take(0)
     fill(batcher, sizes)
     assert (batcher.take(0) is None) == waits
-    batcher.finished()
+    batcher.finish_batch()
     assert (batcher.take(0) is not None) == waits
 
 
-def test_no_more_in_flight_than_allowed() -> None:
+def test_batches_in_flight_are_limited() -> None:
     batcher = Batcher(SMALL)
     fill(batcher, [900, 900, 900])
     assert batcher.take(0) is not None
     assert batcher.take(0) is not None
     assert batcher.take(0) is None
-    batcher.finished()
+    batcher.finish_batch()
     assert batcher.take(0) is not None
 
 
-def test_the_snapshot_of_a_rollback_to_a_time_has_an_entry_of_its_own() -> None:
+def test_bulk_snapshot_gets_its_own_entry() -> None:
     """Later entries name it by that entry. In a shared one, they would overwrite the snapshots of an update or of
     another rollback, and the abort of that update would halt all nodes."""
     batcher = Batcher(replace(SMALL, in_flight_max=8))
@@ -80,7 +80,7 @@ def test_the_snapshot_of_a_rollback_to_a_time_has_an_entry_of_its_own() -> None:
     assert [batch.operations for batch in iter(lambda: batcher.take(0), None)] == batches
 
 
-def test_an_operation_larger_than_a_batch_goes_alone() -> None:
+def test_oversized_operation_gets_its_own_batch() -> None:
     batcher = Batcher(SMALL)
     fill(batcher, [10, 4000, 10])
     taken = [batcher.take(0), batcher.take(0)]
@@ -100,7 +100,7 @@ def test_the_queue_is_bounded_in_count_and_bytes() -> None:
     assert batcher.queued_bytes == 4000 + OPERATION_BYTES
 
 
-def test_drained_operations_are_given_back_to_their_callers() -> None:
+def test_drain_empties_the_queue_and_returns_the_replies() -> None:
     batcher = Batcher(SMALL)
     told: list[str] = []
     batcher.add(Tick(), 5, told.append)
@@ -110,7 +110,7 @@ def test_drained_operations_are_given_back_to_their_callers() -> None:
 
 
 @given(st.lists(st.integers(0, 1200), max_size=8))
-def test_nothing_is_lost_or_reordered(sizes: list[int]) -> None:
+def test_operations_are_never_lost_or_reordered(sizes: list[int]) -> None:
     batcher = Batcher(BatchLimits(1000, 3, 10**9, 10**6, 10**6))
     operations = fill(batcher, sizes)
     seen: list[int] = []
@@ -120,7 +120,7 @@ def test_nothing_is_lost_or_reordered(sizes: list[int]) -> None:
     assert seen == [id(op) for op in operations]
 
 
-def test_time_goes_on_from_the_log_and_never_back() -> None:
+def test_timestamps_continue_from_the_log_and_never_decrease() -> None:
     clock = [500.0]
     stamper = Stamper(lambda: clock[0])
     stamper.follow(10_000)
@@ -136,7 +136,7 @@ def test_time_goes_on_from_the_log_and_never_back() -> None:
     assert stamper.stamp() == 10_201
 
 
-def test_time_stands_until_the_node_has_seen_the_cluster_run() -> None:
+def test_clock_is_paused_until_the_cluster_is_seen_running() -> None:
     clock = [500.0]
     stamper = Stamper(lambda: clock[0], stands=True)
     stamper.follow(10_000)
@@ -148,7 +148,7 @@ def test_time_stands_until_the_node_has_seen_the_cluster_run() -> None:
     assert stamper.stamp() == 10_140
 
 
-def test_a_change_of_leader_gives_no_deadline_time_anew() -> None:
+def test_leader_change_does_not_extend_deadlines() -> None:
     clock = [500.0]
     stamper = Stamper(lambda: clock[0])
     for _ in range(30):  # nothing is written for 30 s, and then this node leads
@@ -158,7 +158,7 @@ def test_a_change_of_leader_gives_no_deadline_time_anew() -> None:
     assert stamper.stamp() == 40_000
 
 
-def test_a_leader_that_leads_again_after_a_quiet_hour_has_not_lost_it() -> None:
+def test_reelected_leader_counts_the_time_without_writes() -> None:
     clock = [500.0]
     stamper = Stamper(lambda: clock[0])
     stamper.follow(10_000)
@@ -190,15 +190,15 @@ def aged(batches: int, waited_ms: float) -> Batcher:
     return batcher
 
 
-def test_while_the_oldest_waits_too_long_nothing_that_takes_room_is_let_in() -> None:
+def test_overdue_queue_refuses_writes_but_accepts_rollbacks() -> None:
     batcher = aged(3, 51)
     with pytest.raises(Overloaded, match="50 ms"):
         batcher.add(tx(), 1, ignore)
     batcher.add(RollbackOp("a", snapshot="1"), 0, ignore)  # may be what heals the service
-    assert batcher.oldest_ms(51) == 51
+    assert batcher.oldest_wait_ms(51) == 51
 
 
-def test_what_the_next_batch_can_take_is_let_in_however_slow_the_disk() -> None:
+def test_next_batch_can_be_filled_however_slow_the_disk_is() -> None:
     batcher = Batcher(replace(SMALL, queue_age_ms_max=50))
     batcher.begin_tick(0)
     batcher.add(tx(), 1, ignore)
@@ -207,17 +207,17 @@ def test_what_the_next_batch_can_take_is_let_in_however_slow_the_disk() -> None:
     assert len(batcher) == 2
 
 
-def test_the_queue_opens_again_when_its_head_is_young() -> None:
+def test_queue_accepts_writes_again_after_overdue_operations_are_taken() -> None:
     batcher = aged(1, 40)
     for _ in range(SMALL.batch_operations_max):
         batcher.add(tx(), 1, ignore)  # queued at 40
     batcher.begin_tick(60)
     with pytest.raises(Overloaded):
         batcher.add(tx(), 1, ignore)
-    batcher.finished()
+    batcher.finish_batch()
     assert batcher.take(0) is not None  # those of time 0
     batcher.begin_tick(61)
-    assert batcher.oldest_ms(61) == 21
+    assert batcher.oldest_wait_ms(61) == 21
     batcher.add(tx(), 1, ignore)
 
 
@@ -229,20 +229,20 @@ def rushed(batch_ms: float) -> Batcher:
         batcher.add(tx(), 1, ignore)
     for number in range(2):
         batcher.take(batch_ms * number)
-        batcher.finished()
+        batcher.finish_batch()
     batcher.begin_tick(batch_ms)
     return batcher
 
 
-def test_who_would_have_to_wait_too_long_hears_so_at_once() -> None:
+def test_write_is_refused_if_its_predicted_wait_is_too_long() -> None:
     batcher = rushed(batch_ms=20)
-    assert batcher.oldest_ms(20) == 20  # nobody has waited too long yet
+    assert batcher.oldest_wait_ms(20) == 20  # nobody has waited too long yet
     with pytest.raises(Overloaded, match="50 ms"):
         batcher.add(tx(), 1, ignore)  # the last of 3 batches of 20 ms
     batcher.add(RollbackOp("a", snapshot="1"), 0, ignore)
 
 
-def test_who_would_not_wait_so_long_is_let_in() -> None:
+def test_write_is_accepted_if_its_predicted_wait_is_within_the_limit() -> None:
     batcher = rushed(batch_ms=10)
     for _ in range(2 * SMALL.batch_operations_max):
         batcher.add(tx(), 1, ignore)
@@ -250,11 +250,11 @@ def test_who_would_not_wait_so_long_is_let_in() -> None:
         batcher.add(tx(), 1, ignore)  # the sixth batch
 
 
-def test_a_rush_says_nothing_of_the_next_one() -> None:
+def test_measured_batch_duration_is_reset_between_bursts() -> None:
     batcher = rushed(batch_ms=20)
     for number in range(3):
         assert batcher.take(40 + 20 * number) is not None
-        batcher.finished()
+        batcher.finish_batch()
     batcher.begin_tick(1_000)
     for _ in range(5 * SMALL.batch_operations_max):
         batcher.add(tx(), 1, ignore)
@@ -263,7 +263,7 @@ def test_a_rush_says_nothing_of_the_next_one() -> None:
 
 @pytest.mark.parametrize("batch_ms", [10, 40, 100])
 @pytest.mark.parametrize("batches_a_burst", [1, 2, 3])
-def test_a_lasting_overload_lets_only_its_first_writes_wait_long(batch_ms, batches_a_burst) -> None:
+def test_sustained_overload_keeps_later_waits_within_the_limit(batch_ms, batches_a_burst) -> None:
     batcher = Batcher(BatchLimits(1 << 20, 2, 1 << 20, 10_000, in_flight_max=1, queue_age_ms_max=250))
     waits_ms = []
     for number, now_ms in enumerate(range(0, 120_000, batch_ms)):
@@ -271,9 +271,9 @@ def test_a_lasting_overload_lets_only_its_first_writes_wait_long(batch_ms, batch
         with suppress(Overloaded):
             for _ in range(0 if number % batches_a_burst else 200):
                 batcher.add(tx(), 1, ignore)
-        waits_ms.append(batcher.oldest_ms(now_ms))
+        waits_ms.append(batcher.oldest_wait_ms(now_ms))
         if batcher.take(now_ms) is not None:
-            batcher.finished()
+            batcher.finish_batch()
     assert 0 < max(waits_ms[len(waits_ms) // 2 :]) <= 250
 
 
@@ -285,7 +285,7 @@ def test_ticks_without_an_operation_are_not_kept() -> None:
 
 
 @pytest.mark.parametrize("last", [Audit(), StagePart("stage", 0, [])])
-def test_nothing_follows_an_audit_or_a_part_in_its_entry(last):
+def test_audit_or_staged_part_ends_its_batch(last):
     """A write behind an audit would never be compared, if it is the last one."""
     queue, write = Batcher(BatchLimits(1 << 20, 100, 1 << 20, 100, 2)), Tx("room", [])
     for operation in (write, last, write):

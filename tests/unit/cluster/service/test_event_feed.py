@@ -1,4 +1,4 @@
-"""Many readers of events beside consensus on one loop."""
+"""The event feed serves many readers without blocking the loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lastgood_server.node.log.results import EventRecord
 READERS = 3 * WOKEN_A_TICK + 1
 
 
-async def test_a_signal_wakes_a_few_readers_a_turn_and_all_in_the_end() -> None:
+async def test_signal_wakes_all_readers_a_few_per_tick() -> None:
     feed, woken = EventFeed(node_id="n1", wall_ms=lambda: 0), []
 
     async def read(number: int) -> None:
@@ -29,7 +29,7 @@ async def test_a_signal_wakes_a_few_readers_a_turn_and_all_in_the_end() -> None:
     assert woken == list(range(READERS))
 
 
-async def test_closing_wakes_everybody_at_once() -> None:
+async def test_close_wakes_all_readers() -> None:
     feed = EventFeed(node_id="n1", wall_ms=lambda: 0)
     readers = [asyncio.create_task(feed.wait(None)) for _ in range(READERS)]
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Below the level that fixes a failure of apply, the leader lets no entry into the log that meets it."""
+"""Below the feature level that fixes a bug in apply, the leader refuses the operations that would trigger it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.cluster.service.writing.known_failures import CROWDED, KnownFailures
+from lastgood_server.cluster.service.writing.known_failures import TOO_MANY_BULK_OPERATIONS, KnownFailures
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import BULK_OPERATIONS, DELETION_HISTORY, LEVEL, SAFE_BULK_PRUNING, Build
 from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
@@ -57,7 +57,7 @@ def with_snapshots(node: Replay, level: int, later: int) -> Replay:
 
 @pytest.mark.promise(of="replicas")
 @pytest.mark.parametrize("level", [BULK_OPERATIONS, DELETION_HISTORY])
-def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> None:
+def test_rollback_to_the_oldest_snapshot_is_refused_until_the_level_is_raised(level: int) -> None:
     with pytest.raises(KeyError):
         with_snapshots(Replay(), level, 255).one(BACK)
     node = with_snapshots(Screened(), level, 255)
@@ -67,15 +67,15 @@ def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> No
 
 
 @pytest.mark.promise(of="replicas")
-def test_entries_that_are_on_their_way_count() -> None:
+def test_entries_in_flight_count_toward_the_limit() -> None:
     node = with_snapshots(Screened(), DELETION_HISTORY, 245)
-    assert node.apply(*map(deploy, range(300, 310)), BACK)[-1] == CROWDED
+    assert node.apply(*map(deploy, range(300, 310)), BACK)[-1] == TOO_MANY_BULK_OPERATIONS
     node = with_snapshots(Screened(), DELETION_HISTORY, 245)
     assert isinstance(node.apply(*map(deploy, range(300, 303)), BACK)[-1], SpacesRolledBack)
 
 
 @pytest.mark.promise(of="replicas")
-def test_a_retry_gets_its_outcome() -> None:
+def test_retry_gets_its_recorded_outcome() -> None:
     node, back = with_snapshots(Screened(), DELETION_HISTORY, 251), ops.RollbackSpacesOp("@good", "room-")
     back.ident = ops.Key("back", bytes(16))
     done = node.one(back)
@@ -84,7 +84,7 @@ def test_a_retry_gets_its_outcome() -> None:
 
 
 @pytest.mark.promise(of="replicas")
-def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
+def test_new_update_is_refused_when_open_updates_fill_the_bulk_table() -> None:
     def open_many(node: Replay) -> list[Any]:
         node.apply(ops.RaiseLevel(Build(DELETION_HISTORY, "")))
         node.apply(*(ops.CreateSpaceOp(f"s{number}-1") for number in range(257)))

@@ -1,4 +1,4 @@
-"""From operations to one command and back: one reply each, and the outcomes told apart."""
+"""The write pipeline: batching, one reply per operation, refusals, pauses and deferrals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits
 from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
 from lastgood_server.cluster.service.writing.gate import Gate
 from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX, Pauses
-from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
+from lastgood_server.cluster.service.writing.pipeline import RESULT_TYPES, WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
@@ -32,9 +32,9 @@ from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone
 
 
-def test_each_repeated_request_has_a_kind_of_answer():
+def test_every_retryable_operation_has_a_result_type():
     asked = {kind for kind in get_args(LogOperation) if "ident" in kind.__struct_fields__}
-    assert asked <= RESULTS.keys()
+    assert asked <= RESULT_TYPES.keys()
 
 
 class Scripted:
@@ -106,7 +106,7 @@ def test_the_gate_checks_the_leadership_once_in_each_tick() -> None:
     assert pipeline.tick and not gate.is_clear()
 
 
-def test_what_came_in_one_tick_is_one_command() -> None:
+def test_operations_of_one_tick_share_a_command() -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Any] = []
     for _ in range(3):
@@ -120,7 +120,7 @@ def test_what_came_in_one_tick_is_one_command() -> None:
     assert replies == outcomes
 
 
-def test_who_sends_answers_is_told_when_all_of_a_batch_are_there() -> None:
+def test_callback_runs_after_all_replies_of_a_batch() -> None:
     replies: list[Any] = []
     told: list[int] = []
     pipeline, consensus, _, ticks = make(on_answered=lambda: told.append(len(replies)))
@@ -132,7 +132,7 @@ def test_who_sends_answers_is_told_when_all_of_a_batch_are_there() -> None:
 
 
 @pytest.mark.parametrize("result", [TxDone(1, 1, 1, "7-0"), Refusal("conflict", "why")])
-def test_a_seat_that_was_given_to_a_request_of_another_kind_is_refused(result: Any) -> None:
+def test_sequence_number_reused_for_another_request_type_is_refused(result: Any) -> None:
     """The answer of a write can't be told as that of a snapshot: trying to ended the leader, and the next one."""
     pipeline, consensus, _, ticks = make()
     replies: list[Any] = []
@@ -145,7 +145,7 @@ def test_a_seat_that_was_given_to_a_request_of_another_kind_is_refused(result: A
     assert replies[1] == Replayed(result)
 
 
-def test_the_next_batch_leaves_when_a_place_is_free() -> None:
+def test_next_batch_is_proposed_when_the_previous_one_commits() -> None:
     pipeline, consensus, _, ticks = make()
     pipeline.submit(Tick(), 0, lambda _: None)
     ticks.run()
@@ -156,7 +156,7 @@ def test_the_next_batch_leaves_when_a_place_is_free() -> None:
     assert len(consensus.proposed) == 2
 
 
-def test_where_operations_come_one_by_one_none_waits_for_the_tick_to_end() -> None:
+def test_sequential_operations_are_proposed_immediately() -> None:
     pipeline, consensus, _, ticks = make(in_flight=4)
     pipeline.submit(Tick(), 0, lambda _: None)
     assert not consensus.proposed, "others may come in this tick"
@@ -174,7 +174,7 @@ def test_where_operations_come_one_by_one_none_waits_for_the_tick_to_end() -> No
     ("outcome", "code"),
     [(Unknown("x"), "unknown_outcome"), (NotLeader(None), "no_leader"), (NotSubmitted("full"), "rate_limited")],
 )
-def test_outcomes_are_told_apart(outcome: Any, code: str) -> None:
+def test_each_proposal_failure_has_its_own_error_code(outcome: Any, code: str) -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Refusal] = []
     pipeline.submit(Tick(), 0, replies.append)
@@ -183,7 +183,7 @@ def test_outcomes_are_told_apart(outcome: Any, code: str) -> None:
     assert [reply.code for reply in replies] == [code]
 
 
-def test_after_a_failed_batch_the_queue_goes_on() -> None:
+def test_queue_continues_after_a_failed_batch() -> None:
     pipeline, consensus, _, ticks = make()
     pipeline.submit(Tick(), 0, lambda _: None)
     ticks.run()
@@ -194,7 +194,7 @@ def test_after_a_failed_batch_the_queue_goes_on() -> None:
     assert len(consensus.proposed) == 2
 
 
-def test_without_room_what_takes_none_goes_on_without_the_rest() -> None:
+def test_full_disk_refuses_only_the_operations_that_need_disk_space() -> None:
     """Nobody could roll back or delete while others keep writing, if one batch were one fate."""
     pipeline, consensus, room, ticks = make()
     room.can_accept = lambda raw: all(isinstance(operation, Tick) for operation in decode_command(raw).operations)  # type: ignore[method-assign]
@@ -210,7 +210,7 @@ def test_without_room_what_takes_none_goes_on_without_the_rest() -> None:
     assert pipeline.batcher.in_flight == 0
 
 
-def test_without_room_a_rollback_that_needs_some_does_not_keep_a_delete_from_making_it() -> None:
+def test_rollback_refused_on_a_full_disk_does_not_block_a_delete() -> None:
     pipeline, consensus, room, ticks = make()
     room.can_accept = lambda raw: RollbackOp not in map(type, decode_command(raw).operations)  # type: ignore[method-assign]
     replies: list[Any] = []
@@ -234,7 +234,7 @@ def test_a_full_disk_refuses_before_anything_is_submitted() -> None:
     assert consensus.proposed == []
 
 
-def test_a_full_queue_refuses_by_name() -> None:
+def test_full_queue_refuses_and_states_its_limit() -> None:
     pipeline, _, _, _ = make()
     replies: list[Refusal] = []
     for _ in range(4):
@@ -242,7 +242,7 @@ def test_a_full_queue_refuses_by_name() -> None:
     assert [(reply.code, "3 operations" in reply.detail) for reply in replies] == [("rate_limited", True)]
 
 
-def test_what_no_node_could_decode_never_gets_into_the_log() -> None:
+def test_undecodable_operation_is_not_proposed() -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Refusal] = []
     pipeline.submit(CreateSpaceOp("room", policy={"ring": "many"}), 0, replies.append)  # type: ignore[dict-item]
@@ -252,7 +252,7 @@ def test_what_no_node_could_decode_never_gets_into_the_log() -> None:
 
 
 @pytest.mark.parametrize("culprit", [0, 1, 2])
-def test_what_cant_be_said_is_refused_without_its_neighbours(culprit: int) -> None:
+def test_oversized_operation_is_refused_without_the_rest_of_its_batch(culprit: int) -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Any] = [None] * 3
     pages = {page << 40: 1 << 40 for page in range(150_000)}
@@ -270,7 +270,7 @@ def test_what_cant_be_said_is_refused_without_its_neighbours(culprit: int) -> No
     assert pipeline.batcher.in_flight == 0
 
 
-def test_lost_leadership_answers_what_was_never_submitted() -> None:
+def test_loss_of_leadership_refuses_queued_operations() -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Refusal] = []
     pipeline.submit(Tick(), 0, lambda _: None)
@@ -282,7 +282,7 @@ def test_lost_leadership_answers_what_was_never_submitted() -> None:
     assert len(consensus.proposed) == 1
 
 
-async def test_trade_ends_all_of_its_own_pauses_and_no_others() -> None:
+async def test_atomic_save_ends_all_of_its_own_pauses_and_no_others() -> None:
     submitted: list[Any] = []
     pauses = Pauses(lambda operation, *_: submitted.append(operation.tx_id))
     assert all(
@@ -299,7 +299,7 @@ async def test_trade_ends_all_of_its_own_pauses_and_no_others() -> None:
     assert submitted == ["first", "game", "second"]
 
 
-async def test_a_pause_ends_with_its_transaction_its_time_its_limit_or_the_leadership() -> None:
+async def test_pause_ends_on_its_transaction_timeout_limit_or_loss_of_leadership() -> None:
     pipeline, consensus, _, ticks = make(in_flight=99)
     replies: list[Any] = []
 
@@ -331,7 +331,7 @@ async def test_a_pause_ends_with_its_transaction_its_time_its_limit_or_the_leade
     assert not pipeline.pauses.by_space
 
 
-async def test_changes_of_held_spaces_wait_and_no_others_do() -> None:
+async def test_deferral_delays_only_the_writes_to_its_spaces() -> None:
     pipeline, consensus, _, ticks = make(in_flight=9)
     replies: list[Any] = []
 
@@ -357,15 +357,15 @@ async def test_changes_of_held_spaces_wait_and_no_others_do() -> None:
 def test_a_deferral_lets_open_guards_finish_and_holds_new_ones() -> None:
     guarded = {"a"}
     pause = Deferral({"a", "b"}, guarded.__contains__)
-    assert pause.take(Tx("a", []), 0, print) == []
-    assert pause.take(OpenUpdateOp("v2", 1_000, ["b", "c"]), 0, print) == ["b"]
+    assert pause.intercept(Tx("a", []), 0, print) == []
+    assert pause.intercept(OpenUpdateOp("v2", 1_000, ["b", "c"]), 0, print) == ["b"]
     guarded.add("b")
-    assert pause.take(Tx("b", []), 0, print) == ["b"], "a write must not overtake an operation that waits"
+    assert pause.intercept(Tx("b", []), 0, print) == ["b"], "a write must not overtake an operation that waits"
 
 
 def test_a_deferral_refuses_writes_beyond_its_limit() -> None:
     pause = Deferral({"a"}, lambda space: False)
     replies: list[Any] = []
     for data_bytes in (BYTES_MAX, 1):
-        pause.take(Tx("a", []), data_bytes, replies.append)
+        pause.intercept(Tx("a", []), data_bytes, replies.append)
     assert (len(pause.waiting), [reply.code for reply in replies]) == (1, ["rate_limited"])

@@ -1,4 +1,4 @@
-"""Who writes to a space, as the leader knows it, with a clock of the test's own."""
+"""The leader's list of the recent writers of each space, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from msgspec import UNSET
 
 from lastgood_server.cluster.answer import Answer, Client, ReportWriters
 from lastgood_server.cluster.service.writing.recent_writers import (
-    AGAIN_S,
+    REFRESH_INTERVAL_S,
     CLIENTS_MAX,
-    LATELY_S,
-    REPORTED_MAX,
+    RETENTION_S,
+    WRITES_PER_REPORT_MAX,
     SPACES_MAX,
-    UNSEEN_S,
+    HTTP_RETENTION_S,
     Writers,
 )
 
@@ -47,15 +47,15 @@ class Nodes:
             reply(Answer(504, None))
             return
         self.told.append(args)
-        self.nodes[self.leader].hear(args)
+        self.nodes[self.leader].record_report(args)
         reply(Answer(200, None))
 
     def names(self, *spaces: str, reachable: Any = ("a", "b", "c")) -> list[str]:
-        found = self.nodes[self.leader or ""].of(spaces, reachable)
+        found = self.nodes[self.leader or ""].list_writers(spaces, reachable)
         return [] if found is UNSET else [one.client for one in found]
 
 
-def test_the_leader_names_clients_of_all_nodes() -> None:
+def test_leader_lists_the_clients_of_all_nodes() -> None:
     nodes = Nodes()
     nodes.nodes["a"].wrote("room", ANN)
     nodes.tick()
@@ -71,7 +71,7 @@ def test_the_leader_names_clients_of_all_nodes() -> None:
     assert nodes.names("room", "hall") == []
 
 
-def test_a_new_leader_is_told_anew() -> None:
+def test_writers_are_reported_again_to_a_new_leader() -> None:
     nodes = Nodes()
     nodes.nodes["a"].wrote("room", ANN)
     nodes.nodes["b"].wrote("room", BOB)
@@ -89,7 +89,7 @@ def test_a_new_leader_is_told_anew() -> None:
     assert nodes.names("room") == [ANN.agent]
 
 
-def test_what_did_not_arrive_is_told_again() -> None:
+def test_failed_report_is_retried() -> None:
     nodes = Nodes()
     nodes.tick()
     nodes.cut = True
@@ -100,27 +100,27 @@ def test_what_did_not_arrive_is_told_again() -> None:
     assert nodes.names("room") == [BOB.agent]
 
 
-def test_who_has_no_stream_is_forgotten_sooner() -> None:
+def test_client_without_a_stream_expires_sooner() -> None:
     nodes = Nodes()
     nodes.nodes["b"].wrote("room", BOB)
     nodes.nodes["b"].wrote("room", SHELL)
     nodes.tick()
     assert sorted(nodes.names("room")) == [SHELL.agent, BOB.agent]
-    nodes.tick(UNSEEN_S)
+    nodes.tick(HTTP_RETENTION_S)
     assert nodes.names("room") == [BOB.agent]
-    nodes.tick(LATELY_S)
+    nodes.tick(RETENTION_S)
     assert nodes.names("room") == []
 
 
-def test_a_busy_client_costs_a_row_now_and_then() -> None:
+def test_busy_client_is_reported_once_per_refresh_interval() -> None:
     nodes = Nodes()
     for _ in range(100):
         nodes.nodes["b"].wrote("room", BOB)
-        nodes.tick(AGAIN_S / 50)
+        nodes.tick(REFRESH_INTERVAL_S / 50)
     assert [len(report.wrote) for report in nodes.told] == [1, 1]
 
 
-def test_bounds() -> None:
+def test_spaces_clients_and_report_size_are_limited() -> None:
     """Spaces and clients that wrote last are known, and a report stays small."""
     nodes = Nodes()
     for number in range(SPACES_MAX + 10):
@@ -128,8 +128,8 @@ def test_bounds() -> None:
     for number in range(CLIENTS_MAX + 1):
         nodes.now_s += 1
         nodes.nodes["b"].wrote("hall", BOB._replace(agent=f"{number}"))
-    for _ in range(SPACES_MAX // REPORTED_MAX + 2):
+    for _ in range(SPACES_MAX // WRITES_PER_REPORT_MAX + 2):
         nodes.tick()
-    assert max(len(report.wrote) for report in nodes.told) == REPORTED_MAX
+    assert max(len(report.wrote) for report in nodes.told) == WRITES_PER_REPORT_MAX
     assert nodes.names("room-0") == [] and nodes.names(f"room-{SPACES_MAX}") == [BOB.agent]
     assert nodes.names("hall") == [f"{number}" for number in range(CLIENTS_MAX, 0, -1)]

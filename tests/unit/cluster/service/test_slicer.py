@@ -1,4 +1,4 @@
-"""Long reads in slices, and what becomes of them when the state goes."""
+"""A long read that runs in slices fails if the node loses its state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lastgood_server.cluster.service.reading.slicer import Slicer
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 
-async def test_a_read_whose_state_goes_meanwhile_is_sent_elsewhere() -> None:
+async def test_read_is_refused_if_the_state_is_lost_between_slices() -> None:
     """It found no such space, and a client would take that for the truth."""
     replica = Replica()
     barrier = barrier_over(replica, 60_000)

@@ -1,4 +1,4 @@
-"""Long polls: woken by a change of what they ask for, together, and by nothing else."""
+"""Long polls are woken in batches, and only by changes that match them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
-async def test_who_waits_hears_of_his_own() -> None:
+async def test_waiter_is_woken_only_by_a_matching_change() -> None:
     book = Book()
     asked = {"a": book.ask("a", exact=True), "a/": book.ask("a/"), "": book.ask(""), "b": book.ask("b")}
     book.change("a/x")
@@ -63,7 +63,7 @@ async def test_who_waits_hears_of_his_own() -> None:
     assert asked["b"].result().body == []
 
 
-async def test_thousands_get_one_answer_in_many_ticks() -> None:
+async def test_identical_waiters_share_one_response_sent_over_several_ticks() -> None:
     book = Book()
     asked = [book.ask("a") for _ in range(3 * ANSWERS_A_TICK + 1)]
     others = [book.ask(f"b{number}", exact=True) for number in range(3_000)]

@@ -21,7 +21,7 @@ from lastgood_server.cluster.service.status.measured import MEASURED, measured
         ("createSnapshots", "leader", 201, [("snapshot", True)]),
     ],
 )
-def test_each_outcome_counts_but_a_mistyped_label_is_no_failure(op, role, status, counted):
+def test_outcomes_are_counted_but_a_mistyped_label_is_not_a_failure(op, role, status, counted):
     found, answers = [], []
     metrics = SimpleNamespace(
         rollback_done=lambda seconds, ok: found.append(("rollback", ok)),

@@ -1,4 +1,4 @@
-"""Long reads of older states: the archive gives those that it has, and they spare the loop and the memory."""
+"""Long reads of older states prefer the archive, and limit their use of the loop and of memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp
 from tests.unit.cluster.service.rollback.leader import PAGE, Leader
 
 
-async def test_the_undo_log_gives_only_the_steps_that_the_archive_lacks(tmp_path) -> None:
+async def test_undo_log_supplies_only_the_changes_that_the_archive_lacks(tmp_path) -> None:
     leader, contents = Leader(tmp_path), [b""]
     leader.one(CreateSpaceOp("room"))
     await leader.archivist.tick()
@@ -44,7 +44,7 @@ async def test_the_result_of_a_long_read_is_freed_without_the_collector(tmp_path
         leader.close()
 
 
-async def test_long_reads_together_hold_the_loop_no_longer_than_one(tmp_path, monkeypatch) -> None:
+async def test_concurrent_long_reads_share_one_time_budget_per_tick(tmp_path, monkeypatch) -> None:
     leader, slices_by_tick, tick = Leader(tmp_path), Counter[int](), 0
     monkeypatch.setattr(leader.parts.replica, "now", lambda: slices_by_tick.total() * SLICE_S / 100)
 
