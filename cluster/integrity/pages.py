@@ -9,25 +9,22 @@ peer has is logged and retried indefinitely, because a peer that is offline may 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 
+from lastgood_server.cluster.integrity.page_references import PageReference, find_references
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.frames import Damaged, FrameKind
-from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
-from lastgood_server.cluster.transfer.wire import dial
+from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import Repairable
-from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, Heap, HeapSet, RottenSlot, StillRotten
-from lastgood_server.node.pages.page_table import Leaf
-from lastgood_server.node.state.registry import Registry
 
 log = get_log("cluster.repair")
 
@@ -62,22 +59,24 @@ class CorruptPage:
 
     @property
     def location(self) -> str:
-        """Names the affected pages for people."""
+        """A description of the affected page, for logs and error messages."""
         if not self.references:
             return f"slot {self.slot} of {self.heap.path}"
         first = self.references[0]
-        places = [
-            "the live state"
-            if page.snapshot is None
-            else f"snapshot {page.snapshot}"
-            if page.snapshot
-            else "the undo log"
-            for page in self.references
-            if (page.uid, page.page) == (first.uid, first.page)
+        uses = [
+            _describe_use(reference)
+            for reference in self.references
+            if (reference.uid, reference.page) == (first.uid, first.page)
         ]
-        spaces = sorted({page.space for page in self.references} - {first.space})
-        more = f", and its forks {', '.join(spaces)}" if spaces else ""
-        return f"page {first.page} of space {first.space!r} ({', '.join(dict.fromkeys(places))}{more})"
+        forks = sorted({reference.space for reference in self.references} - {first.space})
+        forks_text = f", and its forks {', '.join(forks)}" if forks else ""
+        return f"page {first.page} of space {first.space!r} ({', '.join(dict.fromkeys(uses))}{forks_text})"
+
+
+def _describe_use(reference: PageReference) -> str:
+    if reference.snapshot is None:
+        return "the live state"
+    return f"snapshot {reference.snapshot}" if reference.snapshot else "the undo log"
 
 
 @dataclass
@@ -169,7 +168,8 @@ class Repairer:
     async def run(self) -> None:
         """Runs repair rounds with exponential backoff, and reports a blocked apply, until cancelled."""
         loop = asyncio.get_running_loop()
-        delay_s, blocked_since_s = RETRY_DELAY_S, None
+        delay_s = RETRY_DELAY_S
+        blocked_since_s = None
         while True:
             try:
                 async with asyncio.timeout(delay_s if self._corrupt_pages else POLL_INTERVAL_S):
@@ -339,127 +339,7 @@ def _build_request_rows(pages: list[CorruptPage]) -> np.ndarray:
         row["digest"] = page.heap.digests[page.slot]
         if page.references:
             reference = page.references[page.failed_rounds % len(page.references)]
-            row["uid"], row["page"], row["version"] = reference.uid, reference.page, reference.version
+            row["uid"] = reference.uid
+            row["page"] = reference.page
+            row["version"] = reference.version
     return rows
-
-
-# ------------------------------------------------------------------
-# Requests pages from one peer by their digests, at its transfer listener. Blocking, for a thread of its own.
-
-PURPOSE: Final = "repair"
-TIMEOUT_MS: Final = 2_000
-WAIT_FRAMES_MAX: Final = 100  # a busy peer sends one every 100 ms, so a request fails after ten seconds
-REQUEST_ID: Final = 1
-
-
-def fetch_pages(
-    context: TransferContext, peer: PeerAddress, page_size: int, request_rows: np.ndarray
-) -> list[bytes | None]:
-    """Returns the verified content of each requested page, or None for a page that `peer` does not have.
-
-    `request_rows` has the type frames.WANT, and the pages must fit into one frame. Raises OSError if the peer is
-    unreachable, or Damaged if it violates the protocol.
-    """
-    request = frames.encode_frame(FrameKind.FIND_PAGES, REQUEST_ID, frames.encode_wants(page_size, request_rows))
-    kind, body = _send_request(context, peer, "", request)
-    if kind is not FrameKind.FOUND_PAGES:
-        raise Damaged(f"expected pages, got {kind.name}")
-    pages = frames.decode_found(body, len(request_rows), page_size)
-    for page, row in zip(pages, request_rows, strict=True):
-        if page is not None and page_digest(page) != row["digest"].tobytes():
-            raise Damaged(f"a page from {peer.id} does not match its digest")
-    return pages
-
-
-def has_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
-    """Returns whether `peer` can serve a state that includes the entry `index_min`. Raises OSError or Damaged."""
-    request = frames.encode_control(FrameKind.GET_MANIFEST, frames.GetManifest(index_min, b""), REQUEST_ID)
-    response_kind, _ = _send_request(context, peer, "probe", request)
-    return response_kind is FrameKind.MANIFEST
-
-
-def _send_request(
-    context: TransferContext, peer: PeerAddress, transfer_id: str, frame: bytes
-) -> tuple[FrameKind, bytearray]:
-    """Sends one frame over a new connection, and returns the kind and body of the response."""
-    connection = dial(
-        peer.host,
-        peer.port,
-        peer=peer.id,
-        connect_ms=TIMEOUT_MS,
-        silence_ms=TIMEOUT_MS,
-        tls=context.tls,
-        sockets=context.sockets,
-    )
-    try:
-        connection.send(
-            frames.encode_control(
-                FrameKind.HELLO, frames.TransferHello(context.cluster_id, context.node, transfer_id, PURPOSE)
-            )
-        )
-        header = connection.receive_header()
-        body = connection.receive_body(header)
-        if header.kind is not FrameKind.WELCOME:
-            refusal = frames.decode_control(header.kind, body) if header.kind is FrameKind.REFUSED else header.kind.name
-            raise Damaged(f"the handshake was refused: {refusal}")
-        connection.send(frame)
-        for _ in range(WAIT_FRAMES_MAX):
-            header = connection.receive_header()
-            body = connection.receive_body(header)
-            if header.kind is not FrameKind.WAIT:
-                return header.kind, body
-    finally:
-        connection.release()
-    raise Damaged(f"the peer responded with WAIT {WAIT_FRAMES_MAX} times in a row")
-
-
-# ------------------------------------------------------------------
-# Finds the spaces, pages and versions that refer to a slot, to name damage and to ask peers. Examines every leaf.
-
-STEPS_PER_YIELD: Final = 256  # each space and each distinct leaf is one step
-
-
-class PageReference(NamedTuple):
-    """One use of a slot as a page of a space."""
-
-    space: str
-    uid: int
-    page: int
-    version: int
-    snapshot: int | None  # a snapshot ID, None for the live state, or 0 for an undo record
-
-
-def find_references(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[tuple[int, PageReference] | None]:
-    """Yields (slot, reference) for every use of one of `slots`, and None whenever the caller should yield to the loop.
-
-    The state may change while the caller yields, so earlier results may be outdated.
-    """
-    target_slots = np.fromiter(slots, np.uint32)
-    matches_by_leaf_id: dict[int, list[tuple[int, int, int]]] = {}  # page tables share leaves; each is scanned once
-    scanned_leaves: list[Leaf] = []  # keeps the leaves alive while their ids are in use
-    step_count = 0
-    for uid in registry.by_uid:
-        tables = registry.spaces.tables_with(uid, heap, target_slots)
-        space_name = registry.spaces.name_of(uid) if tables else ""
-        for snapshot, leaves in tables:
-            for leaf_number, leaf in list(leaves.items()):
-                matches = matches_by_leaf_id.get(id(leaf))
-                if matches is None:
-                    matches = matches_by_leaf_id[id(leaf)] = _matching_entries(leaf, target_slots)
-                    scanned_leaves.append(leaf)
-                    step_count += 1
-                    if step_count % STEPS_PER_YIELD == 0:
-                        yield None
-                for slot, position, version in matches:
-                    page = leaf_number << 8 | position  # a leaf maps 256 pages
-                    yield slot, PageReference(space_name, uid, page, version, snapshot)
-        step_count += 1
-        if step_count % STEPS_PER_YIELD == 0:
-            yield None
-
-
-def _matching_entries(leaf: Leaf, target_slots: np.ndarray) -> list[tuple[int, int, int]]:
-    """Returns (slot, position in the leaf, version) for each page of a leaf that uses one of the slots."""
-    is_match = np.isin(leaf.slots, target_slots) if len(target_slots) > 1 else leaf.slots == target_slots[0]
-    positions = np.flatnonzero(is_match)
-    return [(leaf.slot_of[position], position, leaf.version_of[position]) for position in positions.tolist()]

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
@@ -17,13 +15,15 @@ from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.integrity.logs import LogDamages
-from lastgood_server.cluster.integrity.pages import Repairer, fetch_pages, has_state
+from lastgood_server.cluster.integrity.pages import Repairer
+from lastgood_server.cluster.integrity.peer_requests import fetch_pages, has_state
+from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointKeeper
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.cluster.threads import Pool, Post, Threads, in_thread
+from lastgood_server.cluster.threads import Threads, in_thread
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
@@ -106,7 +106,8 @@ class NodeRepairs:
         self._verify_task: asyncio.Task[None] | None = None
 
     def _plan_pass(self, report: ScrubReport) -> list[Steps]:
-        storage, damages = self._storage, self.damages
+        storage = self._storage
+        damages = self.damages
         return [
             journal_steps(storage.journal, report, damages.report_journal_damage),
             row_steps(self._keeper.checkpointer, report, damages.report_checkpoint_damage),
@@ -193,7 +194,8 @@ class NodeRepairs:
             self.on_state_damaged(f"the undo log is damaged: {damage}")
 
     def sample(self, metrics: Metrics) -> None:
-        repair_counts, scrub_counts = self.repairer.counts, self.scrubber.counts
+        repair_counts = self.repairer.counts
+        scrub_counts = self.scrubber.counts
         metrics.counters["pages_found_rotten"] = repair_counts.detected
         metrics.counters["pages_repaired"] = repair_counts.repaired
         metrics.counters["scrub_bytes"] = scrub_counts.nbytes
@@ -208,8 +210,10 @@ class NodeRepairs:
         """Starts a verification, which is a scrub pass at full speed, unless one is already running."""
         if self._verify_task is None or self._verify_task.done():
             self._verify_count += 1
-            self._verified_index, self._verify_report = self._storage.machine.applied_index, ScrubReport()
-            self._verify_error, self._archive_damages = None, []
+            self._verified_index = self._storage.machine.applied_index
+            self._verify_report = ScrubReport()
+            self._verify_error = None
+            self._archive_damages = []
             self._verify_task = asyncio.get_running_loop().create_task(self._verify())
 
     async def _verify(self) -> None:
@@ -256,112 +260,3 @@ class NodeRepairs:
                 task.cancel()
         for pool in (self._repair_pool, self._scrub_pool):
             pool.shutdown(wait=True, cancel_futures=True)
-
-
-# ------------------------------------------------------------------
-# Scrub: reads everything that is stored again, slowly in the background, or at once on request.
-#
-# Steps are made and finished on the loop, and executed in a thread of the pool. In between it sleeps as the rate limit
-# requires. There is one pass at a time; a requested pass begins after the running one, which then hurries too.
-
-RETRY_DELAY_S: Final = 0.01  # applies when a part of the storage cannot be checked at the moment
-CLEAN_PASS_LOG_INTERVAL_S: Final = 86_400  # a pass that finds damage is always logged
-
-PassPlanner = Callable[[ScrubReport], list[Steps]]  # returns the steps for each part of the storage
-
-
-@dataclass
-class ScrubCounts:
-    nbytes: int = 0
-    passes: int = 0
-    last_pass_s: float = 0.0
-
-
-class Scrubber:
-    """Runs scrub passes over a node's storage, within a rate limit."""
-
-    def __init__(
-        self,
-        *,
-        plan_pass: PassPlanner,
-        pool: Pool,
-        post: Post,
-        now: Callable[[], float],
-        bytes_per_s: int,
-        pause_s: float,
-        on_pass: Callable[[ScrubReport], None],
-    ) -> None:
-        """If `bytes_per_s` is 0, passes run only on request. `on_pass` is called after every complete pass."""
-        self.counts = ScrubCounts()
-        self._plan_pass = plan_pass
-        self._pool = pool
-        self._post = post
-        self._now = now
-        self._bytes_per_s = bytes_per_s
-        self._pause_s = pause_s
-        self._on_pass = on_pass
-        self._lock = asyncio.Lock()
-        self._full_speed_requested = asyncio.Event()  # set while a requested pass runs or waits
-        self._last_logged_s: float | None = None
-
-    async def run(self) -> None:
-        if not self._bytes_per_s:
-            return
-        while True:
-            await self.scrub(self._bytes_per_s)
-            await asyncio.sleep(max(self._pause_s, RETRY_DELAY_S))
-
-    async def scrub(self, bytes_per_s: int, report: ScrubReport | None = None) -> ScrubReport:
-        """Runs one pass, at full speed if `bytes_per_s` is 0. Fills in and returns `report`, or a new report."""
-        report = report if report is not None else ScrubReport()
-        if not bytes_per_s:
-            self._full_speed_requested.set()
-        try:
-            async with self._lock:
-                started_s = self._now()
-                for steps in self._plan_pass(report):
-                    await self._run_steps(steps, report, started_s, bytes_per_s)
-                self.counts.passes += 1
-                self.counts.last_pass_s = self._now() - started_s
-        finally:
-            if not bytes_per_s:
-                self._full_speed_requested.clear()
-        self._log_pass(report)
-        self._on_pass(report)
-        return report
-
-    def _log_pass(self, report: ScrubReport) -> None:
-        now_s = self._now()
-        has_damage = report.pages_rotten or report.damages
-        was_logged_recently = (
-            self._last_logged_s is not None and now_s - self._last_logged_s < CLEAN_PASS_LOG_INTERVAL_S
-        )
-        if not has_damage and was_logged_recently:
-            return
-        self._last_logged_s = now_s
-        log.info(
-            "scrub.pass",
-            passes=self.counts.passes,
-            seconds=round(self.counts.last_pass_s, 3),
-            bytes=report.nbytes,
-            pages_rotten=report.pages_rotten,
-            damages=len(report.damages),
-        )
-
-    async def _run_steps(self, steps: Steps, report: ScrubReport, started_s: float, bytes_per_s: int) -> None:
-        for step in steps:
-            if step is None:
-                await asyncio.sleep(RETRY_DELAY_S)
-                continue
-            bytes_before = report.nbytes
-            try:
-                findings = await in_thread(self._pool.submit, self._post, step.look)
-            except BaseException:
-                step.drop()
-                raise
-            step.finish(findings)
-            self.counts.nbytes += report.nbytes - bytes_before
-            if bytes_per_s:
-                ahead_of_schedule_s = started_s + report.paced_bytes / bytes_per_s - self._now()
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._full_speed_requested.wait(), max(ahead_of_schedule_s, 0))

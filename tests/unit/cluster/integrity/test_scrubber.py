@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lastgood_server.cluster.integrity.repairs import Scrubber
+from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.telemetry import logs as log
 from lastgood_server.node.checkpoint.scrub import ScrubReport, ScrubStep, Steps
 
