@@ -94,12 +94,14 @@ class Batcher:
             self._is_overdue = False
             # One burst does not predict the next, so the measured duration expires. However, a queue that was emptied
             # by refusals is still under the same load, and would repeatedly admit seconds of work without it.
-            if self._average_batch_ms is not None and now_ms - self._refused_at_ms > self._overload_cooldown_ms(
-                self._average_batch_ms
-            ):
-                self._average_batch_ms, self._queued_batches_max = None, inf
-        elif self._ticks and self._ticks[-1][0] == self._added_count:
-            self._ticks.pop()  # nothing was queued in that tick
+            batch_ms = self._average_batch_ms
+            if batch_ms is not None and now_ms - self._refused_at_ms > self._overload_cooldown_ms(batch_ms):
+                self._average_batch_ms = None
+                self._queued_batches_max = inf
+        elif self._ticks:
+            added_before_last_tick, _ = self._ticks[-1]
+            if added_before_last_tick == self._added_count:  # nothing was queued in that tick
+                self._ticks.pop()
         self._ticks.append((self._added_count, now_ms))
         if self._queue:
             self._update_overdue(now_ms)
@@ -113,12 +115,17 @@ class Batcher:
 
     def oldest_wait_ms(self, now_ms: float) -> float:
         """Returns how long the oldest queued operation has waited, or 0 if the queue is empty."""
-        return now_ms - self._ticks[0][1] if self._queue and self._ticks else 0.0
+        if not self._queue or not self._ticks:
+            return 0.0
+        _, queued_at_ms = self._ticks[0]
+        return now_ms - queued_at_ms
 
     def _update_overdue(self, now_ms: float) -> None:
         ticks = self._ticks
-        # A tick is dropped once all operations before the next tick have been taken.
-        while len(ticks) > 1 and ticks[1][0] <= self._taken_count:
+        while len(ticks) > 1:
+            added_before_next_tick, _ = ticks[1]
+            if added_before_next_tick > self._taken_count:  # the oldest tick still has queued operations
+                break
             ticks.popleft()
         limits = self.limits
         has_full_batch = len(self._queue) >= limits.batch_operations_max or self.queued_bytes >= limits.batch_bytes_max
@@ -190,12 +197,12 @@ class Batcher:
             operations.append(operation)
             replies.append(reply)
             batch_bytes += size_bytes
-            if needs_own_entry or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
-                break
-            if type(operation) in BATCH_ENDING_OPERATIONS:
+            is_backup_snapshot = type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL
+            if needs_own_entry or is_backup_snapshot or type(operation) in BATCH_ENDING_OPERATIONS:
                 break
         self.queued_bytes -= batch_bytes
-        self._last_batch_operations, self._last_batch_bytes = len(operations), batch_bytes
+        self._last_batch_operations = len(operations)
+        self._last_batch_bytes = batch_bytes
         self._taken_count += len(operations)
         self.in_flight += 1
         if queue or self._backlog_batch_taken_ms is not None:
@@ -235,7 +242,8 @@ class Batcher:
         self._taken_count = self._added_count
         self.queued_bytes = 0
         self._is_overdue = False
-        self._backlog_batch_taken_ms = self._average_batch_ms = None
+        self._backlog_batch_taken_ms = None
+        self._average_batch_ms = None
         self._queued_batches_max = inf
         return replies
 
@@ -260,7 +268,8 @@ class Stamper:
     def run(self) -> None:
         """Starts a paused clock, because the cluster is known to be running."""
         if self.stands:
-            self.stands, self._base_monotonic_ms = False, self._monotonic_ms()
+            self.stands = False
+            self._base_monotonic_ms = self._monotonic_ms()
 
     def follow(self, log_ms: int) -> None:
         """Synchronizes with another leader. Called periodically with the newest timestamp in the applied log."""

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from lastgood_server.cluster.service.writing.holders import TCP_ACK_TIMEOUT_S, HolderConnection
+from lastgood_server.cluster.service.writing.holder_connections import TCP_ACK_TIMEOUT_S, HolderConnection
 
 CLIENT = """
 import asyncio, sys, time, aiohttp

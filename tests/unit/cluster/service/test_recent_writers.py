@@ -9,12 +9,12 @@ from msgspec import UNSET
 
 from lastgood_server.cluster.answer import Answer, Client, ReportWriters
 from lastgood_server.cluster.service.writing.recent_writers import (
-    REFRESH_INTERVAL_S,
     CLIENTS_MAX,
-    RETENTION_S,
-    WRITES_PER_REPORT_MAX,
-    SPACES_MAX,
     HTTP_RETENTION_S,
+    REFRESH_INTERVAL_S,
+    RETENTION_S,
+    SPACES_MAX,
+    WRITES_PER_REPORT_MAX,
     Writers,
 )
 
