@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import lastgood
-from lastgood.repair.record import Repaired, line_of, unpack_states
+from lastgood.repair.record import Repaired, decode_line, unpack_states
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client
 from tests.system.users import User, metric
@@ -93,7 +93,7 @@ def readable_versions(url: str, name: str) -> list[int]:
 
 def has_email_in_record(record: bytes) -> bool:
     """A repair record compresses its states, so a search of its bytes would not find the address."""
-    repairs = [line for line in map(line_of, record.splitlines()[1:]) if isinstance(line, Repaired)]
+    repairs = [line for line in map(decode_line, record.splitlines()[1:]) if isinstance(line, Repaired)]
     return any(EMAIL.encode() in state for line in repairs for state in unpack_states(line.states))
 
 

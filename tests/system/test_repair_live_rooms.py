@@ -13,7 +13,7 @@ import pytest
 
 import lastgood
 from lastgood.repair import races
-from lastgood.repair.window import Window
+from lastgood.repair.window import RepairWindow
 from lastgood.requests import CreateSnapshots, GetData, PauseWrites
 from tests.system.repair_scene import COUNTING, Scene, less
 from tests.system.users import User
@@ -309,7 +309,7 @@ async def test_reusing_a_name_for_another_period_warns_on_every_run(store, monke
     scene = await Scene(store).begin(3)
     with monkeypatch.context() as patch:
         if not is_recorded:
-            patch.setattr(Window, "period", "")
+            patch.setattr(RepairWindow, "period", "")
         await scene.repair(prefix=None, names=scene.names[:2])
     same_since = scene.how["since"].astimezone(timezone(timedelta(hours=5)))
     assert (await scene.repair(since=same_since, dry_run=True)).warnings == []

@@ -297,7 +297,7 @@ async def test_memory_does_not_grow_with_the_steps_of_all_spaces(store):
     peaks = []
     for count in (10, 40):
         asked = run.Asked(None, scene.names[:count], scene.how["since"], steps=True)
-        async with of_script(COUNTING, answer_s=120) as script:
+        async with of_script(COUNTING, response_timeout_s=120) as script:
             tracemalloc.start()
             done = await run.repair(store, "memory", script, asked, dry_run=True, progress=None)
             peaks.append(tracemalloc.get_traced_memory()[1])

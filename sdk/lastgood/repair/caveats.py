@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from lastgood.repair.deleted import RETENTION
-from lastgood.repair.saved import Saved
+from lastgood.repair.saved import SavedState
 from lastgood.states.migration_count import CROSSING_ADVICE, count_of, counts_differ
 
 NAMES_MAX: Final = 3
@@ -22,13 +22,13 @@ class Caveats:
     unknown_predecessors: set[str] = field(default_factory=set)
     across_migration: set[str] = field(default_factory=set)
 
-    def note_migration(self, name: str, *states: Saved | None) -> None:
+    def note_migration(self, name: str, *states: SavedState | None) -> None:
         """Notes whether the states that a change combines have been through different numbers of migration steps."""
         if counts_differ(*(count_of(state.value) for state in states if state is not None)):
             self.across_migration.add(name)
 
     def warnings(self, skipped: set[str]) -> list[str]:
-        """Incomplete input is not mentioned for skipped spaces, because it had no effect."""
+        """Formats the warnings. Incomplete input is not mentioned for skipped spaces, because it had no effect."""
         templates = (
             (
                 self.thinned - skipped,
@@ -51,9 +51,9 @@ class Caveats:
             ),
             (self.across_migration - skipped, f"this change crosses a migration in {{}}: {CROSSING_ADVICE}"),
         )
-        return [text.format(_listed(names)) for names, text in templates if names]
+        return [text.format(_format_names(names)) for names, text in templates if names]
 
 
-def _listed(names: set[str]) -> str:
+def _format_names(names: set[str]) -> str:
     examples = ", ".join(sorted(names)[:NAMES_MAX])
     return examples if len(names) <= NAMES_MAX else f"{len(names):,} spaces ({examples}, …)"

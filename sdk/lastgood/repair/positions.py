@@ -19,30 +19,30 @@ def are_reliable(
 
     The lists have the same length. `is_counter` receives a path that begins with an index.
     """
-    repaired = _differing(old, new)
-    changed = _differing(new, now)
+    repaired_indexes = _differing_indexes(old, new)
+    changed_indexes = _differing_indexes(new, now)
     old_columns, new_columns, now_columns = map(_columns, (old, new, now))
-    ranks = {field for field, column in new_columns.items() if field and _is_rank(column)}
+    rank_fields = {field for field, column in new_columns.items() if field and _is_rank(column)}
     # If one of several equal items has changed, it may have been any of them.
-    texts = [repr([scalar for scalar in _scalars(item) if scalar[0] not in ranks]) for item in new]
-    changed_texts = {texts[index] for index in changed}
-    changed = {index for index, text in enumerate(texts) if text in changed_texts}
-    if not repaired & changed or _is_record(old, new, now):
+    texts = [repr([scalar for scalar in _scalars(item) if scalar[0] not in rank_fields]) for item in new]
+    changed_texts = {texts[index] for index in changed_indexes}
+    changed_indexes = {index for index, text in enumerate(texts) if text in changed_texts}
+    if not repaired_indexes & changed_indexes or _is_record(old, new, now):
         return True
-    identified = set[int]()
+    identified_indexes = set[int]()
     for field, column in new_columns.items():
-        if column == old_columns.get(field) == now_columns.get(field) and field not in ranks:
+        if column == old_columns.get(field) == now_columns.get(field) and field not in rank_fields:
             counts = Counter(column.values())
-            identified.update(
+            identified_indexes.update(
                 index for index, text in column.items() if counts[text] == 1 and not is_counter((str(index), *field))
             )
-    if repaired & changed <= identified:
+    if repaired_indexes & changed_indexes <= identified_indexes:
         return True
     # One remaining item is identified by elimination, unless the repair itself has moved items.
-    return len(changed - identified) == 1 and not _has_moved(old_columns, new_columns)
+    return len(changed_indexes - identified_indexes) == 1 and not _has_moved(old_columns, new_columns)
 
 
-def _differing(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
+def _differing_indexes(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
     return {index for index, item in enumerate(first) if not is_same(item, second[index])}
 
 
@@ -69,7 +69,7 @@ def _scalars(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 
 def _is_rank(column: dict[int, str]) -> bool:
-    """A field that only numbers or flags positions may be reassigned whenever the list is sorted."""
+    """Returns whether a field only numbers or flags positions, so that sorting the list may reassign it."""
     is_numbering = any(all(text == str(first + index) for index, text in column.items()) for first in (0, 1))
     return is_numbering or set(column.values()) <= {"True", "False"}
 

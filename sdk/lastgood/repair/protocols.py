@@ -1,4 +1,4 @@
-"""Protocols for what a repair uses of `Store` and `Space`."""
+"""The parts of `Store` and `Space` that a repair uses."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class RepairHandle(Handle, Writer, Protocol):
     def snapshots(self) -> AsyncIterator[Snapshot]: ...
 
 
-class _Outages(Protocol):
-    """A fleet, which knows why clusters are down."""
+class _FleetStatus(Protocol):
+    """The part of `Fleet` that maps each unreachable cluster to the reason."""
 
     down: dict[str, str]
 
@@ -39,5 +39,5 @@ class RepairClient(Client, Protocol):
     async def moment_text(self, moment: int | str | datetime | timedelta) -> str: ...
     def deleted_spaces(self, prefix: str) -> AsyncIterator[DeletedSpace]: ...
     async def home(self, space: str) -> RepairClient: ...
-    async def fleet(self) -> _Outages | None: ...
+    async def fleet(self) -> _FleetStatus | None: ...
     async def _plain_handle(self, found: SpaceInfo) -> RepairHandle: ...

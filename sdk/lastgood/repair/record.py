@@ -1,7 +1,9 @@
-"""The record of a repair: lines of JSON in the space `repair.NAME`. This module owns their bytes: docs/format.md,
-"Record of a repair". Golden file: tests/golden/sdk/repair-record.bin.
+"""The record of a repair, which consists of lines of JSON in the space `repair.NAME`.
 
-Each append has the condition that the record is as this run knows it. So of two runs only one can go on.
+This module owns the format; see "Record of a repair" in docs/format.md, and tests/golden/sdk/repair-record.bin.
+
+Each save of a space is announced by a `Saving` line, and concluded by `Repaired`, `Undone` or `Unchanged`. Every append
+is conditional on the version of the record that this run last saw, so only one of two concurrent runs can continue.
 """
 
 from __future__ import annotations
@@ -27,15 +29,17 @@ from lastgood.requests import PutSpace
 
 PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
-HEAD: Final = b'{"lastgood":"repair","format":1}\n'
+HEADER: Final = b'{"lastgood":"repair","format":1}\n'
 PIECE_BYTES: Final = 1 << 20  # read or appended at once, unless one line is longer
 RUNS_MAX: Final = 16  # the most recent runs, which the history shows
 RUNS_BYTES_MAX: Final = 32 << 10
-_RUNS: Final = b',"runs":'
+_RUNS_MEMBER: Final = b',"runs":'
 _TimeMs = Annotated[int, Meta(gt=0, lt=1 << 47)]
 
 
 class _Line(Struct, tag_field="is", tag=str.lower, frozen=True):
+    """A line about one space. The name of each subclass is stored as its tag, so it must not change."""
+
     space: str
 
 
@@ -49,8 +53,11 @@ class Saving(_Line, frozen=True, omit_defaults=True):
 
 
 class Repaired(_Line, frozen=True, omit_defaults=True):
-    """Version `lvc` is the repair. `states`: see `pack_states`; empty if they were no longer kept. `period`: see
-    `Window.period`; empty if it is unknown."""
+    """The repair has created version `lvc`.
+
+    `states` comes from `pack_states`, and is empty if the states were no longer retained. `period` comes from
+    `RepairWindow.period`, and is empty if it is unknown.
+    """
 
     uid: int
     lvc: int
@@ -59,7 +66,7 @@ class Repaired(_Line, frozen=True, omit_defaults=True):
 
 
 class Undone(_Line, frozen=True):
-    """The repair was taken out again."""
+    """The repair has been undone."""
 
 
 class Unchanged(_Line, frozen=True):
@@ -67,12 +74,15 @@ class Unchanged(_Line, frozen=True):
 
 
 Line: TypeAlias = Saving | Repaired | Undone | Unchanged
-line_of: Final = msgspec.json.Decoder(Line).decode
+decode_line: Final = msgspec.json.Decoder(Line).decode
 
 
 class RunSummary(Struct, frozen=True):
-    """A run that has changed spaces. `lvc`: a version of the record that it wrote, which identifies its author.
-    `named`: its first few spaces."""
+    """Describes a run that has changed spaces.
+
+    `lvc` is a version of the record that the run wrote, which identifies its author. `spaces` is the number of changed
+    spaces, and `named` lists the first few.
+    """
 
     is_undo: bool
     began_ms: _TimeMs
@@ -82,14 +92,18 @@ class RunSummary(Struct, frozen=True):
     named: list[str]
 
 
-def with_runs(raw: bytes, runs: list[RunSummary]) -> bytes:
+def with_runs(encoded_line: bytes, runs: list[RunSummary]) -> bytes:
     """Adds the runs to an encoded line, as its last member. Nodes find them there without reading the whole line."""
-    return b"%b%b%b}\n" % (raw.removesuffix(b"}\n"), _RUNS, msgspec.json.encode(runs)) if runs else raw
+    return (
+        b"%b%b%b}\n" % (encoded_line.removesuffix(b"}\n"), _RUNS_MEMBER, msgspec.json.encode(runs))
+        if runs
+        else encoded_line
+    )
 
 
 def runs_in(tail: bytes) -> list[RunSummary]:
     """Returns the runs that the end of a line or a record lists, if any."""
-    _, is_listed, listed = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS)
+    _, is_listed, listed = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS_MEMBER)
     try:
         runs = msgspec.json.decode(listed.partition(b"\n")[0][:-1], type=list[RunSummary]) if is_listed else []
     except (ValueError, RecursionError, msgspec.MsgspecError):
@@ -105,7 +119,7 @@ def check_name(name: str) -> None:
         )
 
 
-def encoded(line: Line) -> bytes:
+def encode_line(line: Line) -> bytes:
     return msgspec.json.encode(line) + b"\n"
 
 
@@ -115,32 +129,35 @@ def pack_states(old: Memento, new: Memento) -> bytes:
 
 
 def unpack_states(states: bytes) -> tuple[bytes, bytes]:
-    both = zlib.decompress(states)
-    middle = memento_size(both)
-    return both[:middle], both[middle:]
+    mementos = zlib.decompress(states)
+    old_size = memento_size(mementos)
+    return mementos[:old_size], mementos[old_size:]
 
 
-class _Place(NamedTuple):
+class _LineLocation(NamedTuple):
     offset: int
     length: int
 
 
 class Record:
-    """`saving`: spaces whose last line announces a save. `repaired`: where the line of each repaired space is."""
+    """Reads and appends to the record of one repair.
+
+    `announcements` has the spaces whose last line announces a save. `repaired` locates the line of each repaired space.
+    """
 
     def __init__(self, store: RepairClient, name: str) -> None:
-        self._store, self._name = store, PREFIX + name
+        self._store, self._space_name = store, PREFIX + name
         self._space: RepairHandle | None = None
         self._size = self._lvc = 0
-        self._waiting: list[Line] = []
-        self._added = self._written = 0  # lines of this run
-        self._failed: BaseException | None = None
+        self._pending_lines: list[Line] = []
+        self._added_count = self._written_count = 0  # lines of this run
+        self._failure: BaseException | None = None
         self._lock = asyncio.Lock()
         self._earlier_runs: list[RunSummary] = []
         self._run: RunSummary | None = None
         self._clock_offset_s = 0.0  # from the event loop's time to the cluster's
-        self.saving: dict[str, Saving] = {}
-        self.repaired: dict[str, _Place] = {}
+        self.announcements: dict[str, Saving] = {}
+        self.repaired: dict[str, _LineLocation] = {}
         self.undone: set[str] = set()
 
     @property
@@ -150,7 +167,7 @@ class Record:
     @property
     def spaces(self) -> list[str]:
         """The sorted names of all spaces that the repair has changed or may have changed."""
-        return sorted({*self.repaired, *self.saving, *self.undone})
+        return sorted({*self.repaired, *self.announcements, *self.undone})
 
     @property
     def run_lvc(self) -> int | None:
@@ -167,83 +184,88 @@ class Record:
         return datetime.fromtimestamp(asyncio.get_running_loop().time() + self._clock_offset_s, UTC)
 
     async def load(self) -> None:
-        """Raises RepairFailed if the space holds something else."""
-        now = datetime.fromisoformat(await (await self._store.home(self._name)).moment_text(timedelta()))
+        """Reads the record, if it exists. Raises RepairFailed if its space contains something else."""
+        now = datetime.fromisoformat(await (await self._store.home(self._space_name)).moment_text(timedelta()))
         self._clock_offset_s = now.timestamp() - asyncio.get_running_loop().time()
-        info = await if_there(self._store.space_info(self._name))
+        info = await if_there(self._store.space_info(self._space_name))
         if info is None:
             return
         self._space, self._lvc = await self._store._plain_handle(info), info.lvc
-        if info.size and await self._space.read(0, len(HEAD)) != HEAD:
-            raise RepairFailed(f"space {self._name} is not a repair record that this release can read")
-        self._size = len(HEAD) if info.size else 0
-        async for raw in _lines(self._space, self._size, info.size):
+        if info.size and await self._space.read(0, len(HEADER)) != HEADER:
+            raise RepairFailed(f"space {self._space_name} is not a repair record that this release can read")
+        self._size = len(HEADER) if info.size else 0
+        async for encoded_line in _read_lines(self._space, self._size, info.size):
             try:
-                self._note(line_of(raw), len(raw) + 1)
-                self._earlier_runs = runs_in(raw) or self._earlier_runs
+                self._index_line(decode_line(encoded_line), len(encoded_line) + 1)
+                self._earlier_runs = runs_in(encoded_line) or self._earlier_runs
             except msgspec.MsgspecError as error:
                 raise RepairFailed(
-                    f"space {self._name} has an invalid repair record at offset {self._size}: {error}"
+                    f"space {self._space_name} has an invalid repair record at offset {self._size}: {error}"
                 ) from None
 
-    def _note(self, line: Line, nbytes: int) -> None:
-        self.saving.pop(line.space, None)
+    def _index_line(self, line: Line, length: int) -> None:
+        self.announcements.pop(line.space, None)
         if isinstance(line, Saving):
-            self.saving[line.space] = line
+            self.announcements[line.space] = line
         elif isinstance(line, Repaired):
-            self.repaired[line.space] = _Place(self._size, nbytes)
+            self.repaired[line.space] = _LineLocation(self._size, length)
             self.undone.discard(line.space)
         elif isinstance(line, Undone):
             self.repaired.pop(line.space, None)
             self.undone.add(line.space)
-        self._size += nbytes
+        self._size += length
 
     async def repair_of(self, name: str) -> Repaired:
         """Reads the line of a repaired space."""
-        return msgspec.json.decode(await (await self._opened()).read(*self.repaired[name]), type=Repaired)
+        return msgspec.json.decode(await (await self._open_space()).read(*self.repaired[name]), type=Repaired)
 
-    async def _opened(self) -> RepairHandle:
+    async def _open_space(self) -> RepairHandle:
         if self._space is None:
-            info = await self._store.ask(PutSpace(space=self._name))
+            info = await self._store.ask(PutSpace(space=self._space_name))
             self._space = await self._store._plain_handle(info)
         return self._space
 
     async def add(self, line: Line) -> None:
-        """Appends a line, with those that other tasks add meanwhile. Raises RepairFailed if another run has written,
-        and errors of `Space.tx`. After an error it appends nothing more."""
-        self._waiting.append(line)
-        number = self._added = self._added + 1
+        """Appends a line, in one batch with the lines that other tasks add concurrently.
+
+        Raises RepairFailed if another run has written, and the errors of `Space.tx`. After an error, nothing more is
+        appended.
+        """
+        self._pending_lines.append(line)
+        line_number = self._added_count = self._added_count + 1
         async with self._lock:
-            while self._written < number:
-                if self._failed is not None:
-                    raise self._failed
+            while self._written_count < line_number:
+                if self._failure is not None:
+                    raise self._failure
                 try:
                     await self._append()
                 except BaseException as error:
-                    self._failed = error
+                    self._failure = error
                     raise
 
     async def _append(self) -> None:
-        space, head = await self._opened(), b"" if self._size else HEAD
-        raws = [encoded(self._waiting[0])]
-        for raw in map(encoded, self._waiting[1:]):
-            if sum(map(len, raws)) + len(raw) > PIECE_BYTES:
+        space, header = await self._open_space(), b"" if self._size else HEADER
+        encoded_lines = [encode_line(self._pending_lines[0])]
+        for encoded_line in map(encode_line, self._pending_lines[1:]):
+            if sum(map(len, encoded_lines)) + len(encoded_line) > PIECE_BYTES:
                 break
-            raws.append(raw)
-        self._count(self._waiting[: len(raws)])
-        raws[-1] = with_runs(raws[-1], [*self._earlier_runs, *filter(None, [self._run])][-RUNS_MAX:])
+            encoded_lines.append(encoded_line)
+        self._update_summary(self._pending_lines[: len(encoded_lines)])
+        encoded_lines[-1] = with_runs(encoded_lines[-1], [*self._earlier_runs, *filter(None, [self._run])][-RUNS_MAX:])
         try:
-            self._lvc = (await space.tx([(self._size, head + b"".join(raws))], if_lvc=self._lvc)).lvc
+            self._lvc = (await space.tx([(self._size, header + b"".join(encoded_lines))], if_lvc=self._lvc)).lvc
         except (Conflict, StaleEpoch):
-            raise RepairFailed(f"another run of this repair is under way: it has written to {self._name}") from None
+            raise RepairFailed(
+                f"another run of this repair is under way: it has written to {self._space_name}"
+            ) from None
         except (NotFound, TooLarge) as error:  # must not pass for a reason to leave one space
-            raise RepairFailed(f"the record {self._name} can't be written: {error}") from None
-        self._size += len(head)
-        for raw in raws:
-            self._note(self._waiting.pop(0), len(raw))
-        self._written += len(raws)
+            raise RepairFailed(f"the record {self._space_name} can't be written: {error}") from None
+        self._size += len(header)
+        for encoded_line in encoded_lines:
+            self._index_line(self._pending_lines.pop(0), len(encoded_line))
+        self._written_count += len(encoded_lines)
 
-    def _count(self, lines: list[Line]) -> None:
+    def _update_summary(self, lines: list[Line]) -> None:
         """Adds the changed spaces among these lines to the summary of this run."""
         for line in lines:
             if isinstance(line, Repaired | Undone):
@@ -252,11 +274,13 @@ class Record:
                 self._run = replace(run, at_ms=now_ms, spaces=run.spaces + 1, named=[*run.named, line.space][:NAMED])
 
 
-async def _lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:
-    rest = b""
+async def _read_lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:
+    partial_line = b""
     for offset in range(start, stop, PIECE_BYTES):
-        *whole, rest = (rest + await space.read(offset, min(PIECE_BYTES, stop - offset))).split(b"\n")
-        for line in whole:
+        *complete_lines, partial_line = (
+            partial_line + await space.read(offset, min(PIECE_BYTES, stop - offset))
+        ).split(b"\n")
+        for line in complete_lines:
             yield line
-    if rest:
-        yield rest
+    if partial_line:
+        yield partial_line

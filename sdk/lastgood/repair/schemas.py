@@ -11,25 +11,25 @@ from typing import Any, NamedTuple
 
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.repair.outcome import Leave
-from lastgood.repair.saved import Saved
+from lastgood.repair.saved import SavedState
 
 
 class _ChangedMap(NamedTuple):
-    """A map from which a repair removed keys and to which it added others. `before`: its older counterpart."""
+    """A map from which a repair removed keys and to which it added others, with its counterpart at `since`."""
 
     before: dict[Any, Any]
     now: dict[Any, Any]
     new: dict[Any, Any]
 
 
-def schema_source(value: Any, now: Saved, before: Saved | None) -> Saved:
+def schema_source(value: Any, now: SavedState, before: SavedState | None) -> SavedState:
     """Returns the state whose schema fits the repaired value. Raises Leave if neither does."""
     version = now.memento.version
     if before is None:
         if now.memento.fingerprint != NO_SCHEMA and version > 1:
             for _, old, new in _changed_maps(None, now.value, value):
                 for key in old.keys() - new.keys():
-                    if any(new[added] == old[key] for added in new.keys() - old.keys()):
+                    if any(new[added_key] == old[key] for added_key in new.keys() - old.keys()):
                         raise Leave(
                             f"the repair renames {key!r}, but the state has schema version {version}, and there is no "
                             "state at since from which to restore the earlier version"
@@ -40,17 +40,20 @@ def schema_source(value: Any, now: Saved, before: Saved | None) -> Saved:
     source = now
     for old, current, new in _changed_maps(before.value, now.value, value):
         if (new.keys() - current.keys()) & old.keys() and current.keys() - new.keys() - old.keys():
-            if missing := old.keys() - new.keys():
+            if missing_keys := old.keys() - new.keys():
                 raise Leave(
                     f"the repaired state fits neither schema version {version} nor version {before.memento.version}, "
-                    f"whose field {min(map(str, missing))!r} is missing"
+                    f"whose field {min(map(str, missing_keys))!r} is missing"
                 )
             source = before
     return source
 
 
 def _changed_maps(before: Any, now: Any, new: Any) -> Iterator[_ChangedMap]:
-    """An item that is newer than `before` is compared with one of its siblings, which has the same fields."""
+    """Yields the maps, at any depth, in which the repair may have renamed a key.
+
+    An item that is newer than `before` is compared with one of its siblings, which has the same fields.
+    """
     if now is new:
         return
     if isinstance(now, dict) and isinstance(new, dict):

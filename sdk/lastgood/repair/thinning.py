@@ -14,7 +14,7 @@ from lastgood.errors import OutsideWindow
 from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import GetData, ListVersions
 
-JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
+RECOVERY_LVC_JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
 SAMPLED_BYTES: Final = 384 << 10  # of a larger space, the archive may list a version without retaining its state
 
 
@@ -24,33 +24,36 @@ class ThinningCheck:
     def __init__(self, space: RepairHandle, first_lvc: int) -> None:
         self._space = space
         self._first_lvc = first_lvc
-        self._page: dict[int, Version] = {}
-        self.has_found_any = False
+        self._cached_versions: dict[int, Version] = {}
+        self.has_found_thinning = False
 
     async def is_thinned(self, after_lvc: int, last_lvc: int, *, has_tx_id: bool) -> bool:
-        """Returns whether any save after the first version, up to the second, is not retained individually.
-        `has_tx_id`: the log has named the last of them, which it cannot do for a sample or a thinned state."""
+        """Returns whether any save after `after_lvc` and up to `last_lvc` is not retained individually.
+
+        `has_tx_id` means that the log has reported a transaction ID for `last_lvc`. A sample or a thinned state has
+        none.
+        """
         lvc = last_lvc - 1 if has_tx_id else last_lvc
-        while lvc > after_lvc and (lvc - after_lvc) % JUMP:
-            version = await self._listed(lvc)
-            if version is None and lvc - after_lvc > JUMP:
-                lvc -= JUMP
+        while lvc > after_lvc and (lvc - after_lvc) % RECOVERY_LVC_JUMP:
+            version = await self._find_version(lvc)
+            if version is None and lvc - after_lvc > RECOVERY_LVC_JUMP:
+                lvc -= RECOVERY_LVC_JUMP
                 continue
-            if version is None or not await self._has_state_before(version, is_suspect=lvc == last_lvc):
-                self.has_found_any = True
+            if version is None or not await self._has_state_before(version, may_be_sample=lvc == last_lvc):
+                self.has_found_thinning = True
                 return True
             lvc -= 1
         return False
 
-    async def _listed(self, lvc: int) -> Version | None:
-        if lvc not in self._page:
+    async def _find_version(self, lvc: int) -> Version | None:
+        if lvc not in self._cached_versions:
             request = ListVersions(space=self._space.name, before=lvc + 1, limit=min(PAGE, lvc - self._first_lvc))
             with suppress(OutsideWindow):
-                self._page = {version.lvc: version for version in await self._space.store.ask(request)}
-        return self._page.get(lvc)
+                self._cached_versions = {version.lvc: version for version in await self._space.store.ask(request)}
+        return self._cached_versions.get(lvc)
 
-    async def _has_state_before(self, version: Version, *, is_suspect: bool) -> bool:
-        if version.lvc - 1 > self._first_lvc and (is_suspect or version.size > SAMPLED_BYTES):
+    async def _has_state_before(self, version: Version, *, may_be_sample: bool) -> bool:
+        if version.lvc - 1 > self._first_lvc and (may_be_sample or version.size > SAMPLED_BYTES):
             try:
                 await self._space.store.ask(GetData(space=self._space.name, at_lvc=version.lvc - 1, length=1))
             except OutsideWindow:

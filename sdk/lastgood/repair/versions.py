@@ -1,4 +1,7 @@
-"""Finds what else has happened to a space that a repair must know of: rollbacks, updates, and its own saves."""
+"""Searches the versions of a space for rollbacks, updates and a repair's own saves.
+
+A range of versions excludes `after_lvc` and includes `last_lvc`.
+"""
 
 from __future__ import annotations
 
@@ -7,69 +10,81 @@ from typing import Final
 
 from lastgood import answers
 from lastgood.connection.calls import PAGE
+from lastgood.repair.history import states_between
 from lastgood.repair.outcome import Leave
-from lastgood.repair.past import values_between
 from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import ListVersions
 
-LISTED_MAX: Final = 64  # versions that are searched for rollbacks one by one
+LINEAR_SEARCH_MAX: Final = 64  # versions that are searched for rollbacks one by one
 FOLLOWING_SAVES_MAX: Final = 100  # versions after a repair in which its overwriting is looked for
 
 
-async def rollbacks(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
-    """Finds the rollbacks and imports that have replaced that version or a later one, after that time. Returns the
-    versions that they went back to, 0 where that is not known. Each has left a snapshot of what it replaced, which
-    may have been deleted, and has made a version, which may be forgotten or not listed yet."""
+async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
+    """Returns the target versions of the rollbacks and imports that replaced `lvc` or a later version after `time`.
+
+    An unknown target is 0. Each rollback leaves two traces, and both are searched: a snapshot of the replaced state,
+    which may have been deleted, and a version, which may have expired or not be listed yet.
+    """
     if space.epoch == space.uid:  # its first epoch
         return []
-    newest = (await space.info()).lvc
-    listed = await _listed_rollbacks(space, lvc, newest)
-    found = [one.to_lvc or 0 for one in listed if time is None or datetime.fromisoformat(one.at) > time]
-    async for left in space.snapshots():
-        if left.reason not in ("rollback", "import") or left.lvc < lvc:
+    newest_lvc = (await space.info()).lvc
+    rollback_versions = await _list_rollbacks(space, lvc, newest_lvc)
+    target_lvcs = [
+        version.to_lvc or 0
+        for version in rollback_versions
+        if time is None or datetime.fromisoformat(version.at) > time
+    ]
+    async for snapshot in space.snapshots():
+        if snapshot.reason not in ("rollback", "import") or snapshot.lvc < lvc:
             continue
-        if time is not None and datetime.fromisoformat(left.created) <= time:
+        if time is not None and datetime.fromisoformat(snapshot.created) <= time:
             continue
-        made = await _versions(space, left.lvc, left.lvc + 1)
-        if left.reason == "import" or (not made and newest > left.lvc):
-            found.append(0)
-        elif made and made[0].kind == "rollback":  # one of many spaces also leaves snapshots of those that stay
-            found.append(made[0].to_lvc or 0)
-    return found
+        next_versions = await _list_versions(space, snapshot.lvc, snapshot.lvc + 1)
+        if snapshot.reason == "import" or (not next_versions and newest_lvc > snapshot.lvc):
+            target_lvcs.append(0)
+        elif (
+            next_versions and next_versions[0].kind == "rollback"
+        ):  # one of many spaces also leaves snapshots of those that stay
+            target_lvcs.append(next_versions[0].to_lvc or 0)
+    return target_lvcs
 
 
-async def _listed_rollbacks(space: RepairHandle, after: int, upto: int) -> list[answers.Version]:
-    """Finds the rollbacks between two versions. Each begins an epoch, so most versions need not be looked at."""
-    if upto - after <= LISTED_MAX:
-        versions = await _versions(space, after, upto)
-        listed = [version for version in versions if version.kind == "rollback"]
-        if not versions or (oldest := versions[-1]).lvc == after + 1:
-            return listed
+async def _list_rollbacks(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version]:
+    """Lists the rollbacks in a range. Each begins a new epoch, so a range within one epoch can be skipped."""
+    if last_lvc - after_lvc <= LINEAR_SEARCH_MAX:
+        versions = await _list_versions(space, after_lvc, last_lvc)
+        rollback_versions = [version for version in versions if version.kind == "rollback"]
+        if not versions or (oldest := versions[-1]).lvc == after_lvc + 1:
+            return rollback_versions
         # The page may have ended at a gap. If that can hide a rollback, the next page raises OutsideWindow.
-        start = await _versions(space, max(0, after - 1), after)
+        start = await _list_versions(space, max(0, after_lvc - 1), after_lvc)
         if oldest.epoch == (start[0].epoch if start else space.uid):
-            return listed
-        return listed + await _listed_rollbacks(space, after, oldest.lvc - 1)
-    first, last = [await _versions(space, lvc - 1, lvc) for lvc in (after + 1, upto)]
-    if not last or (first and first[0].epoch == last[0].epoch):
-        return [one for one in first if one.kind == "rollback"]
-    middle = (after + upto) // 2
-    return await _listed_rollbacks(space, after, middle) + await _listed_rollbacks(space, middle, upto)
+            return rollback_versions
+        return rollback_versions + await _list_rollbacks(space, after_lvc, oldest.lvc - 1)
+    first_versions, last_versions = [await _list_versions(space, lvc - 1, lvc) for lvc in (after_lvc + 1, last_lvc)]
+    if not last_versions or (first_versions and first_versions[0].epoch == last_versions[0].epoch):
+        return [version for version in first_versions if version.kind == "rollback"]
+    middle_lvc = (after_lvc + last_lvc) // 2
+    return await _list_rollbacks(space, after_lvc, middle_lvc) + await _list_rollbacks(space, middle_lvc, last_lvc)
 
 
-async def _versions(space: RepairHandle, after: int, upto: int) -> list[answers.Version]:
-    """Lists some of the versions between two, newest first, as far as the node has them."""
-    if upto <= after:
+async def _list_versions(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version]:
+    """Lists one page of the versions in a range that the node retains, newest first."""
+    if last_lvc <= after_lvc:
         return []
-    found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
-    return [one for one in found if one.lvc > after]
+    page = await space.store.ask(
+        ListVersions(space=space.name, before=last_lvc + 1, limit=min(PAGE, last_lvc - after_lvc))
+    )
+    return [version for version in page if version.lvc > after_lvc]
 
 
-async def first_saves(space: RepairHandle, after: int, upto: int) -> list[answers.Version] | None:
-    """Returns the first save of each client soon after a version, oldest first and without those of repairs. Returns
-    None if the next version is no longer known."""
-    versions = (await _versions(space, after, min(upto, after + FOLLOWING_SAVES_MAX)))[::-1]
-    if not versions or versions[0].lvc != after + 1:
+async def first_saves(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version] | None:
+    """Returns the first save of each client soon after `after_lvc`, oldest first and excluding the saves of repairs.
+
+    Returns None if the version that follows `after_lvc` is no longer known.
+    """
+    versions = (await _list_versions(space, after_lvc, min(last_lvc, after_lvc + FOLLOWING_SAVES_MAX)))[::-1]
+    if not versions or versions[0].lvc != after_lvc + 1:
         return None
     by_client: dict[tuple[str | None, ...], answers.Version] = {}
     for version in versions:
@@ -78,15 +93,15 @@ async def first_saves(space: RepairHandle, after: int, upto: int) -> list[answer
     return [*by_client.values()]
 
 
-async def version_named(space: RepairHandle, tx_id: str, after: int, upto: int) -> int | None:
-    """Finds the version that a transaction made between two others. Raises Leave if some of them are not known."""
-    while upto > after and (versions := await _versions(space, after, upto)):
+async def find_transaction(space: RepairHandle, tx_id: str, after_lvc: int, last_lvc: int) -> int | None:
+    """Returns the version in a range that a transaction created, if any. Raises Leave if a gap could hide it."""
+    while last_lvc > after_lvc and (versions := await _list_versions(space, after_lvc, last_lvc)):
         for version in versions:
             if version.tx_id == tx_id:
                 return version.lvc
-        upto = versions[-1].lvc - 1
-    unknown = upto - after
-    async for values in values_between(space, after, upto):  # the archive's
+        last_lvc = versions[-1].lvc - 1
+    unknown = last_lvc - after_lvc
+    async for values in states_between(space, after_lvc, last_lvc):  # the archive's
         for value in values:
             if value.tx_id == tx_id:
                 return value.lvc
@@ -100,8 +115,8 @@ async def version_named(space: RepairHandle, tx_id: str, after: int, upto: int) 
 
 
 async def is_in_update(space: RepairHandle, lvc: int) -> bool:
-    """Tells whether an update began right before this version, and is still open or was rolled back."""
+    """Returns whether an update began immediately before this version, and is still open or was rolled back."""
     info = await space.info()
     if info.state != "updating" and info.epoch == space.epoch:
         return False
-    return any([one.lvc == lvc - 1 async for one in space.snapshots() if one.reason == "update"])
+    return any([snapshot.lvc == lvc - 1 async for snapshot in space.snapshots() if snapshot.reason == "update"])

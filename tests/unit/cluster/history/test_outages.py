@@ -11,7 +11,7 @@ import pytest
 
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place, read_placed
-from lastgood.repair.versions import rollbacks
+from lastgood.repair.versions import find_rollback_targets
 from lastgood.requests import LogState, PostRollbacks
 from lastgood_server.cluster.answer import ProblemError, problem
 from lastgood_server.cluster.history import peers
@@ -334,10 +334,10 @@ async def test_repair_is_refused_only_if_a_gap_can_hide_a_rollback(cluster_of, i
     store = SimpleNamespace(ask=partial(body_of, lagging.reads.list_versions))
     space = MagicMock(uid=info.uid, epoch=info.epoch, info=AsyncMock(return_value=info), store=store)
     space.name, space.snapshots().__aiter__.return_value = "room", []  # the rollback's snapshot was pruned
-    assert await rollbacks(space, 3) == [1]
+    assert await find_rollback_targets(space, 3) == [1]
     complete.is_reachable = False
     with pytest.raises(MissingHistory) if is_in_gap else nullcontext():
-        assert await rollbacks(space, 3) == [1]
+        assert await find_rollback_targets(space, 3) == [1]
 
 
 async def test_gap_of_a_closed_and_reopened_room_is_not_skipped(cluster_of):
