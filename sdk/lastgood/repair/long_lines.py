@@ -6,12 +6,12 @@ import re
 from itertools import accumulate
 from typing import Final
 
-UNFILTERED_BYTES_MAX: Final = 2 << 20  # a shorter line is kept whole, which is faster
-BYTES_PER_SCAN: Final = 64 << 10  # at once
-_TOKEN: Final = re.compile(rb'"[^"]*"?|[\[\]{}]')
-_STEPS: Final = re.compile(rb'[{,]\s*"steps"\s*:\s*\[\Z')
-_DEEPER: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
-_NO_BRACKETS: Final = bytes(byte for byte in range(256) if byte not in _DEEPER)
+UNFILTERED_BYTES_MAX: Final = 2 << 20  # a line up to this size keeps its steps, which is faster
+BYTES_PER_SCAN: Final = 64 << 10
+_STRING_OR_BRACKET: Final = re.compile(rb'"[^"]*"?|[\[\]{}]')
+_START_OF_STEPS: Final = re.compile(rb'[{,]\s*"steps"\s*:\s*\[\Z')
+_DEPTH_CHANGES: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+_NON_BRACKETS: Final = bytes(byte for byte in range(256) if byte not in _DEPTH_CHANGES)
 
 
 class LineBuffer:
@@ -19,10 +19,12 @@ class LineBuffer:
 
     def __init__(self, unfiltered_bytes_max: int = UNFILTERED_BYTES_MAX) -> None:
         self._unfiltered_bytes_max = unfiltered_bytes_max
-        self._filtered, self._unscanned = bytearray(), bytearray()
-        self._depth = 0
-        self._open = b""  # at the end of what was scanned: a quotation mark within a text, maybe with a backslash
-        self._is_dropping = False
+        self._filtered = bytearray()
+        self._unscanned = bytearray()
+        self._depth = 0  # 1 in the top-level object, and 2 or more within the brackets of one of its members
+        # If the last piece ended inside a string, this is a quotation mark, followed by any pending backslash.
+        self._open_string = b""
+        self._is_in_steps = False
 
     def __len__(self) -> int:
         return len(self._filtered) + len(self._unscanned)
@@ -38,20 +40,34 @@ class LineBuffer:
         return self._filtered or self._unscanned
 
     def _scan(self, piece: bytes) -> None:
-        plain, shift = (self._open + piece).replace(b"\\\\", b"__").replace(b'\\"', b"__"), len(self._open)
-        parts = plain.split(b'"')
-        self._open = b"" if len(parts) % 2 else b'"\\' if plain.endswith(b"\\") else b'"'
-        brackets = b"".join(parts[::2]).translate(None, _NO_BRACKETS)
-        depths = [*accumulate(map(_DEEPER.__getitem__, brackets), initial=self._depth)]
-        start = 0
-        for token in _TOKEN.finditer(plain) if min(depths) < 2 else ():  # else it is all within one member
-            deeper, at = _DEEPER.get(token[0][0], 0), token.start() - shift
-            self._depth += deeper
-            if (deeper, self._depth) == (1, 2):
-                self._filtered += piece[start : at + 1]
-                start, self._is_dropping = at + 1, _STEPS.search(self._filtered[-64:]) is not None
-            elif self._is_dropping and self._depth == 1:
-                start, self._is_dropping = at, False
+        """Appends a piece to the filtered line, except for the bytes between the brackets of `steps`."""
+        prefix_length = len(self._open_string)
+        # With the escapes masked, every quotation mark begins or ends a string.
+        masked_json = (self._open_string + piece).replace(b"\\\\", b"__").replace(b'\\"', b"__")
+        parts = masked_json.split(b'"')
+        ends_in_string = len(parts) % 2 == 0
+        if ends_in_string:
+            self._open_string = b'"\\' if masked_json.endswith(b"\\") else b'"'
+        else:
+            self._open_string = b""
+        outside_strings = b"".join(parts[::2])
+        brackets = outside_strings.translate(None, _NON_BRACKETS)
+        depths = [*accumulate(map(_DEPTH_CHANGES.__getitem__, brackets), initial=self._depth)]
+
+        copy_from = 0
+        if min(depths) < 2:  # otherwise the whole piece is within one member
+            for token in _STRING_OR_BRACKET.finditer(masked_json):
+                depth_change = _DEPTH_CHANGES.get(masked_json[token.start()], 0)
+                offset = token.start() - prefix_length
+                self._depth += depth_change
+                opens_member = depth_change == 1 and self._depth == 2
+                if opens_member:
+                    self._filtered += piece[copy_from : offset + 1]
+                    copy_from = offset + 1
+                    self._is_in_steps = _START_OF_STEPS.search(self._filtered[-64:]) is not None
+                elif self._is_in_steps and self._depth == 1:
+                    copy_from = offset
+                    self._is_in_steps = False
         self._depth = depths[-1]
-        if not self._is_dropping:
-            self._filtered += piece[start:]
+        if not self._is_in_steps:
+            self._filtered += piece[copy_from:]

@@ -21,13 +21,16 @@ from lastgood.repair.outcome import Leave, RepairFailed
 from lastgood.repair.responses import ScriptResponse
 
 ScriptRunner: TypeAlias = Callable[[str, Iterable[bytes]], Awaitable[ScriptResponse]]
-"""Gets the name of a space and its JSON in pieces. Raises Leave, RepairFailed. Not called again before it returns."""
+"""Calls the user's code with the name of a space and its JSON input, in pieces.
 
-RESPONSE_TIMEOUT_S: Final = 10.0  # for a line
-BYTES_PER_S: Final = 1 << 20  # a long line gets more time
-EXIT_TIMEOUT_S: Final = 2.0  # for a script to end after its input has
+It raises Leave or RepairFailed, and must not be called concurrently.
+"""
+
+RESPONSE_TIMEOUT_S: Final = 10.0
+BYTES_PER_S: Final = 1 << 20  # the timeout grows by one second for this much input
+EXIT_TIMEOUT_S: Final = 2.0  # how long a script may take to exit after its input is closed
 PIECE_BYTES: Final = 1 << 20
-LINE_BYTES_MAX: Final = 512 << 20  # of an answer without its steps
+LINE_BYTES_MAX: Final = 512 << 20  # the size of a response, excluding its steps
 
 
 def of_function(function: Callable[[dict[str, Any]], Any]) -> ScriptRunner:
@@ -69,7 +72,8 @@ _decode_response: Final = msgspec.json.Decoder(_ResponseFields).decode
 @asynccontextmanager
 async def of_script(command: str, *, response_timeout_s: float = RESPONSE_TIMEOUT_S) -> AsyncIterator[ScriptRunner]:
     """Runs a shell command for the duration of the block. It must respond to each line of JSON with one line."""
-    pipe, environment = asyncio.subprocess.PIPE, {"PYTHONUNBUFFERED": "1", **os.environ}
+    pipe = asyncio.subprocess.PIPE
+    environment = {"PYTHONUNBUFFERED": "1", **os.environ}
     process = await asyncio.create_subprocess_shell(
         command, stdin=pipe, stdout=pipe, env=environment, limit=PIECE_BYTES, start_new_session=True
     )
@@ -79,7 +83,7 @@ async def of_script(command: str, *, response_timeout_s: float = RESPONSE_TIMEOU
         await script.end()
     finally:
         with suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)  # with all that the shell has started
+            os.killpg(process.pid, signal.SIGKILL)  # includes the shell's child processes
         script.stdin.close()
         with suppress(TimeoutError):
             async with asyncio.timeout(EXIT_TIMEOUT_S):
@@ -94,16 +98,14 @@ class _ScriptProcess:
     def __init__(self, process: asyncio.subprocess.Process, response_timeout_s: float) -> None:
         if process.stdin is None or process.stdout is None:
             raise RuntimeError("a script has both pipes")
-        self._process, self.stdin, self.stdout, self._response_timeout_s = (
-            process,
-            process.stdin,
-            process.stdout,
-            response_timeout_s,
-        )
-        if not self.stdin.is_closing():  # else the script has ended already
+        self._process = process
+        self.stdin = process.stdin
+        self.stdout = process.stdout
+        self._response_timeout_s = response_timeout_s
+        if not self.stdin.is_closing():  # otherwise the script has already exited
             widen_pipe(self.stdin.get_extra_info("pipe").fileno())
         self._pending_output = b""
-        self._sent_bytes = 0  # of the present line
+        self._sent_bytes = 0  # counts only the current line
 
     async def end(self) -> None:
         self.stdin.close()
@@ -151,19 +153,20 @@ class _ScriptProcess:
         with suppress(TimeoutError):
             async with asyncio.timeout(0):
                 self._pending_output += await self.stdout.read(PIECE_BYTES)
-        if self._pending_output.strip():  # it could pass for the answer to a newer state of the same space
+        if self._pending_output.strip():  # it could be mistaken for the response to a newer state of the same space
             raise RepairFailed(
                 f"the script printed unexpected output {_excerpt(self._pending_output)}; it must print exactly one line per "
                 "input line"
             )
-        self._sent_bytes, started_s = 0, asyncio.get_running_loop().time()
+        self._sent_bytes = 0
+        started_s = asyncio.get_running_loop().time()
 
         async def send() -> None:
-            with suppress(ConnectionError):  # the reader tells how the script has ended
+            with suppress(ConnectionError):  # `_read_line` reports how the script has exited
                 for piece in pieces:
                     self._sent_bytes += len(piece)
                     timeout.reschedule(started_s + self._timeout_s)
-                    # Node.js takes these two characters for ends of lines.
+                    # Node.js treats U+2028 and U+2029 as line breaks.
                     self.stdin.write(piece if piece.isascii() else _escape_line_separators(piece))
                     await self.stdin.drain()
                 self.stdin.write(b"\n")
@@ -190,7 +193,9 @@ class _ScriptProcess:
                 continue
             if len(line) > LINE_BYTES_MAX:
                 raise RepairFailed(f"the script printed more than {LINE_BYTES_MAX:,} bytes, excluding the steps")
-            self._pending_output = await self.stdout.read(PIECE_BYTES) or b"\n" * bool(len(line))
+            self._pending_output = await self.stdout.read(PIECE_BYTES)
+            if not self._pending_output and len(line):
+                self._pending_output = b"\n"  # the last line does not need a line break
             if not self._pending_output:
                 status = await self._wait_for_exit()
                 outcome = "closed its output" if status is None else f"ended with status {status}"

@@ -11,16 +11,16 @@ from lastgood.answers import RepairedSpace as RepairedSpace
 from lastgood.errors import LastgoodError
 
 Progress: TypeAlias = Callable[[str, int, int], object]
-"""Gets the phase (`checked` or `saved`), the number of spaces that are through it, and the number of all."""
+"""A callback that receives the phase (`checked` or `saved`), the number of spaces that completed it, and the total."""
 
 
 class Leave(Exception):
     """Raise this from a repair function to skip a space. The message gives the reason.
 
-    >>> def mend(case):
+    >>> def repair(case):
     ...     raise lastgood.Leave("under review")
     >>> saved = await room.save({"gold": 170})
-    >>> [*(await store.repair("review", mend, names=[room], since="1h ago")).left.values()]
+    >>> [*(await store.repair("review", repair, names=[room], since="1h ago")).left.values()]
     ['under review']
     """
 
@@ -48,10 +48,10 @@ class Repaired(Struct, frozen=True):
     thinned: Names of the spaces whose steps are incomplete, because their history has been thinned.
 
     >>> saved = await room.save({"gold": 170})
-    >>> done = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
-    >>> done.changed == [room.name], done.left
+    >>> report = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
+    >>> report.changed == [room.name], report.left
     (True, {})
-    >>> [(one.path, one.before, one.after) for one in done.examples[0].changes]
+    >>> [(change.path, change.before, change.after) for change in report.examples[0].changes]
     [('/gold', 170, 17)]
     """
 

@@ -24,11 +24,12 @@ def are_reliable(
     old_columns, new_columns, now_columns = map(_columns, (old, new, now))
     rank_fields = {field for field, column in new_columns.items() if field and _is_rank(column)}
     # If one of several equal items has changed, it may have been any of them.
-    texts = [repr([scalar for scalar in _scalars(item) if scalar[0] not in rank_fields]) for item in new]
+    texts = [repr([(field, value) for field, value in _scalars(item) if field not in rank_fields]) for item in new]
     changed_texts = {texts[index] for index in changed_indexes}
     changed_indexes = {index for index, text in enumerate(texts) if text in changed_texts}
     if not repaired_indexes & changed_indexes or _is_record(old, new, now):
         return True
+    # An item is identified by a unique value in a field that has not changed in any item.
     identified_indexes = set[int]()
     for field, column in new_columns.items():
         if column == old_columns.get(field) == now_columns.get(field) and field not in rank_fields:

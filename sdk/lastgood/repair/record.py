@@ -30,7 +30,7 @@ from lastgood.requests import PutSpace
 PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
 HEADER: Final = b'{"lastgood":"repair","format":1}\n'
-PIECE_BYTES: Final = 1 << 20  # read or appended at once, unless one line is longer
+PIECE_BYTES: Final = 1 << 20  # the size of one read or append; a single line may be longer
 RUNS_MAX: Final = 16  # the most recent runs, which the history shows
 RUNS_BYTES_MAX: Final = 32 << 10
 _RUNS_MEMBER: Final = b',"runs":'
@@ -103,9 +103,12 @@ def with_runs(encoded_line: bytes, runs: list[RunSummary]) -> bytes:
 
 def runs_in(tail: bytes) -> list[RunSummary]:
     """Returns the runs that the end of a line or a record lists, if any."""
-    _, is_listed, listed = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS_MEMBER)
+    _, member_name, remainder = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS_MEMBER)
+    if not member_name:
+        return []
+    rest_of_line, _, _ = remainder.partition(b"\n")
     try:
-        runs = msgspec.json.decode(listed.partition(b"\n")[0][:-1], type=list[RunSummary]) if is_listed else []
+        runs = msgspec.json.decode(rest_of_line[:-1], type=list[RunSummary])  # without the line's closing brace
     except (ValueError, RecursionError, msgspec.MsgspecError):
         return []
     return runs[-RUNS_MAX:]
@@ -146,11 +149,14 @@ class Record:
     """
 
     def __init__(self, store: RepairClient, name: str) -> None:
-        self._store, self._space_name = store, PREFIX + name
+        self._store = store
+        self._space_name = PREFIX + name
         self._space: RepairHandle | None = None
-        self._size = self._lvc = 0
+        self._size = 0
+        self._lvc = 0
         self._pending_lines: list[Line] = []
-        self._added_count = self._written_count = 0  # lines of this run
+        self._added_count = 0  # lines that this run has queued
+        self._written_count = 0  # lines that this run has appended
         self._failure: BaseException | None = None
         self._lock = asyncio.Lock()
         self._earlier_runs: list[RunSummary] = []
@@ -185,12 +191,14 @@ class Record:
 
     async def load(self) -> None:
         """Reads the record, if it exists. Raises RepairFailed if its space contains something else."""
-        now = datetime.fromisoformat(await (await self._store.home(self._space_name)).moment_text(timedelta()))
+        home_cluster = await self._store.home(self._space_name)
+        now = datetime.fromisoformat(await home_cluster.moment_text(timedelta()))
         self._clock_offset_s = now.timestamp() - asyncio.get_running_loop().time()
         info = await if_there(self._store.space_info(self._space_name))
         if info is None:
             return
-        self._space, self._lvc = await self._store._plain_handle(info), info.lvc
+        self._space = await self._store._plain_handle(info)
+        self._lvc = info.lvc
         if info.size and await self._space.read(0, len(HEADER)) != HEADER:
             raise RepairFailed(f"space {self._space_name} is not a repair record that this release can read")
         self._size = len(HEADER) if info.size else 0
@@ -217,7 +225,9 @@ class Record:
 
     async def repair_of(self, name: str) -> Repaired:
         """Reads the line of a repaired space."""
-        return msgspec.json.decode(await (await self._open_space()).read(*self.repaired[name]), type=Repaired)
+        space = await self._open_space()
+        location = self.repaired[name]
+        return msgspec.json.decode(await space.read(location.offset, location.length), type=Repaired)
 
     async def _open_space(self) -> RepairHandle:
         if self._space is None:
@@ -232,7 +242,8 @@ class Record:
         appended.
         """
         self._pending_lines.append(line)
-        line_number = self._added_count = self._added_count + 1
+        self._added_count += 1
+        line_number = self._added_count
         async with self._lock:
             while self._written_count < line_number:
                 if self._failure is not None:
@@ -244,21 +255,23 @@ class Record:
                     raise
 
     async def _append(self) -> None:
-        space, header = await self._open_space(), b"" if self._size else HEADER
+        space = await self._open_space()
+        header = b"" if self._size else HEADER
         encoded_lines = [encode_line(self._pending_lines[0])]
         for encoded_line in map(encode_line, self._pending_lines[1:]):
             if sum(map(len, encoded_lines)) + len(encoded_line) > PIECE_BYTES:
                 break
             encoded_lines.append(encoded_line)
         self._update_summary(self._pending_lines[: len(encoded_lines)])
-        encoded_lines[-1] = with_runs(encoded_lines[-1], [*self._earlier_runs, *filter(None, [self._run])][-RUNS_MAX:])
+        runs = self._earlier_runs if self._run is None else [*self._earlier_runs, self._run]
+        encoded_lines[-1] = with_runs(encoded_lines[-1], runs[-RUNS_MAX:])
         try:
             self._lvc = (await space.tx([(self._size, header + b"".join(encoded_lines))], if_lvc=self._lvc)).lvc
         except (Conflict, StaleEpoch):
             raise RepairFailed(
                 f"another run of this repair is under way: it has written to {self._space_name}"
             ) from None
-        except (NotFound, TooLarge) as error:  # must not pass for a reason to leave one space
+        except (NotFound, TooLarge) as error:  # these must not be mistaken for a reason to skip one space
             raise RepairFailed(f"the record {self._space_name} can't be written: {error}") from None
         self._size += len(header)
         for encoded_line in encoded_lines:
@@ -270,16 +283,22 @@ class Record:
         for line in lines:
             if isinstance(line, Repaired | Undone):
                 now_ms = round(self.now().timestamp() * 1000)
-                run = self._run or RunSummary(isinstance(line, Undone), now_ms, now_ms, self._lvc + 1, 0, [])
+                run = self._run or RunSummary(
+                    is_undo=isinstance(line, Undone),
+                    began_ms=now_ms,
+                    at_ms=now_ms,
+                    lvc=self._lvc + 1,
+                    spaces=0,
+                    named=[],
+                )
                 self._run = replace(run, at_ms=now_ms, spaces=run.spaces + 1, named=[*run.named, line.space][:NAMED])
 
 
 async def _read_lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:
     partial_line = b""
     for offset in range(start, stop, PIECE_BYTES):
-        *complete_lines, partial_line = (
-            partial_line + await space.read(offset, min(PIECE_BYTES, stop - offset))
-        ).split(b"\n")
+        piece = await space.read(offset, min(PIECE_BYTES, stop - offset))
+        *complete_lines, partial_line = (partial_line + piece).split(b"\n")
         for line in complete_lines:
             yield line
     if partial_line:

@@ -52,7 +52,8 @@ async def describe_overwrite(
     with suppress(OutsideWindow):
         if (saves := await first_saves(space, lvc, info.lvc)) is not None:
             for save in saves:
-                if repaired_fields.is_lost(state := await _read_json_value(space, save.lvc)):
+                state = await _read_json_value(space, save.lvc)
+                if repaired_fields.is_lost(state):
                     author = f" by {save.program}" if save.program else ""
                     return (
                         f"the repair may have been overwritten: a save{author} (lvc:{save.lvc}) at {save.at} has "
@@ -60,7 +61,8 @@ async def describe_overwrite(
                         f"`lastgood state diff {space.name} lvc:{lvc} lvc:{save.lvc}`"
                     )
             return None
-    if not repaired_fields.is_lost(state := await _read_json_value(space, info.lvc)):
+    state = await _read_json_value(space, info.lvc)
+    if not repaired_fields.is_lost(state):
         return None
     return (
         f"the repair may have been overwritten: the current state (lvc:{info.lvc}) has {repaired_fields.describe(state)}. This "
@@ -80,7 +82,8 @@ class RepairedFields:
         self._repair_changes = self._changes_from_old(new)
 
     def _changes_from_old(self, state: Any) -> dict[str, FieldChange]:
-        return {change.item_path or change.path: change for change in changes(self._old, state, sys.maxsize - 1)[0]}
+        field_changes, _ = changes(self._old, state, sys.maxsize - 1)
+        return {change.item_path or change.path: change for change in field_changes}
 
     def describe(self, state: Any) -> str:
         """Shows how the first of these fields differs from its repaired value, as in `gold: 10 → 100`."""
@@ -99,14 +102,17 @@ class RepairedFields:
 
     def is_lost(self, state: Any) -> bool:
         """Returns whether none of these fields has its repaired value, and at least half have their old value."""
-        current_changes, reverted_count = self._changes_from_old(state), 0
+        current_changes = self._changes_from_old(state)
+        reverted_count = 0
         for path, repair_change in self._repair_changes.items():
             if (change := current_changes.get(path)) is None:
-                reverted_count += not any(path[:end] in current_changes for end, char in enumerate(path) if char == "/")
+                parent_paths = (path[:end] for end, char in enumerate(path) if char == "/")
+                if not any(parent in current_changes for parent in parent_paths):
+                    reverted_count += 1
             elif change.after == repair_change.after:
                 return False
-            else:
-                reverted_count += _is_near_old(repair_change.before, repair_change.after, change.after)
+            elif _is_near_old(repair_change.before, repair_change.after, change.after):
+                reverted_count += 1
         return 2 * reverted_count >= len(self._repair_changes) > 0
 
 
@@ -115,10 +121,10 @@ def _format_value(encoded_value: Any) -> str:
     return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…"
 
 
-def _is_near_old(*values: Any) -> bool:
-    old, new, now = numbers = [
-        None if encoded_value is ABSENT else exact.decode(encoded_value) for encoded_value in values
-    ]
+def _is_near_old(old_json: Any, new_json: Any, now_json: Any) -> bool:
+    """Returns whether a repaired number has almost returned to its old value; see REVERTED_FRACTION."""
+    numbers = [None if json is ABSENT else exact.decode(json) for json in (old_json, new_json, now_json)]
+    old, new, now = numbers
     if old is None or new is None or now is None or not all(type(number) in exact.NUMBERS for number in numbers):
         return False
     with suppress(OverflowError):

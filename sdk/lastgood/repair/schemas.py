@@ -39,7 +39,9 @@ def schema_source(value: Any, now: SavedState, before: SavedState | None) -> Sav
         return now
     source = now
     for old, current, new in _changed_maps(before.value, now.value, value):
-        if (new.keys() - current.keys()) & old.keys() and current.keys() - new.keys() - old.keys():
+        restored_keys = (new.keys() - current.keys()) & old.keys()
+        removed_newer_keys = current.keys() - new.keys() - old.keys()
+        if restored_keys and removed_newer_keys:
             if missing_keys := old.keys() - new.keys():
                 raise Leave(
                     f"the repaired state fits neither schema version {version} nor version {before.memento.version}, "

@@ -15,7 +15,7 @@ from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import GetData, ListVersions
 
 RECOVERY_LVC_JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
-SAMPLED_BYTES: Final = 384 << 10  # of a larger space, the archive may list a version without retaining its state
+SAMPLED_BYTES: Final = 384 << 10  # for a larger space, the archive may list a version without retaining its state
 
 
 class ThinningCheck:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact
 from math import isfinite
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from lastgood.memento.exact import NUMBERS, decimal_of, number_of
 from lastgood.memento.frame import Memento
@@ -23,22 +23,30 @@ from lastgood.states.items import Places, match
 _EXACT_ARITHMETIC: Final = Context(prec=10_000, traps=[Inexact])
 
 
+class _Item(NamedTuple):
+    """An item of the list that an undo builds."""
+
+    old_index: int | None  # None if the item was not in the list before the repair
+    value: Any
+
+
 class FieldChanged(Leave):
     """A field that the repair changed has been changed again."""
 
     def __init__(self, path: Path, hint: str = "") -> None:
-        self.field, self.hint = "/".join(path) or "the state", hint
+        self.field = "/".join(path) or "the state"
+        self.hint = hint
         super().__init__(f"{self.field} has changed since the repair{hint}")
 
 
 def without_change(old: SavedState, new: SavedState, now: SavedState, counter_paths: Sequence[Path]) -> Memento | None:
     """Like `undo_change`, but also reverses a change of the schema version. Returns None if `now` stays the same."""
     value = undo_change(old.value, new.value, now.value, counter_paths)
-    return (
-        None
-        if is_same(value, now.value)
-        else (old if old.schema != new.schema == now.schema else now).pack_value(value)
-    )
+    if is_same(value, now.value):
+        return None
+    restores_schema = old.schema != new.schema and now.schema == new.schema
+    schema_source = old if restores_schema else now
+    return schema_source.pack_value(value)
 
 
 def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], path: Path = ()) -> Any:
@@ -53,7 +61,8 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
         return old
     common_type = type(now) if type(old) is type(new) is type(now) else None
     if common_type is dict:
-        keys = old | now | new if old.keys() - new.keys() else now | new  # members come back to their places
+        # Members that the repair removed return to their original positions.
+        keys = old | now | new if old.keys() - new.keys() else now | new
         members = {
             key: undo_change(
                 old.get(key, ABSENT), new.get(key, ABSENT), now.get(key, ABSENT), counter_paths, (*path, text_of(key))
@@ -63,8 +72,11 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
         return {key: value for key, value in members.items() if value is not ABSENT}
     if common_type in (list, tuple):
         return type(now)(_undo_list(old, new, now, counter_paths, path))
-    if common_type in (set, frozenset) and new - old <= now and not (old - new) & now:
-        return now - (new - old) | (old - new)
+    if common_type in (set, frozenset):
+        added_items = new - old
+        removed_items = old - new
+        if added_items <= now and not removed_items & now:
+            return (now - added_items) | removed_items
     if common_type is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
         if _is_counter(path, counter_paths):
             return _undo_counter(old, new, now, path)
@@ -98,30 +110,51 @@ def _undo_list(
     """Removes the items that the repair added, brings back those that it removed, and undoes its changes of others."""
     if len(old) == len(new) == len(now) and match(new, old) is None:
         return _undo_by_position(old, new, now, counter_paths, path)
-    kept: dict[int, tuple[int | None, Any]] = {at: (None, item) for at, item in enumerate(now)}  # with index in `old`
-    pairs = list(zip(new, _find_indexes(new, old), _find_indexes(new, now), strict=True))
-    for item, was, at in pairs:
-        before = ABSENT if was is None else old[was]
-        if at is None and not is_same(before, item):
-            raise FieldChanged(path, ": an item that it added or changed is gone")
-        if at is not None:
-            kept[at] = was, undo_change(before, item, now[at], counter_paths, (*path, str(at)))
-    items = [(was, item) for was, item in kept.values() if item is not ABSENT]
-    order = [was for _, was, at in pairs if was is not None and at is not None]
-    if order != sorted(order):  # the repair has moved items
-        slots = [slot for slot, (was, _) in enumerate(items) if was is not None]
-        if [items[slot][0] for slot in slots] != order:
-            raise FieldChanged(path, ": its items are in another order")
-        for slot, one in zip(slots, sorted((items[slot] for slot in slots), key=lambda one: one[0] or 0), strict=True):
-            items[slot] = one
-    removed = sorted({*range(len(old))} - {was for _, was, _ in pairs})
-    found = match([old[was] for was in removed], [item for was, item in items if was is None])
-    if found is not None and found.is_by_id and any(at is not None for at in found.places):
+    current_items = [_Item(None, value) for value in now]
+    old_indexes = _find_indexes(new, old)
+    now_indexes = _find_indexes(new, now)
+    repaired_order = []  # the old indexes of the surviving items, in the order in which the repair left them
+    for new_value, old_index, now_index in zip(new, old_indexes, now_indexes, strict=True):
+        old_value = ABSENT if old_index is None else old[old_index]
+        if now_index is None:
+            if not is_same(old_value, new_value):
+                raise FieldChanged(path, ": an item that it added or changed is gone")
+            continue
+        value = undo_change(old_value, new_value, now[now_index], counter_paths, (*path, str(now_index)))
+        current_items[now_index] = _Item(old_index, value)
+        if old_index is not None:
+            repaired_order.append(old_index)
+
+    items = [item for item in current_items if item.value is not ABSENT]
+    if repaired_order != sorted(repaired_order):
+        _restore_order(items, repaired_order, path)
+    removed_indexes = sorted({*range(len(old))} - {*old_indexes})
+    _reinsert_removed(items, old, removed_indexes, path)
+    return [item.value for item in items]
+
+
+def _restore_order(items: list[_Item], repaired_order: list[int], path: Path) -> None:
+    """Returns the items that the repair has moved to their old order. Newer items keep their positions."""
+    indexes = [index for index, item in enumerate(items) if item.old_index is not None]
+    old_items = [items[index] for index in indexes]
+    if [item.old_index for item in old_items] != repaired_order:
+        raise FieldChanged(path, ": its items are in another order")
+    old_items.sort(key=lambda item: item.old_index or 0)
+    for index, item in zip(indexes, old_items, strict=True):
+        items[index] = item
+
+
+def _reinsert_removed(items: list[_Item], old: Sequence[Any], removed_indexes: list[int], path: Path) -> None:
+    """Inserts each item that the repair has removed after the items that preceded it in `old`."""
+    newer_values = [item.value for item in items if item.old_index is None]
+    matching = match([old[index] for index in removed_indexes], newer_values)
+    if matching is not None and matching.is_by_id and any(index is not None for index in matching.places):
         raise FieldChanged(path, ": an item that it removed is back")
-    for place in removed:  # behind the items that were before it
-        slot = max((slot + 1 for slot, (was, _) in enumerate(items) if was is not None and was < place), default=0)
-        items.insert(slot, (place, old[place]))
-    return [item for _, item in items]
+    for old_index in removed_indexes:
+        preceding_indexes = (
+            index for index, item in enumerate(items) if item.old_index is not None and item.old_index < old_index
+        )
+        items.insert(max(preceding_indexes, default=-1) + 1, _Item(old_index, old[old_index]))
 
 
 def _undo_by_position(

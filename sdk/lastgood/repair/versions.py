@@ -15,8 +15,8 @@ from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import ListVersions
 
-LINEAR_SEARCH_MAX: Final = 64  # versions that are searched for rollbacks one by one
-FOLLOWING_SAVES_MAX: Final = 100  # versions after a repair in which its overwriting is looked for
+LINEAR_SEARCH_MAX: Final = 64  # a longer range of versions is bisected
+FOLLOWING_SAVES_MAX: Final = 100  # this many versions after a repair are searched for a save that overwrote it
 
 
 async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
@@ -25,7 +25,7 @@ async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | 
     An unknown target is 0. Each rollback leaves two traces, and both are searched: a snapshot of the replaced state,
     which may have been deleted, and a version, which may have expired or not be listed yet.
     """
-    if space.epoch == space.uid:  # its first epoch
+    if space.epoch == space.uid:  # the space is still in its first epoch
         return []
     newest_lvc = (await space.info()).lvc
     rollback_versions = await _list_rollbacks(space, lvc, newest_lvc)
@@ -42,9 +42,8 @@ async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | 
         next_versions = await _list_versions(space, snapshot.lvc, snapshot.lvc + 1)
         if snapshot.reason == "import" or (not next_versions and newest_lvc > snapshot.lvc):
             target_lvcs.append(0)
-        elif (
-            next_versions and next_versions[0].kind == "rollback"
-        ):  # one of many spaces also leaves snapshots of those that stay
+        # A bulk rollback also leaves snapshots of the spaces that it does not change.
+        elif next_versions and next_versions[0].kind == "rollback":
             target_lvcs.append(next_versions[0].to_lvc or 0)
     return target_lvcs
 
@@ -57,8 +56,9 @@ async def _list_rollbacks(space: RepairHandle, after_lvc: int, last_lvc: int) ->
         if not versions or (oldest := versions[-1]).lvc == after_lvc + 1:
             return rollback_versions
         # The page may have ended at a gap. If that can hide a rollback, the next page raises OutsideWindow.
-        start = await _list_versions(space, max(0, after_lvc - 1), after_lvc)
-        if oldest.epoch == (start[0].epoch if start else space.uid):
+        preceding_versions = await _list_versions(space, max(0, after_lvc - 1), after_lvc)
+        initial_epoch = preceding_versions[0].epoch if preceding_versions else space.uid
+        if oldest.epoch == initial_epoch:
             return rollback_versions
         return rollback_versions + await _list_rollbacks(space, after_lvc, oldest.lvc - 1)
     first_versions, last_versions = [await _list_versions(space, lvc - 1, lvc) for lvc in (after_lvc + 1, last_lvc)]
@@ -100,13 +100,15 @@ async def find_transaction(space: RepairHandle, tx_id: str, after_lvc: int, last
             if version.tx_id == tx_id:
                 return version.lvc
         last_lvc = versions[-1].lvc - 1
-    unknown = last_lvc - after_lvc
-    async for values in states_between(space, after_lvc, last_lvc):  # the archive's
-        for value in values:
-            if value.tx_id == tx_id:
-                return value.lvc
-            unknown -= value.tx_id is not None
-    if unknown > 0:
+    # The archive may still have the states of the versions that are no longer listed.
+    unknown_count = last_lvc - after_lvc
+    async for states in states_between(space, after_lvc, last_lvc):
+        for state in states:
+            if state.tx_id == tx_id:
+                return state.lvc
+            if state.tx_id is not None:
+                unknown_count -= 1
+    if unknown_count > 0:
         raise Leave(
             "a run was interrupted at this space, and whether it saved is no longer known; check the state and use "
             "another name"
