@@ -26,7 +26,7 @@ from lastgood.keys import Keys
 from lastgood.protocols import Client
 from lastgood.requests import GetTime, PostRollbacks, RollbackGroup
 from lastgood.rollbacks.progress import POLL_S, OnProgress, progress_of, send_rollback
-from lastgood.rollbacks.record import RECORDS_MAX, UNDO_PREFIX, Group, Record, Records
+from lastgood.rollbacks.record import RECORDS_MAX, UNDO_PREFIX, Group, Record, RecordStore
 from lastgood.rollbacks.totals import sum_results
 
 GROUPS_MAX: Final = 32  # each group, and its undo, uses two of the 256 bulk operations that the cluster remembers
@@ -37,6 +37,8 @@ REASON_CHARS_MAX: Final = 960  # leaves space for the group's tag
 
 
 class GroupClient(Client, Protocol):
+    """The part of `Store` that a rollback in groups uses."""
+
     def idempotency_key(self) -> str: ...
     def history(self, *, limit: int) -> Awaitable[list[Happening]]: ...
 
@@ -46,7 +48,11 @@ def undoes_groups(request: PostRollbacks) -> bool:
 
 
 class GroupedRollback:
-    """One call. `typed_moment` is the moment as the caller gave it, which stays the same when a command is rerun."""
+    """Starts or resumes one rollback in groups.
+
+    `typed_moment` is the moment as the caller wrote it, such as "10m ago". Unlike the resolved time, it stays the same
+    when a command is rerun.
+    """
 
     def __init__(
         self,
@@ -62,10 +68,10 @@ class GroupedRollback:
         self._request = request
         self._group_size = group_size
         self._on_progress = on_progress
-        self._records = Records(Keys(store))
+        self._records = RecordStore(Keys(store))
         command = (replace(request, at=UNSET, idempotency_key=None, dry_run=False), typed_moment)
-        self._digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
-        self._inapplicable: list[NotFound] = []  # from groups in which no space has the requested path
+        self._request_digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
+        self._unknown_path_errors: list[NotFound] = []  # from groups in which no space has the requested path
 
     async def run(self) -> SpacesRolledBack:
         record = await self._resume_or_start()
@@ -76,11 +82,11 @@ class GroupedRollback:
             try:
                 results.append(await self._run_next_group(record))
             except LastgoodError as error:
-                await self._note_failure(record, error)
+                await self._record_failure(record, error)
                 raise
         await (self._save(record) if record.has_changes else self._discard(record))
-        if len(self._inapplicable) == len(record.groups):
-            raise self._inapplicable[0]
+        if len(self._unknown_path_errors) == len(record.groups):
+            raise self._unknown_path_errors[0]
         if not self._request.dry_run:
             results += map(self._recorded_result, resumed_groups)
         total = sum_results(results)
@@ -100,15 +106,19 @@ class GroupedRollback:
         records = await self._records.load()
         for record in reversed(records):
             is_unfinished = record.completed < len(record.groups) and not record.is_undone
-            if record.request_digest == self._digest and is_unfinished and now_ms - record.updated_ms < RESUME_MS_MAX:
+            if (
+                record.request_digest == self._request_digest
+                and is_unfinished
+                and now_ms - record.updated_ms < RESUME_MS_MAX
+            ):
                 await self._divide(record)
                 return record
         groups = await self._groups_of_undo(records) if undoes_groups(request) else [Group()]
         record_id = sha256(self._store.idempotency_key().encode()).hexdigest()[:8]
-        record = Record(1, record_id, self._digest, request.at or None, now_ms, now_ms, groups)
+        record = Record(1, record_id, self._request_digest, request.at or None, now_ms, now_ms, groups)
         await self._divide(record)
-        for expired in records[: 1 - RECORDS_MAX]:
-            await self._discard(expired)
+        for old_record in records[: 1 - RECORDS_MAX]:
+            await self._discard(old_record)
         return record
 
     async def _divide(self, record: Record) -> None:
@@ -119,28 +129,33 @@ class GroupedRollback:
         names = self._request.names or [space.name async for space in self._store.spaces(self._request.prefix)]
         names = sorted({name for name in names if name.startswith(self._request.prefix or "")})
         sent_count = record.completed + record.is_in_flight
-        unsent = record.groups[sent_count:]
-        if unsent and not undoes_groups(self._request):
-            unsent = [Group(after=unsent[0].after)]
-        members = [list(filter(RollbackGroup(group.after, group.until).contains, names)) for group in unsent]
+        unsent_groups = record.groups[sent_count:]
+        if unsent_groups and not undoes_groups(self._request):
+            unsent_groups = [Group(after=unsent_groups[0].after)]
+        names_per_group = [
+            list(filter(RollbackGroup(group.after, group.until).contains, names)) for group in unsent_groups
+        ]
 
         def count_groups(size: int) -> int:
-            return sent_count + sum(max(1, ceil(len(group_names) / size)) for group_names in members)
+            return sent_count + sum(max(1, ceil(len(group_names) / size)) for group_names in names_per_group)
 
         if count_groups(size) > GROUPS_MAX:
-            sufficient = next(larger for larger in range(size, len(names) + 1) if count_groups(larger) <= GROUPS_MAX)
+            sufficient_size = next(
+                larger_size for larger_size in range(size, len(names) + 1) if count_groups(larger_size) <= GROUPS_MAX
+            )
             raise BadRequest(
                 f"a group size of {size} divides {len(names)} spaces into {count_groups(size)} groups, but the limit "
-                f"is {GROUPS_MAX}; use a group size of at least {sufficient}"
+                f"is {GROUPS_MAX}; use a group size of at least {sufficient_size}"
             )
         record.group_size = size
         record.groups[sent_count:] = [
             Group(after, until, group.to)
-            for group, group_names in zip(unsent, members, strict=True)
+            for group, group_names in zip(unsent_groups, names_per_group, strict=True)
             for after, until in pairwise([group.after, *group_names[size - 1 : -1 : size], group.until])
         ]
 
     async def _groups_of_undo(self, records: list[Record]) -> list[Group]:
+        """Marks the original rollback as undone, and returns the groups that reverse it, starting with its last."""
         label = self._request.to
         original = next((record for record in records if record.undo_label == label), None)
         if original is None:
@@ -184,10 +199,10 @@ class GroupedRollback:
         except NotFound as error:
             if group.to is not None or not error.extra.get("known"):
                 raise
-            self._inapplicable.append(error)
+            self._unknown_path_errors.append(error)
             result = replace(self._recorded_result(group), without=[f"group {record.completed + 1}: {error.detail}"])
         group.undo = result.undo
-        group.counts = _counts(result)
+        group.counts = _counts_to_record(result)
         record.completed += 1
         record.is_in_flight = False
         return result
@@ -203,7 +218,7 @@ class GroupedRollback:
             idempotency_key=self._store.idempotency_key() if self._request.dry_run else record.next_key,
         )
 
-    async def _note_failure(self, record: Record, error: LastgoodError) -> None:
+    async def _record_failure(self, record: Record, error: LastgoodError) -> None:
         """Records a refusal, and adds to the error what has already been done."""
         is_final = isinstance(error, Refused) and not error.retryable
         if is_final:
@@ -219,6 +234,7 @@ class GroupedRollback:
             )
 
     def _recorded_result(self, group: Group) -> SpacesRolledBack:
+        """Rebuilds the result of a group from the counts in its record."""
         counts = group.counts
         return SpacesRolledBack(
             self._request.prefix,
@@ -249,7 +265,7 @@ class GroupedRollback:
         return round(datetime.fromisoformat(cluster_time.at).timestamp() * 1000)
 
 
-def _counts(result: SpacesRolledBack) -> dict[str, int]:
+def _counts_to_record(result: SpacesRolledBack) -> dict[str, int]:
     counts = {name: getattr(result, name) for name in ("changed", "writes", "seen", "earlier", "incomplete", "at_most")}
     counts["skipped"] = len(result.without or ())
     counts["one_sided"] = bool(result.one_sided) or result.one_sided_complete is False
@@ -261,6 +277,6 @@ def _resume_notice(record: Record) -> str:
         return ""
     target = f" to {record.at.rpartition('=')[2]}" if record.at else ""
     notice = f"This resumes an interrupted rollback{target} at group {record.completed + 1}."
-    if skipped := sum(group.counts.get("skipped", 0) for group in record.groups):
-        notice += f" Spaces that the earlier groups skipped, which are not listed here: {skipped}."
+    if skipped_count := sum(group.counts.get("skipped", 0) for group in record.groups):
+        notice += f" Spaces that the earlier groups skipped, which are not listed here: {skipped_count}."
     return notice

@@ -33,7 +33,10 @@ class Group(Struct, omit_defaults=True):
 
 
 class Record(Struct):
-    """The first `completed` groups have been rolled back. If `is_in_flight`, the next one may have been too."""
+    """The progress of a rollback in groups.
+
+    The first `completed` groups have been rolled back. If `is_in_flight` is set, the next one may have been too.
+    """
 
     format: Literal[1]
     id: str
@@ -67,7 +70,7 @@ class Record(Struct):
         return f"[group {self.completed + 1} of {self.undo_label}]"
 
 
-class Records:
+class RecordStore:
     """Reads and writes the records for one call."""
 
     def __init__(self, keys: Keys) -> None:

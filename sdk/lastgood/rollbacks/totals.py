@@ -17,7 +17,7 @@ OTHER_AUTHORS_MAX: Final = 1_000
 
 
 def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
-    """Fields that cannot be added up, such as `undo`, are those of the first result."""
+    """Combines several results. Fields that cannot be added up, such as `undo`, come from the first one."""
 
     def values(field: str) -> list[Any]:
         return [value for result in results if (value := getattr(result, field)) is not UNSET]
@@ -42,9 +42,13 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     totals["authors"] = [Overwritten(*author, count) for author, count in changes_by_author.most_common()] or UNSET
     totals["other_authors"] = sorted(set(chain(*values("other_authors"))))[:OTHER_AUTHORS_MAX] or UNSET
 
-    unknown = [result.unknown_paths or [] for result in results if result.seen] or [[]]
-    totals["unknown_paths"] = [path for path in unknown[0] if all(path in paths for paths in unknown)] or UNSET
-    totals["missing"] = {cluster: why for missing in values("missing") for cluster, why in missing.items()} or UNSET
+    unknown_paths_per_result = [result.unknown_paths or [] for result in results if result.seen] or [[]]
+    totals["unknown_paths"] = [
+        path for path in unknown_paths_per_result[0] if all(path in paths for paths in unknown_paths_per_result)
+    ] or UNSET
+    totals["missing"] = {
+        cluster: reason for missing in values("missing") for cluster, reason in missing.items()
+    } or UNSET
     totals["notice"] = _combined_notice(values("notice")) or UNSET
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
     return replace(results[0], **totals)
@@ -53,6 +57,6 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
 def _combined_notice(notices: list[str]) -> str:
     """Keeps the notice with the latest time, and one warning about migrations, which is always last in a notice."""
     parts = [notice.partition(ROLLBACK_WARNING) for notice in notices]
-    general = max((text.rstrip() for text, _, _ in parts), default="")
-    migration = next((start + rest for _, start, rest in parts if start), "")
-    return f"{general} {migration}".strip()
+    general_notice = max((text.rstrip() for text, _, _ in parts), default="")
+    migration_warning = next((warning + details for _, warning, details in parts if warning), "")
+    return f"{general_notice} {migration_warning}".strip()
