@@ -106,16 +106,21 @@ class GroupedRollback:
         records = await self._records.load()
         for record in reversed(records):
             is_unfinished = record.completed < len(record.groups) and not record.is_undone
-            if (
-                record.request_digest == self._request_digest
-                and is_unfinished
-                and now_ms - record.updated_ms < RESUME_MS_MAX
-            ):
+            is_recent = now_ms - record.updated_ms < RESUME_MS_MAX
+            if record.request_digest == self._request_digest and is_unfinished and is_recent:
                 await self._divide(record)
                 return record
         groups = await self._groups_of_undo(records) if undoes_groups(request) else [Group()]
         record_id = sha256(self._store.idempotency_key().encode()).hexdigest()[:8]
-        record = Record(1, record_id, self._request_digest, request.at or None, now_ms, now_ms, groups)
+        record = Record(
+            format=1,
+            id=record_id,
+            request_digest=self._request_digest,
+            at=request.at or None,
+            started_ms=now_ms,
+            updated_ms=now_ms,
+            groups=groups,
+        )
         await self._divide(record)
         for old_record in records[: 1 - RECORDS_MAX]:
             await self._discard(old_record)
@@ -197,6 +202,7 @@ class GroupedRollback:
         try:
             result = await send_rollback(self._store, self._request_for(record), report if self._on_progress else None)
         except NotFound as error:
+            # `known` means that nothing matched, rather than that the cluster has lost the requested moment.
             if group.to is not None or not error.extra.get("known"):
                 raise
             self._unknown_path_errors.append(error)

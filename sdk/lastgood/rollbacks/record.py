@@ -28,7 +28,7 @@ class Group(Struct, omit_defaults=True):
     until: str | None = None
     to: str | None = None  # in an undo, the label that this group returns to
     is_whole_label: bool = False  # the label alone selects the spaces, so the request needs no range
-    undo: str | None = None
+    undo: str | None = None  # the label that undoes this group, once it has changed something
     counts: dict[str, int] = {}  # from the response
 
 
