@@ -401,7 +401,7 @@ async def test_a_rollback_of_the_keys_of_a_route_takes_its_spaces_from_the_bad_v
         for one in (store, author):
             (await one.fleet())._following.cancel()
         with monkeypatch.context() as patched, pytest.raises(SystemError):
-            patched.setattr("lastgood.fleet.steps.Held.free", dies)  # only the first cluster has done it
+            patched.setattr("lastgood.fleet.steps.Held.release", dies)  # only the first cluster has done it
             await author.kv.undo("route/game/", done.undo)
         assert await refused(old) == {True, False}
         assert len(await serving(store, "v4")) == len(ROOMS) and await refused(old) == {True}
@@ -529,7 +529,7 @@ async def test_what_is_written_down_is_not_called_unsent(fleet, monkeypatch):
         await written(store, b"baad")
         with monkeypatch.context() as patched, pytest.raises(lastgood.UnknownOutcome, match="is recorded"):
             patched.setattr("lastgood.fleet.steps.Steps._do", unreachable)
-            patched.setattr("lastgood.fleet.steps.Held.free", unreachable)
+            patched.setattr("lastgood.fleet.steps.Held.release", unreachable)
             await store.rollback("room-", to="@sent")
         async with asyncio.timeout(60):
             while await states(store) != {b"good"} or await store.kv.get("fleet/lock"):

@@ -1,4 +1,7 @@
-"""Records of steps that a cluster can never do. They block nothing, and stay until a user deletes them."""
+"""Records of steps that were *set aside* because a cluster can never execute them.
+
+These records block nothing. They are reported until a user deletes them.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from lastgood.requests import KeyStep
 
 ASIDE: Final = "fleet/aside/"
 ASIDE_MAX: Final = 100  # beyond that, the oldest record goes
-_WHY_CHARS_MAX: Final = 1_000
+_REASON_CHARS_MAX: Final = 1_000
 T = TypeVar("T")
 
 
-class SetAside(Struct, frozen=True):
+class SetAsideRecord(Struct, frozen=True):
     """`what`: which cluster did not do which step. `at`: when that was found (RFC 3339)."""
 
     at: str
@@ -37,24 +40,26 @@ class _FirstCluster(Protocol):
     def kv(self) -> Keys: ...
 
 
-async def set_aside(first: _FirstCluster, name: str, what: str, why: object, *also: KeyStep) -> None:
-    """Writes the record `name` into the first cluster, in one entry with `also`. Raises Conflict if that fails."""
-    now = await first.stream.ask(requests.GetTime())
-    record = SetAside(now.at, what, str(why)[:_WHY_CHARS_MAX])
-    known = sorted((await first.kv.list(ASIDE)).entries, key=lambda one: -one.modify_index)
-    oldest = [KeyStep("delete", one.key) for one in known[ASIDE_MAX - 1 : ASIDE_MAX]]
-    await first.kv.txn([*also, *oldest, KeyStep("set", ASIDE + name, msgspec.json.encode(record))])
+async def set_aside(
+    first_cluster: _FirstCluster, name: str, description: str, reason: object, *extra_ops: KeyStep
+) -> None:
+    """Stores a record in the first cluster, atomically with `extra_ops`. Raises Conflict if one of those fails."""
+    now = await first_cluster.stream.ask(requests.GetTime())
+    record = SetAsideRecord(now.at, description, str(reason)[:_REASON_CHARS_MAX])
+    newest_first = sorted((await first_cluster.kv.list(ASIDE)).entries, key=lambda entry: -entry.modify_index)
+    evictions = [KeyStep("delete", entry.key) for entry in newest_first[ASIDE_MAX - 1 : ASIDE_MAX]]
+    await first_cluster.kv.txn([*extra_ops, *evictions, KeyStep("set", ASIDE + name, msgspec.json.encode(record))])
 
 
-def records_in(entries: Iterable[KeyEntry]) -> dict[str, SetAside]:
+def set_aside_records(entries: Iterable[KeyEntry]) -> dict[str, SetAsideRecord]:
     """Returns the records among these keys, by key."""
-    found = {one.key: decoded(one, SetAside) for one in entries if one.key.startswith(ASIDE)}
-    return {key: record for key, record in found.items() if record is not None}
+    records = {entry.key: decode_entry(entry, SetAsideRecord) for entry in entries if entry.key.startswith(ASIDE)}
+    return {key: record for key, record in records.items() if record is not None}
 
 
-def decoded(entry: KeyEntry, kind: type[T]) -> T | None:
-    """Returns the value of one of the fleet's keys, None if it is not of that type: anybody may write keys."""
+def decode_entry(entry: KeyEntry, value_type: type[T]) -> T | None:
+    """Decodes one of the fleet's keys. Returns None if its value is invalid, because any client can write keys."""
     try:
-        return msgspec.json.decode(entry.value, type=kind)
+        return msgspec.json.decode(entry.value, type=value_type)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None

@@ -1,4 +1,4 @@
-"""History of a fleet: merges the entries that each cluster has for its part of a step into one entry."""
+"""The activity history of a fleet, in which the rows that the clusters have for one step are merged into one."""
 
 from __future__ import annotations
 
@@ -15,83 +15,101 @@ from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.connection.calls import PAGE, listed
 from lastgood.connection.stream import Stream
-from lastgood.fleet.aside import records_in
+from lastgood.fleet.aside import set_aside_records
 from lastgood.fleet.ids import UNDO, undo_in
 
-_EVENTS: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
+_decode_events: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
 
 
-class Part(NamedTuple):
-    """Entry of one cluster.
+class ClusterRow(NamedTuple):
+    """One row of a cluster's history, which may be that cluster's part of a fleet step.
 
-    `step`: equal for all parts of a step; None if the entry can't be part of one. `facts`: the event of a rollback of
-    many spaces, or the notice of an update.
+    `step_id` is the same for all parts of a step, and None if the row cannot belong to one. `details` is the event of a
+    bulk rollback, or contains the notice of an update.
     """
 
     row: Happening
-    step: int | str | None
-    facts: dict[str, Any]
+    step_id: int | str | None
+    details: dict[str, Any]
 
 
-async def parts_of(stream: Stream, args: requests.ListHistory, shown: Callable[[Update], Update]) -> list[Part]:
-    """Returns the history of one cluster. `shown`: gives an update the id that the fleet knows."""
-    rows: list[Happening] = await stream.ask(replace(args))
-    asked = requests.ListUpdates(limit=args.limit, consistency=args.consistency)
-    updates = {one.id: shown(one) for one in await stream.ask(asked)}
+async def read_cluster_history(
+    stream: Stream, request: requests.ListHistory, with_fleet_id: Callable[[Update], Update]
+) -> list[ClusterRow]:
+    """Returns the history of one cluster. `with_fleet_id` gives an update its fleet-wide ID."""
+    rows: list[Happening] = await stream.ask(replace(request))
+    updates_request = requests.ListUpdates(limit=request.limit, consistency=request.consistency)
+    updates = {update.id: with_fleet_id(update) for update in await stream.ask(updates_request)}
     # An entry loses the label of its undo when that was used. The event keeps it.
-    ask = partial(stream.call, "getEvents", decode=_EVENTS, changing=False)
-    events = requests.GetEvents(types="spaces.rolled_back", limit=PAGE)
-    rollbacks = {one["at"]: one async for one in listed(ask, events, "index", lambda last: last["seq"])}
+    fetch_events = partial(stream.call, "getEvents", decode=_decode_events, changing=False)
+    events_request = requests.GetEvents(types="spaces.rolled_back", limit=PAGE)
+    rollback_events = {
+        event["at"]: event
+        async for event in listed(fetch_events, events_request, "index", lambda last_event: last_event["seq"])
+    }
 
-    def part(row: Happening) -> Part:
+    def identify_step(row: Happening) -> ClusterRow:
         if (update := updates.get(row.update)) is not None:
-            return Part(replace(row, update=update.id), update.id, {"notice": update.notice})
-        facts = rollbacks.get(row.at)
-        if facts and row.what.endswith(rollback_text(facts, row.named)) and not UNDO.fullmatch(f"@{facts['undo']}"):
-            return Part(row, facts["undo"], facts)
-        return Part(row, None, {})
+            return ClusterRow(replace(row, update=update.id), update.id, {"notice": update.notice})
+        details = rollback_events.get(row.at)
+        if (
+            details
+            and row.what.endswith(rollback_text(details, row.named))
+            and not UNDO.fullmatch(f"@{details['undo']}")
+        ):
+            return ClusterRow(row, details["undo"], details)
+        return ClusterRow(row, None, {})
 
     # A rollback below the fleet's own prefix has no spaces: it only gives new epochs after a rollback of keys.
-    return [one for one in map(part, rows) if one.facts.get("prefix") != FLEET_KEYS]
+    return [part for part in map(identify_step, rows) if part.details.get("prefix") != FLEET_KEYS]
 
 
-def troubles(entries: list[KeyEntry], pending: list[str], down: dict[str, str], now: str) -> list[Happening]:
-    """Returns entries for what no cluster's history has: clusters that are down, the `pending` steps, and those
-    among the fleet's keys that were set aside."""
-    rows = [Happening(now, now, "node", f"cluster {name} is down", "trouble", reason=why) for name, why in down.items()]
-    rows += [Happening(now, now, "node", what, "open") for what in pending]
+def problem_rows(
+    fleet_keys: list[KeyEntry], pending_steps: list[str], outages: dict[str, str], now: str
+) -> list[Happening]:
+    """Returns rows that no cluster's history has: for outages, pending steps, and steps that were set aside."""
+    rows = [
+        Happening(now, now, "node", f"cluster {name} is down", "trouble", reason=reason)
+        for name, reason in outages.items()
+    ]
+    rows += [Happening(now, now, "node", description, "open") for description in pending_steps]
     return rows + [
-        Happening(one.at, one.at, "node", one.what, "trouble", reason=one.why) for one in records_in(entries).values()
+        Happening(record.at, record.at, "node", record.what, "trouble", reason=record.why)
+        for record in set_aside_records(fleet_keys).values()
     ]
 
 
-def merged(found: dict[str, list[Part]], copied: int) -> list[Happening]:
-    """Returns the entries of all clusters, newest first. `copied`: see `Map`."""
-    steps: dict[object, dict[str, Part]] = {}
-    for name in sorted(found):  # the part of the first cluster stands for all
-        for number, part in enumerate(found[name]):
+def merge_histories(histories: dict[str, list[ClusterRow]], last_copied_id: int) -> list[Happening]:
+    """Returns the rows of all clusters, newest first. `last_copied_id` is `Map.copied`."""
+    groups: dict[object, dict[str, ClusterRow]] = {}
+    for name in sorted(histories):  # the part of the first cluster stands for all
+        for position, part in enumerate(histories[name]):
             # Clusters that were split from one cluster have the same entries from before the split.
-            same = steps.setdefault(part.step or (part.row.at, part.row.what, *part.row.named), {})
-            (steps.setdefault((name, number), {}) if name in same else same)[name] = part
-    return sorted((_whole(parts, copied) for parts in steps.values()), key=lambda row: row.at, reverse=True)
+            same = groups.setdefault(part.step_id or (part.row.at, part.row.what, *part.row.named), {})
+            (groups.setdefault((name, position), {}) if name in same else same)[name] = part
+    return sorted(
+        (_merge_parts(parts, last_copied_id) for parts in groups.values()), key=lambda row: row.at, reverse=True
+    )
 
 
-def _whole(parts: dict[str, Part], copied: int) -> Happening:
-    """Returns one entry for these parts."""
-    (name, (row, step, facts)), *_ = parts.items()
-    if step is None and len(parts) == 1 and row.kind not in ("route", "keys"):
+def _merge_parts(parts: dict[str, ClusterRow], last_copied_id: int) -> Happening:
+    """Merges the rows that several clusters have for one step. `parts` is keyed by the cluster's name."""
+    (name, (row, step_id, details)), *_ = parts.items()
+    if step_id is None and len(parts) == 1 and row.kind not in ("route", "keys"):
         return replace(row, what=f"{name}: {row.what}", undo=undo_in(name, row.undo))
-    if step is None or (row.update is not None and row.update <= copied):
+    if step_id is None or (row.update is not None and row.update <= last_copied_id):
         return row
     rows = [part.row for part in parts.values()]
-    named = [space for one in rows for space in one.named][:NAMED]
+    named_spaces = [space for part_row in rows for space in part_row.named][:NAMED]
     if row.update is None:
-        sums = {key: sum(part.facts[key] for part in parts.values()) for key in ("changed", "made", "restored")}
-        deleted = [space for part in parts.values() for space in part.facts.get("deleted", ())]
-        what = row.what.removesuffix(rollback_text(facts, row.named))  # keeps the text about a route
-        what += rollback_text({**facts, **sums, "deleted": deleted}, named)
+        totals = {key: sum(part.details[key] for part in parts.values()) for key in ("changed", "made", "restored")}
+        deleted_spaces = [space for part in parts.values() for space in part.details.get("deleted", ())]
+        description = row.what.removesuffix(rollback_text(details, row.named))  # keeps the text about a route
+        description += rollback_text({**details, **totals, "deleted": deleted_spaces}, named_spaces)
     else:
-        notices = [(part.row.what, part.facts["notice"]) for part in parts.values() if part.row is not row]
-        what = "; ".join([row.what, *(notice for told, notice in notices if notice and notice in told)])
-    spaces, undone = sum(one.spaces for one in rows), sum(one.undone for one in rows)
-    return replace(row, what=what, spaces=spaces, named=named, undone=undone)
+        notices = [(part.row.what, part.details["notice"]) for part in parts.values() if part.row is not row]
+        description = "; ".join(
+            [row.what, *(notice for part_description, notice in notices if notice and notice in part_description)]
+        )
+    space_count, undone_count = sum(part_row.spaces for part_row in rows), sum(part_row.undone for part_row in rows)
+    return replace(row, what=description, spaces=space_count, named=named_spaces, undone=undone_count)

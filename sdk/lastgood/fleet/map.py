@@ -1,4 +1,4 @@
-"""The map of a fleet: its clusters, and in which of them a space is. All clusters have the same map."""
+"""The map of a fleet, which lists its clusters and assigns each space to one. All clusters store the same map."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from lastgood.api.shares import hash_of
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
 
-_SHIFT: Final = 32 - SHARES.bit_length() + 1
+_HASH_SHIFT: Final = 32 - SHARES.bit_length() + 1
 
 
 class Map(Struct, frozen=True, forbid_unknown_fields=True):
-    """Clusters by their names, each one letter, with the addresses of their nodes.
+    """Assigns each space to its *home* cluster.
 
-    shares: For each of 1,024 shares of all names the letter of the cluster that has these spaces.
-    copied: Id of the newest update from before one cluster was split into these: each has it, and all older ones.
+    clusters: The node addresses of each cluster, by its name, which is one letter.
+    shares: The letter of the home cluster for each of the 1,024 shares into which space names are hashed.
+    copied: The ID of the last update before one cluster was split into these. Each has a copy of all updates up to it.
     """
 
     version: int
@@ -39,12 +40,12 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
         home = self.home(spaces[0])
         for space in spaces:
             if self.home(space) != home:
-                places = f"{spaces[0]!r} is in cluster {home} and {space!r} is in cluster {self.home(space)}"
-                raise BadRequest(f"an atomic save cannot span clusters of a fleet: {places}", extra={"space": space})
+                locations = f"{spaces[0]!r} is in cluster {home} and {space!r} is in cluster {self.home(space)}"
+                raise BadRequest(f"an atomic save cannot span clusters of a fleet: {locations}", extra={"space": space})
         return home
 
     def home(self, space: str) -> str:
-        return self.shares[hash_of(space) >> _SHIFT]
+        return self.shares[hash_of(space) >> _HASH_SHIFT]
 
 
 def new_map(clusters: Mapping[str, str]) -> Map:
@@ -56,15 +57,17 @@ def new_map(clusters: Mapping[str, str]) -> Map:
         raise ValueError("a fleet requires at least two clusters")
     names = sorted(clusters)
     addresses = {name: ",".join(parse_endpoints(clusters[name])) for name in names}
-    places = [url for urls in addresses.values() for url in urls.split(",")]
-    if twice := next((url for url in places if places.count(url) > 1), None):
-        raise ValueError(f"{twice} is listed for two clusters")
+    all_urls = [url for urls in addresses.values() for url in urls.split(",")]
+    if duplicate_url := next((url for url in all_urls if all_urls.count(url) > 1), None):
+        raise ValueError(f"{duplicate_url} is listed for two clusters")
     return Map(1, addresses, "".join(names[share % len(names)] for share in range(SHARES)))
 
 
 def read_map(value: bytes | None) -> Map | None:
-    """Returns the map in a value of the key FLEET_MAP; None if the key is a user's own. Raises BadRequest for the map
-    of a later release."""
+    """Decodes the value of the key FLEET_MAP. Returns None if an application uses that key for its own data.
+
+    Raises BadRequest for a map that a later release has written.
+    """
     try:
         return msgspec.json.decode(value or b"", type=Map) if is_map(value) else None
     except msgspec.ValidationError as error:
