@@ -17,18 +17,18 @@ from lastgood.connection.stream import Stream
 from lastgood.keys import Keys
 from lastgood.requests import KeyStep
 
-ASIDE: Final = "fleet/aside/"
-ASIDE_MAX: Final = 100  # beyond that, the oldest record goes
+ASIDE: Final = "fleet/aside/"  # the key prefix of the records
+ASIDE_MAX: Final = 100  # a further record replaces the oldest
 _REASON_CHARS_MAX: Final = 1_000
 T = TypeVar("T")
 
 
 class SetAsideRecord(Struct, frozen=True):
-    """`what`: which cluster did not do which step. `at`: when that was found (RFC 3339)."""
+    """Describes a step that was set aside. The field names are stored."""
 
-    at: str
-    what: str
-    why: str
+    at: str  # when the failure was detected, in RFC 3339 format
+    what: str  # which cluster did not execute which step
+    why: str  # the reason
 
 
 class _FirstCluster(Protocol):

@@ -40,7 +40,7 @@ async def read_cluster_history(
     rows: list[Happening] = await stream.ask(replace(request))
     updates_request = requests.ListUpdates(limit=request.limit, consistency=request.consistency)
     updates = {update.id: with_fleet_id(update) for update in await stream.ask(updates_request)}
-    # An entry loses the label of its undo when that was used. The event keeps it.
+    # A row loses its undo label once that label has been used, but the event keeps it.
     fetch_events = partial(stream.call, "getEvents", decode=_decode_events, changing=False)
     events_request = requests.GetEvents(types="spaces.rolled_back", limit=PAGE)
     rollback_events = {
@@ -52,12 +52,10 @@ async def read_cluster_history(
         if (update := updates.get(row.update)) is not None:
             return ClusterRow(replace(row, update=update.id), update.id, {"notice": update.notice})
         details = rollback_events.get(row.at)
-        if (
-            details
-            and row.what.endswith(rollback_text(details, row.named))
-            and not UNDO.fullmatch(f"@{details['undo']}")
-        ):
-            return ClusterRow(row, details["undo"], details)
+        if details and row.what.endswith(rollback_text(details, row.named)):
+            is_local_rollback = UNDO.fullmatch(f"@{details['undo']}")
+            if not is_local_rollback:
+                return ClusterRow(row, details["undo"], details)
         return ClusterRow(row, None, {})
 
     # A rollback below the fleet's own prefix has no spaces: it only gives new epochs after a rollback of keys.
@@ -82,11 +80,14 @@ def problem_rows(
 def merge_histories(histories: dict[str, list[ClusterRow]], last_copied_id: int) -> list[Happening]:
     """Returns the rows of all clusters, newest first. `last_copied_id` is `Map.copied`."""
     groups: dict[object, dict[str, ClusterRow]] = {}
-    for name in sorted(histories):  # the part of the first cluster stands for all
+    for name in sorted(histories):  # the first cluster's part comes first, and represents the whole step
         for position, part in enumerate(histories[name]):
-            # Clusters that were split from one cluster have the same entries from before the split.
-            same = groups.setdefault(part.step_id or (part.row.at, part.row.what, *part.row.named), {})
-            (groups.setdefault((name, position), {}) if name in same else same)[name] = part
+            # Clusters that were split from one cluster have identical rows from before the split.
+            group_key = part.step_id or (part.row.at, part.row.what, *part.row.named)
+            group = groups.setdefault(group_key, {})
+            if name in group:  # two rows of the same cluster are never merged
+                group = groups.setdefault((name, position), {})
+            group[name] = part
     return sorted(
         (_merge_parts(parts, last_copied_id) for parts in groups.values()), key=lambda row: row.at, reverse=True
     )
@@ -94,7 +95,8 @@ def merge_histories(histories: dict[str, list[ClusterRow]], last_copied_id: int)
 
 def _merge_parts(parts: dict[str, ClusterRow], last_copied_id: int) -> Happening:
     """Merges the rows that several clusters have for one step. `parts` is keyed by the cluster's name."""
-    (name, (row, step_id, details)), *_ = parts.items()
+    name = next(iter(parts))
+    row, step_id, details = parts[name]
     if step_id is None and len(parts) == 1 and row.kind not in ("route", "keys"):
         return replace(row, what=f"{name}: {row.what}", undo=undo_in(name, row.undo))
     if step_id is None or (row.update is not None and row.update <= last_copied_id):
@@ -111,5 +113,6 @@ def _merge_parts(parts: dict[str, ClusterRow], last_copied_id: int) -> Happening
         description = "; ".join(
             [row.what, *(notice for part_description, notice in notices if notice and notice in part_description)]
         )
-    space_count, undone_count = sum(part_row.spaces for part_row in rows), sum(part_row.undone for part_row in rows)
+    space_count = sum(part_row.spaces for part_row in rows)
+    undone_count = sum(part_row.undone for part_row in rows)
     return replace(row, what=description, spaces=space_count, named=named_spaces, undone=undone_count)

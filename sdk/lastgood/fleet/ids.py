@@ -10,15 +10,13 @@ from typing import Final
 
 from lastgood.fleet.map import Map
 
-IDS_PER_CLUSTER: Final = (
-    10**9
-)  # updates of cluster `b` are 2,000,000,001 and so on; the first cluster keeps its own ids
-RECOVERY_ID_JUMP: Final = 1 << 40  # each `lastgood recover` adds this to the ids of a cluster
+IDS_PER_CLUSTER: Final = 10**9  # the updates of cluster `b` start at 2,000,000,001; the first cluster keeps its IDs
+RECOVERY_ID_JUMP: Final = 1 << 40  # each `lastgood recover` adds this to the IDs of a cluster
 UPDATES: Final = "fleet/update/"
 """Prefix of the keys that record updates over several clusters, and of those that mark their parts."""
 UPDATE_MOMENT: Final = "update:"
 UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
-"""Label that a rollback in one cluster leaves, with or without the cluster's name."""
+"""Matches the undo label of a rollback in one cluster: its prefix, the optional cluster name, and its number."""
 
 
 def update_in(fleet_map: Map, cluster: str, local_id: int, keys: str | None = None) -> int:
@@ -26,16 +24,16 @@ def update_in(fleet_map: Map, cluster: str, local_id: int, keys: str | None = No
 
     A part of a fleet update, which is recognized by its `keys`, gets the ID of the whole update.
     """
-    cluster_number = 0 if cluster == fleet_map.first or local_id <= fleet_map.copied else ord(cluster) - ord("a") + 1
+    keeps_id = cluster == fleet_map.first or local_id <= fleet_map.copied
+    cluster_number = 0 if keeps_id else ord(cluster) - ord("a") + 1
     return whole_of(keys) or cluster_number * IDS_PER_CLUSTER + local_id
 
 
 def place_of(fleet_map: Map, fleet_id: int) -> tuple[str, int]:
     """Splits a fleet-wide update ID into the name of a cluster, which need not exist, and the local ID."""
     cluster_number = fleet_id % RECOVERY_ID_JUMP // IDS_PER_CLUSTER
-    return chr(
-        ord("a") + cluster_number - 1
-    ) if cluster_number else fleet_map.first, fleet_id - cluster_number * IDS_PER_CLUSTER
+    cluster = chr(ord("a") + cluster_number - 1) if cluster_number else fleet_map.first
+    return cluster, fleet_id - cluster_number * IDS_PER_CLUSTER
 
 
 def whole_of(keys: str | None) -> int | None:
@@ -52,10 +50,16 @@ def with_update(detail: str, local_id: int, fleet_id: int) -> str:
 def undo_in(cluster: str, label: str | None) -> str | None:
     """Adds the cluster's name to an undo label. Other labels are returned unchanged."""
     match = UNDO.fullmatch(label or "")
-    return label if match is None else match[1] + cluster + match[3]
+    if match is None:
+        return label
+    prefix, _, number = match.groups()
+    return prefix + cluster + number
 
 
 def own_label(cluster: str, label: str) -> str:
     """Removes this cluster's name from an undo label. Other labels are returned unchanged."""
     match = UNDO.fullmatch(label)
-    return label if match is None else match[1] + match[2].removeprefix(cluster) + match[3]
+    if match is None:
+        return label
+    prefix, label_cluster, number = match.groups()
+    return prefix + label_cluster.removeprefix(cluster) + number

@@ -14,7 +14,7 @@ from lastgood.api.shares import hash_of
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
 
-_HASH_SHIFT: Final = 32 - SHARES.bit_length() + 1
+_HASH_SHIFT: Final = 32 - SHARES.bit_length() + 1  # the top bits of a name's 32-bit hash select its share
 
 
 class Map(Struct, frozen=True, forbid_unknown_fields=True):
