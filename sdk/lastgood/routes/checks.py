@@ -1,4 +1,4 @@
-"""Checks of a version that is being released: a URL must answer well, or a query to Prometheus must have a result."""
+"""Health checks for a version that is being released, based on a function, a URL or a Prometheus query."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from lastgood.verdicts import is_false
 
 Check = Callable[[], object]
 """Checks a version. Its result may be awaitable."""
-CHECK_S: Final = 10.0  # a check that takes longer has failed
-LOOKS: Final = 10  # so many per step of a release, or per time that a check may fail
-SOON_S: Final = 0.05
-_BYTES_MAX: Final = 1 << 20
+CHECK_TIMEOUT_S: Final = 10.0  # a check that takes longer has failed
+CHECKS_PER_PERIOD: Final = 10  # so many per step of a release, or per time that a check may fail
+RETRY_S_MIN: Final = 0.05
+_RESPONSE_BYTES_MAX: Final = 1 << 20
 
 
 class CheckFailed(LastgoodError):
@@ -33,12 +33,12 @@ class CheckFailed(LastgoodError):
 
 @dataclass(frozen=True)
 class EarlyCheck:
-    """Check that can also run before any user gets the version: `look(met)`, where `met` says whether users have it."""
+    """A check that can also run before any user gets the version. `probe` receives whether the version has users."""
 
-    look: Callable[[bool], Awaitable[object]]
+    probe: Callable[[bool], Awaitable[object]]
 
     async def __call__(self) -> object:
-        return await self.look(True)
+        return await self.probe(True)
 
 
 def url_check(url: str) -> Check:
@@ -47,10 +47,10 @@ def url_check(url: str) -> Check:
     >>> await lastgood.url_check(f"{endpoints[0]}/readyz")()
     """
 
-    async def look(met: bool) -> None:
-        await _get(url, {})
+    async def probe(has_users: bool) -> None:
+        await _http_get(url, {})
 
-    return EarlyCheck(look)
+    return EarlyCheck(probe)
 
 
 def metric_check(prometheus: str, expression: str) -> Check:
@@ -61,83 +61,86 @@ def metric_check(prometheus: str, expression: str) -> Check:
     >>> good = lastgood.metric_check("http://127.0.0.1:9090", 'rate(errors_total{version="v2"}[1m]) < 0.1')
     """
 
-    async def look(met: bool) -> None:
-        body = await _get(f"{prometheus.rstrip('/')}/api/v1/query", {"query": expression})
+    async def probe(has_users: bool) -> None:
+        body = await _http_get(f"{prometheus.rstrip('/')}/api/v1/query", {"query": expression})
         try:
             data = msgspec.json.decode(body)["data"]
             rows = [data] if data["resultType"] == "scalar" else data["result"]
             values = [float((row["result"] if row is data else row["value"])[1]) for row in rows]
         except (msgspec.DecodeError, LookupError, TypeError, ValueError) as error:
             raise CheckFailed(f"{prometheus} did not return a query result") from error
-        if not all(values) or (met and not values):  # a version without users may have no figures
+        if not all(values) or (has_users and not values):  # a version without users may have no figures
             raise CheckFailed(f"{expression} {'is 0' if values else 'has no result'}")
 
-    return EarlyCheck(look)
+    return EarlyCheck(probe)
 
 
-async def _get(url: str, query: dict[str, str]) -> bytes:
-    timeout = aiohttp.ClientTimeout(total=CHECK_S)
+async def _http_get(url: str, query: dict[str, str]) -> bytes:
+    timeout = aiohttp.ClientTimeout(total=CHECK_TIMEOUT_S)
     try:
-        async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, params=query) as answer:
-            if answer.status >= 400:
-                raise CheckFailed(f"{url} returned status {answer.status}")
-            return await answer.content.read(_BYTES_MAX)
+        async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, params=query) as response:
+            if response.status >= 400:
+                raise CheckFailed(f"{url} returned status {response.status}")
+            return await response.content.read(_RESPONSE_BYTES_MAX)
     except (aiohttp.ClientError, OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise CheckFailed(f"{url}: {str(error) or type(error).__name__}") from error
 
 
-async def passes(check: Check) -> Any:
+async def run_check(check: Check) -> Any:
     """Runs a check. Raises any exception of the check, and CheckFailed if it returns False."""
-    found = check()
-    while isawaitable(found):  # a function may return an awaitable
-        found = await found
-    if is_false(found):
+    verdict = check()
+    while isawaitable(verdict):  # a function may return an awaitable
+        verdict = await verdict
+    if is_false(verdict):
         raise CheckFailed("the check returned False")
 
 
-class Health:
-    """Repeats the check of a version, and lets short failures pass.
+class HealthMonitor:
+    """Runs the check of a version repeatedly, and tolerates brief failures.
 
-    A release fails when the check has failed for `patience_s` in all. Time in which it passes is subtracted.
+    A release fails once the check has failed for a total of `patience_s`. Time during which it passes is subtracted.
     """
 
     def __init__(self, check: Check | None, patience_s: float) -> None:
         self._check = check
         self._patience_s = patience_s
         self._failed_s = 0.0
-        self._looked_at: float | None = None
+        self._last_check_s: float | None = None
 
-    async def begins(self) -> None:
-        """Runs the check before any user gets the version, if it can. Raises its exception once it has failed for
-        too long."""
+    async def wait_until_ready(self) -> None:
+        """Waits until the check passes, if it can run without users. Raises its error once it has failed for
+        too long.
+        """
         if isinstance(self._check, EarlyCheck):
-            early = self._check
-            while not await self._well(lambda: early.look(False)):
-                await asyncio.sleep(self.pause_s)
+            early_check = self._check
+            while not await self._run_once(lambda: early_check.probe(False)):
+                await asyncio.sleep(self.retry_s)
 
-    async def goes_on(self) -> bool:
+    async def is_healthy(self) -> bool:
         """Returns whether the check passes now. Raises its exception once it has failed for too long."""
-        return self._check is None or await self._well(self._check)
+        return self._check is None or await self._run_once(self._check)
 
     @property
-    def pause_s(self) -> float:
-        """Seconds until a failed check is repeated."""
-        return max(self._patience_s / LOOKS, SOON_S)
+    def retry_s(self) -> float:
+        """The delay before a failed check is retried."""
+        return max(self._patience_s / CHECKS_PER_PERIOD, RETRY_S_MIN)
 
-    async def _well(self, check: Check) -> bool:
+    async def _run_once(self, check: Check) -> bool:
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        failed: Exception | None = None
+        started_s = loop.time()
+        failure: Exception | None = None
         try:
-            async with asyncio.timeout(CHECK_S):
-                await passes(check)
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await run_check(check)
         except Exception as error:
-            failed = error
-        since, self._looked_at = self._looked_at or began, loop.time()
-        if failed is None:
-            self._failed_s = max(0.0, self._failed_s - (self._looked_at - since))
+            failure = error
+        previous_check_s, self._last_check_s = self._last_check_s or started_s, loop.time()
+        if failure is None:
+            self._failed_s = max(0.0, self._failed_s - (self._last_check_s - previous_check_s))
             return True
-        self._failed_s += max(self._looked_at - (since if self._failed_s else began), 1e-9)  # uvloop's clock counts ms
+        self._failed_s += max(
+            self._last_check_s - (previous_check_s if self._failed_s else started_s), 1e-9
+        )  # uvloop's clock counts ms
         if self._failed_s >= self._patience_s:
-            raise failed
+            raise failure
         return False

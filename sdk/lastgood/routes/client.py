@@ -1,4 +1,4 @@
-"""Routes of services: changes of them, and a local copy that says which version a user gets, even without a cluster."""
+"""Changes routes (`Routes`), and caches one so that versions can be chosen even while the cluster is down (`Route`)."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from lastgood.process.forks import FORKED, own
 from lastgood.requests import GetEvents, GetRoute, KeyStep
 from lastgood.routes.releases import TakenBack, move, take_back
 from lastgood.routes.rules import BadRules, Choice, Name, Router, Rules
-from lastgood.routes.state import ROUTES, Draft, RouteState, check_share, check_version, service_prefix, states
+from lastgood.routes.state import ROUTES, Draft, RouteState, check_share, check_version, route_states, service_prefix
 from lastgood.space import Space, SyncSpace
 
 if TYPE_CHECKING:
     from lastgood.store import Store
 
-AGAIN_S: Final = 0.5  # between two attempts to read changes
-ALL: Final = "everybody meets the new version"
-TRIES: Final = 8  # for a change that conflicts with others
+WATCH_RETRY_S: Final = 0.5  # between two attempts to read changes
+PROMOTION_REASON: Final = "everybody meets the new version"
+CHANGE_ATTEMPTS_MAX: Final = 8  # for a change that conflicts with others
 _NO_ATTRS: Final[Mapping[str, str]] = {}
 log = logging.getLogger("lastgood.routes")
 
@@ -72,25 +72,29 @@ class Routes:
         check_version(version)
         check_share(percent)
 
-        def decide(draft: Draft) -> Sequence[KeyStep]:
-            if draft.runs(version, percent):
-                return draft.moved(version, url)
+        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
+            if draft.is_running(version, percent):
+                return draft.change_url_steps(version, url)
             if draft.state.rules is None:
                 return draft.steps(version, Rules(default=version, targets=None if url is None else {version: url}))
             if not percent and draft.rules_of(version) is not None:
                 return ()
-            return draft.steps(version, draft.started(version, percent, url))
+            return draft.steps(version, draft.starting_rules(version, percent, url))
 
-        return await self._change(service, decide, f"{version} starts" + f" with {percent:g} %" * bool(percent))
+        return await self._change(service, plan_steps, f"{version} starts" + f" with {percent:g} %" * bool(percent))
 
     async def weight(self, service: str, percent: float) -> RouteState:
         """Changes the percentage of users on the version being rolled out. Raises Conflict if there is none."""
         check_share(percent)
-        return await self._change(service, lambda draft: draft.same(draft.weighted(percent)), f"{percent:g} %")
+        return await self._change(
+            service, lambda draft: draft.replace_rules_steps(draft.reweighted_rules(percent)), f"{percent:g} %"
+        )
 
     async def promote(self, service: str) -> RouteState:
         """Routes all users to the version being rolled out. Raises Conflict if there is none."""
-        return await self._change(service, lambda draft: draft.same(draft.promoted()), ALL)
+        return await self._change(
+            service, lambda draft: draft.replace_rules_steps(draft.promoted_rules()), PROMOTION_REASON
+        )
 
     async def rollback(self, service: str) -> RouteState:
         """Restores the previous version and its rules. Raises Conflict if no previous version is known.
@@ -98,9 +102,9 @@ class Routes:
         A release in progress is aborted, and its spaces are rolled back with the route.
         """
         try:
-            return await self._change(service, lambda draft: draft.steps(*draft.gone_back()), "rolled back")
-        except UpdateInProgress as refused:
-            release = await self._store.updates.get(refused.extra["update"])
+            return await self._change(service, lambda draft: draft.steps(*draft.rollback_target()), "rolled back")
+        except UpdateInProgress as error:
+            release = await self._store.updates.get(error.extra["update"])
             if release.keys is None or not service_prefix(service).startswith(release.keys):
                 raise  # the update covers a space, not this route
             await self._store.updates.abort(release, "the route was rolled back")
@@ -116,42 +120,44 @@ class Routes:
 
     async def pause(self, service: str, reason: str = "paused") -> RouteState:
         """Pauses the release at its current percentage; checks continue. Raises Conflict if none is in progress."""
-        return await self._note(service, reason, reason)
+        return await self._set_paused(service, reason, reason)
 
     async def resume(self, service: str) -> RouteState:
         """Resumes a release that is paused or awaiting approval. Raises Conflict if none is in progress."""
-        return await self._note(service, None, "goes on")
+        return await self._set_paused(service, None, "goes on")
 
-    async def _note(self, service: str, paused: str | None, reason: str) -> RouteState:
-        def decide(draft: Draft) -> Sequence[KeyStep]:
-            release = draft.releasing
-            return () if paused == release.paused else [draft.noted(replace(release, paused=paused))]
+    async def _set_paused(self, service: str, pause_reason: str | None, reason: str) -> RouteState:
+        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
+            release = draft.active_release
+            return (
+                () if pause_reason == release.paused else [draft.progress_step(replace(release, paused=pause_reason))]
+            )
 
-        return await self._change(service, decide, reason)
+        return await self._change(service, plan_steps, reason)
 
     async def list(self) -> list[RouteState]:
         """Lists the routes of all services, in order of their names."""
-        return [*states(await self._store.kv.list(ROUTES))]
+        return [*route_states(await self._store.kv.list(ROUTES))]
 
     async def delete(self, service: str) -> None:
         """Deletes a route. Raises NotFound, and UpdateInProgress during a release."""
 
-        def decide(draft: Draft) -> Sequence[KeyStep]:
+        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
             if draft.state.version is None:
                 raise NotFound(f"there is no route {service!r}")
             return [KeyStep("delete-tree", service_prefix(service))]
 
-        await self._change(service, decide, "deleted")
+        await self._change(service, plan_steps, "deleted")
 
     async def draft(self, service: str) -> Draft:
         """Reads a route's keys in preparation for a compare-and-swap update."""
-        return _drafted(service, await self._store.kv.list(service_prefix(service)))
+        return _parse_draft(service, await self._store.kv.list(service_prefix(service)))
 
-    async def _change(self, service: str, decide: Callable[[Draft], Sequence[KeyStep]], reason: str) -> RouteState:
-        """Applies the steps that `decide` returns for the present route, if any. Tries again after a conflict."""
-        for left in reversed(range(TRIES)):
+    async def _change(self, service: str, plan_steps: Callable[[Draft], Sequence[KeyStep]], reason: str) -> RouteState:
+        """Applies the key operations that `plan_steps` returns for the current route. Retries after a conflict."""
+        for remaining_attempts in reversed(range(CHANGE_ATTEMPTS_MAX)):
             draft = await self.draft(service)
-            steps = decide(draft)
+            steps = plan_steps(draft)
             if not steps:
                 return draft.state
             try:
@@ -161,14 +167,14 @@ class Routes:
                     await move(self._store, draft, steps, reason)
                 break
             except Conflict:  # another client has changed the route
-                if not left:
+                if not remaining_attempts:
                     raise
         return await self.get(service)
 
 
-def _drafted(service: str, found: Found) -> Draft:
+def _parse_draft(service: str, listing: Found) -> Draft:
     try:
-        return Draft(service, found)
+        return Draft(service, listing)
     except BadRules as error:
         raise Conflict(f"route {service!r} has rules that this release does not support: {error}") from error
 
@@ -195,7 +201,7 @@ class SyncRoutes(Blocking):
     delete = blocking(Routes.delete)
 
 
-class _Unheard(Router):
+class _DisabledRouter(Router):
     """Replaces the rules in a forked child, where nothing keeps them up to date. Any use raises RuntimeError."""
 
     def __init__(self) -> None:
@@ -205,15 +211,15 @@ class _Unheard(Router):
         raise RuntimeError(FORKED)
 
 
-class _RolledBack(msgspec.Struct):
-    """Event of a rollback of many spaces."""
+class _BulkRollbackEvent(msgspec.Struct):
+    """The relevant fields of a `spaces.rolled_back` event."""
 
     seq: int
     epoch: int
     prefix: str | None = None
 
 
-_EVENTS: Final = msgspec.msgpack.Decoder(list[_RolledBack]).decode
+_decode_events: Final = msgspec.msgpack.Decoder(list[_BulkRollbackEvent]).decode
 
 
 class Route:
@@ -231,23 +237,25 @@ class Route:
     """
 
     def __init__(self, store: Store, service: str, found: Found) -> None:
-        """Raises NotFound if the route was never started, Conflict if this release does not know its rules."""
+        """Creates the route from `found`, the listing of its keys.
+
+        Raises NotFound if the route was never started, and Conflict if this SDK does not support its rules.
+        """
         self._store = store
         self.service = service
-        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        draft = _drafted(service, found)
+        self._next_change: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        draft = _parse_draft(service, found)
         if draft.state.version is None or draft.state.rules is None:
             raise NotFound(f"there is no route {service!r}")
-        self._take(draft.state, draft.state.version, draft.state.rules)
+        self._install_rules(draft.state, draft.state.version, draft.state.rules)
         own(self)
-        self._following = asyncio.get_running_loop().create_task(self._follow())
+        self._watch_task = asyncio.get_running_loop().create_task(self._watch_changes())
 
     def _forked(self) -> None:
-        """Disables the route in a forked child, which gets no changes: it would go on with rules that were rolled
-        back."""
-        self._router: Router = _Unheard()
+        """Disables the route in a forked child, which receives no changes and would keep using outdated rules."""
+        self._router: Router = _DisabledRouter()
 
-    def _take(self, state: RouteState, version: str, rules: Rules) -> None:
+    def _install_rules(self, state: RouteState, version: str, rules: Rules) -> None:
         self.version = version
         self.spaces = state.spaces
         self.index = state.index
@@ -268,7 +276,7 @@ class Route:
 
     def changed(self) -> Awaitable[None]:
         """Waits until the rules change after this call."""
-        return asyncio.shield(self._changed)
+        return asyncio.shield(self._next_change)
 
     async def space(self, name: str, version: str) -> Space | None:
         """Opens a space if this version serves it. Returns None if another version does.
@@ -278,45 +286,50 @@ class Route:
         """
         # In this order: a release moves space and route in one step, so either the epoch or the answer shows it.
         space = await self._store.space(name)
-        if space._saving.memory.is_newest and not await self._went_back(space):
+        if space._saving.memory.is_newest and not await self._was_rolled_back(space):
             space._resynced = space.epoch
         space.still_served = partial(self._serves, name, version)
         return space if await space.still_served() else None
 
-    async def _went_back(self, space: Space) -> bool:
-        """Tells whether a rollback of many spaces covered this one since the program last loaded or saved it. If the
-        rollback did not change this space, its version is the same, but the program's work since then still counts as
-        undone."""
-        known, after, limit = space.state_epoch, 0, 1000
-        while known < space.epoch:
-            asked = GetEvents(index=after, types="spaces.rolled_back", limit=limit)
+    async def _was_rolled_back(self, space: Space) -> bool:
+        """Returns whether a bulk rollback has covered this space since the program last loaded or saved it.
+
+        If the rollback did not change the space, its version is the same, but the program's unsaved work must still be
+        discarded.
+        """
+        loaded_epoch, last_seq, limit = space.state_epoch, 0, 1000
+        while loaded_epoch < space.epoch:
+            request = GetEvents(index=last_seq, types="spaces.rolled_back", limit=limit)
             try:
-                found = await space.store.stream.call("getEvents", asked, _EVENTS, changing=False)
+                events = await space.store.stream.call("getEvents", request, _decode_events, changing=False)
             except Forbidden:  # a limited token can't tell, so the program loads the state again
                 return True
-            if any(known < one.epoch <= space.epoch and space.name.startswith(one.prefix or "") for one in found):
+            if any(
+                loaded_epoch < event.epoch <= space.epoch and space.name.startswith(event.prefix or "")
+                for event in events
+            ):
                 return True
-            if len(found) < limit:
+            if len(events) < limit:
                 break
-            after = found[-1].seq
+            last_seq = events[-1].seq
         return False
 
     async def _serves(self, space: str, version: str) -> bool:
-        found: RouteChoice = await self._store.ask(GetRoute(service=self.service, user=space))
-        if found.target == version and (fleet := await self._store.fleet()) is not None:
+        choice: RouteChoice = await self._store.ask(GetRoute(service=self.service, user=space))
+        if choice.target == version and (fleet := await self._store.fleet()) is not None:
             await fleet.steps.settle_route(fleet.home(space), service_prefix(self.service))
-        return found.target == version
+        return choice.target == version
 
-    async def _follow(self) -> None:
-        """Copies changes of the route. If the new rules can't be used, the old ones stay in force in this process."""
+    async def _watch_changes(self) -> None:
+        """Keeps the cached rules up to date. If the new rules are unusable, this process keeps the old ones."""
         index = self.index
         while True:
             try:
-                found = await self._store.kv.list(service_prefix(self.service), index=index)
-                index = found.index
-                state = Draft(self.service, found).state
+                listing = await self._store.kv.list(service_prefix(self.service), index=index)
+                index = listing.index
+                state = Draft(self.service, listing).state
             except LastgoodError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(WATCH_RETRY_S)
                 continue
             except BadRules as error:
                 log.warning("route %s keeps its rules, the new ones can't be read: %s", self.service, error)
@@ -324,14 +337,14 @@ class Route:
             if state.version is None or state.rules is None:
                 log.warning("route %s keeps its rules, there are none for version %s", self.service, state.version)
             elif state.index != self.index:
-                self._take(state, state.version, state.rules)
-                self._changed.set_result(None)
-                self._changed = asyncio.get_running_loop().create_future()
+                self._install_rules(state, state.version, state.rules)
+                self._next_change.set_result(None)
+                self._next_change = asyncio.get_running_loop().create_future()
 
     def close(self) -> None:
         """Stops following changes. `Store.close` calls it."""
-        self._following.cancel()
-        self._changed.cancel()
+        self._watch_task.cancel()
+        self._next_change.cancel()
 
 
 class SyncRoute(Blocking):

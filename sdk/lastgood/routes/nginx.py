@@ -27,57 +27,62 @@ def render(
     """
     name = re.sub(r"[^A-Za-z0-9_]", "_", service)
     attrs = attrs or {}
-    who = _checked(user, "the user's id")
-    chosen = _quoted(rules.default)
+    user_variable = _check_variable(user, "the user's id")
+    version_expression = _quote(rules.default)
     blocks = []
     if spaces:
-        rows = [('""', '""'), (f'"~^{re.escape(spaces)}"', who), ("default", f'"{spaces}{who}"')]
-        blocks.append(_block(f"map {who} ${name}_space", rows))
-        who = f"${name}_space"
+        rows = [('""', '""'), (f'"~^{re.escape(spaces)}"', user_variable), ("default", f'"{spaces}{user_variable}"')]
+        blocks.append(_block(f"map {user_variable} ${name}_space", rows))
+        user_variable = f"${name}_space"
     if any(weight.parts for weight in rules.weights):
-        blocks.append(_block(f"split_clients {who} ${name}_share", _shares(rules)))
+        blocks.append(_block(f"split_clients {user_variable} ${name}_share", _split_clients_rows(rules)))
         # An empty text has a hash too, which lies in the first share. So users without an id are handled before.
-        chosen = f"${name}_known"
-        blocks.append(_block(f"map {who} {chosen}", [('""', _quoted(rules.default)), ("default", f"${name}_share")]))
-    for at, cohort in reversed(list(enumerate(rules.cohorts))):
-        attr, among = cohort.match.attr, cohort.match.among
-        source = _checked(attrs.get(attr, f"$cookie_{attr}"), f"attribute {attr!r}")
+        version_expression = f"${name}_known"
+        blocks.append(
+            _block(
+                f"map {user_variable} {version_expression}",
+                [('""', _quote(rules.default)), ("default", f"${name}_share")],
+            )
+        )
+    for index, cohort in reversed(list(enumerate(rules.cohorts))):
+        attr, values = cohort.match.attr, cohort.match.among
+        source_variable = _check_variable(attrs.get(attr, f"$cookie_{attr}"), f"attribute {attr!r}")
         if attr == USER and attr not in attrs:
-            source, among = who, tuple(space_of(value, spaces) for value in among)
-        rows = [("default", chosen), *((_exactly(value), _quoted(cohort.target)) for value in among)]
-        chosen = f"${name}_cohort_{at}"
-        blocks.append(_block(f"map {source} {chosen}", rows))
-    blocks.append(_block(f'map "" ${name}_version', [("default", chosen)]))
+            source_variable, values = user_variable, tuple(space_of(value, spaces) for value in values)
+        rows = [("default", version_expression), *((_exact_pattern(value), _quote(cohort.target)) for value in values)]
+        version_expression = f"${name}_cohort_{index}"
+        blocks.append(_block(f"map {source_variable} {version_expression}", rows))
+    blocks.append(_block(f'map "" ${name}_version', [("default", version_expression)]))
     if rules.targets is not None:
-        urls = [(_exactly(version), _quoted(url)) for version, url in rules.targets.items()]
+        urls = [(_exact_pattern(version), _quote(url)) for version, url in rules.targets.items()]
         blocks.append(_block(f"map ${name}_version ${name}_url", urls))
     return "\n".join(blocks)
 
 
-def _shares(rules: Rules) -> Iterator[tuple[str, str]]:
-    left = PARTS
+def _split_clients_rows(rules: Rules) -> Iterator[tuple[str, str]]:
+    remaining_parts = PARTS
     for weight in rules.weights:
-        left -= weight.parts
+        remaining_parts -= weight.parts
         if weight.parts:  # NGINX refuses a share of nothing
-            share = f"{weight.parts / 100:.2f}%" if left else "*"
-            yield share, _quoted(weight.target)
-            if not left:
+            share = f"{weight.parts / 100:.2f}%" if remaining_parts else "*"
+            yield share, _quote(weight.target)
+            if not remaining_parts:
                 return
-    yield "*", _quoted(rules.default)
+    yield "*", _quote(rules.default)
 
 
-def _checked(variable: str, what: str) -> str:
+def _check_variable(variable: str, purpose: str) -> str:
     if VARIABLE.match(variable) is None:
-        raise ValueError(f"{variable!r} for {what} is not an NGINX variable such as $cookie_user")
+        raise ValueError(f"{variable!r} for {purpose} is not an NGINX variable such as $cookie_user")
     return variable
 
 
-def _exactly(value: str) -> str:
-    """Matches the exact text: NGINX ignores case in plain keys of a map."""
-    return _quoted(f"~^{re.escape(value)}\\z")
+def _exact_pattern(value: str) -> str:
+    """Returns a regular expression for exactly this value, because NGINX ignores case in the plain keys of a map."""
+    return _quote(f"~^{re.escape(value)}\\z")
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 

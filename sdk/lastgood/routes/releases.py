@@ -1,10 +1,11 @@
-"""Releases: a new version takes over a service step by step. If it is bad, route and spaces are rolled back together.
+"""Releases, in which a new version takes over a service step by step.
 
-A release is one update. Each step is one entry of the log: the route gives the version its share, and the spaces in
-that share get a snapshot and a new epoch. So at no moment may two versions write to one space.
+A release is one update, so if the version is bad, the route and the spaces are rolled back together. Each step is one
+log entry: the route gives the version its share of the users, and the spaces in that share get a snapshot and a new
+epoch. Two versions can therefore never write to the same space at the same time.
 
-The progress of a release is stored beside the route, and each step is conditional on that key. So after `pause` has
-returned, no further step comes.
+The progress of a release is stored in a key of the route, and each step is conditional on that key. No further step can
+therefore happen after `pause` has returned.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from lastgood.keys import Keys
 from lastgood.names import LABEL_CHARS_MAX, check_seconds, several
 from lastgood.protocols import Client
 from lastgood.requests import KeyStep, PostRollbacks
-from lastgood.routes.checks import CHECK_S, LOOKS, Check, Health, url_check
+from lastgood.routes.checks import CHECK_TIMEOUT_S, CHECKS_PER_PERIOD, Check, HealthMonitor, url_check
 from lastgood.routes.rules import USER, Cohort, Match, Router, Rules, space_of
 from lastgood.routes.state import (
     Draft,
@@ -37,26 +38,26 @@ from lastgood.routes.state import (
     check_version,
     decisive,
     service_prefix,
-    without,
+    without_cohorts_for,
 )
 from lastgood.updates import Updater, Window, opening
 
 WEIGHTS: Final = (1.0, 10.0, 50.0, 100.0)
 GRACE_S: Final = 60.0  # without further steps, the cluster ends a release so long after a step's time
 SPACES_MAX: Final = 1_024  # that an update can name
-BUSY_S: Final = 30.0
-AGAIN_S: Final = 0.2
-LOOK_S_MAX: Final = 10.0
-PAUSED_S: Final = 1.0  # between two looks at whether a paused release may continue
-WIDE_LEVEL: Final = 3  # feature level of the cluster for updates over any number of spaces
-FIRST: Final = "first"
-HOLDER_S: Final = 1.0
+BUSY_TIMEOUT_S: Final = 30.0
+BUSY_RETRY_S: Final = 0.2
+CHECK_INTERVAL_S_MAX: Final = 10.0
+PAUSED_POLL_S: Final = 1.0  # between two looks at whether a paused release may continue
+BULK_UPDATES_LEVEL: Final = 3  # feature level of the cluster for updates over any number of spaces
+FIRST_USERS_COHORT: Final = "first"
+HOLDER_TIMEOUT_S: Final = 1.0
 T = TypeVar("T")
-APPROVAL: Final = "waits for approval"
+APPROVAL_REASON: Final = "waits for approval"
 
 
 class _RouteReader(Protocol):
-    """`Routes`, as far as they are read."""
+    """The read-only part of `Routes`."""
 
     async def draft(self, service: str) -> Draft: ...
     async def get(self, service: str) -> RouteState: ...
@@ -66,11 +67,11 @@ class _FleetOfRoutes(Protocol):
     """A fleet, whose first cluster has the routes."""
 
     @property
-    def first(self) -> _Releaser: ...
+    def first(self) -> ReleaseClient: ...
 
 
-class _Releaser(Client, Updater, Protocol):
-    """A client that runs a release."""
+class ReleaseClient(Client, Updater, Protocol):
+    """The part of `Store` that releases and other changes of a route use."""
 
     @property
     def kv(self) -> Keys: ...
@@ -97,7 +98,7 @@ class ReleaseStep(Struct, frozen=True):
 
 
 async def release(
-    self: _Releaser,
+    self: ReleaseClient,
     service: str,
     version: str,
     *,
@@ -114,13 +115,14 @@ async def release(
 ) -> Update:
     """Releases a new version of a service step by step, together with the spaces whose name starts with `prefix`.
 
-    Without a prefix, the spaces that moved with the route before move again. Each share in `weights` (percent) lasts
-    for `every_s`, in which `check`, a function or a URL, is called repeatedly. If it raises or returns False, or
-    if this process dies or has no connection for `holder_s`, route and spaces are rolled back at once. `url`: address
-    of the version for gateways. `tell` is called with each step. Raises UpdateRolledBack.
+    Without a prefix, the spaces that moved with the route before move again. Each percentage in `weights` lasts for
+    `every_s`, during which `check`, a function or a URL, is called repeatedly. If it raises or returns False, or if
+    this process dies or has no connection for `holder_s`, the route and the spaces are rolled back immediately, and
+    UpdateRolledBack is raised. `url` is the version's address for gateways. `tell` is called with each step.
 
-    `first`: users who get the version in a step before, as {"user": ["ann"]} or by another attribute. `approve`: wait
-    after each step until somebody calls `routes.resume`. `patience_s`: how long the check may fail.
+    `first` selects users who get the version in an initial step, as {"user": ["ann"]} or by another attribute. With
+    `approve`, the release waits after each step until `routes.resume` is called. `patience_s` is how long the check may
+    fail.
     """
     shares, check = several(weights), url_check(check) if isinstance(check, str) else check
     check_version(version)
@@ -128,34 +130,36 @@ async def release(
     for share in shares:
         check_share(share)
     if not shares or shares[-1] != 100 or any(a >= b for a, b in zip((0, *shares), shares, strict=False)):
-        raise ValueError(f"weights must rise from above 0 to 100, got {', '.join(f'{one:g}' for one in shares)}")
-    deadline_s = every_s + CHECK_S + GRACE_S
+        raise ValueError(f"weights must rise from above 0 to 100, got {', '.join(f'{share:g}' for share in shares)}")
+    deadline_s = every_s + CHECK_TIMEOUT_S + GRACE_S
 
     store, fleet = self, await self.fleet()
     if fleet is not None and prefix is None and (await self.routes.get(service)).spaces is None:
         store = fleet.first  # it has the route, and the other clusters may be down
 
     prepare = partial(opening, store, None, None, version, deadline_s, holder_s, keys=service_prefix(service))
-    window = Window(store, (), prepare, deadline_s)
-    moving = _Moving(self, service, version, prefix, window, Health(check, patience_s), tell)
-    async with moving.testers_aside():
-        await window.open()
+    open_update = Window(store, (), prepare, deadline_s)
+    rollout = _Rollout(self, service, version, prefix, open_update, HealthMonitor(check, patience_s), tell)
+    async with rollout.suspend_testers():
+        await open_update.open()
     try:
-        await moving.health.begins()
+        await rollout.health.wait_until_ready()
         shares = ([0.0] if first else []) + shares
-        for at, share in enumerate(shares):
-            paused = APPROVAL if approve else None
-            now = ReleaseState(version, window.known.id, share, tuple(shares[at + 1 :]), paused, before=moving.before)
-            await moving.step(now, url, first)
-            await moving.stay(every_s)
-        await moving.promote()
+        for index, share in enumerate(shares):
+            pause_reason = APPROVAL_REASON if approve else None
+            progress = ReleaseState(
+                version, open_update.known.id, share, tuple(shares[index + 1 :]), pause_reason, before=rollout.before
+            )
+            await rollout.step(progress, url, first)
+            await rollout.monitor(every_s)
+        await rollout.promote()
     except BaseException as error:
-        await window.finish(error)
-        if isinstance(error, Exception) and window.known.state != "confirmed":
-            raise UpdateRolledBack(window.told(window.known), update=window.known) from error
+        await open_update.finish(error)
+        if isinstance(error, Exception) and open_update.known.state != "confirmed":
+            raise UpdateRolledBack(open_update.told(open_update.known), update=open_update.known) from error
         raise
-    await window.finish(None)
-    return window.known
+    await open_update.finish(None)
+    return open_update.known
 
 
 # ------------------------------------------------------------ changes outside of a release, and taking one back
@@ -182,151 +186,171 @@ class TakenBack(Struct, frozen=True):
 
 
 @asynccontextmanager
-async def _held(store: _Releaser, service: str) -> AsyncIterator[Window]:
+async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Window]:
     """Opens an update of the route alone: if this process dies, or the block raises, the route is rolled back."""
     label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
 
-    prepare = partial(opening, store, None, None, label, GRACE_S, HOLDER_S, keys=service_prefix(service))
-    window = Window(store, (), prepare, GRACE_S)
-    await window.open()
+    prepare = partial(opening, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service))
+    open_update = Window(store, (), prepare, GRACE_S)
+    await open_update.open()
     try:
-        yield window
+        yield open_update
     except BaseException as error:
-        await window.finish(error)
+        await open_update.finish(error)
         raise
-    await window.finish(None)
+    await open_update.finish(None)
 
 
-async def _when_free(ask: Callable[[], Awaitable[T]]) -> T:
-    """Repeats a call for a while if some of its spaces are in another update."""
+async def _retry_while_in_update(send: Callable[[], Awaitable[T]]) -> T:
+    """Retries a request for up to BUSY_TIMEOUT_S while some of its spaces are in another update."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + BUSY_S
+    deadline_s = loop.time() + BUSY_TIMEOUT_S
     while True:
         try:
-            return await ask()
+            return await send()
         except UpdateInProgress:
-            if loop.time() > end:
+            if loop.time() > deadline_s:
                 raise
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(BUSY_RETRY_S)
 
 
-async def move(store: _Releaser, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
-    """Changes a route. If spaces move with it they get new epochs, so that two versions never write to one."""
-    before, after = draft.state, draft.after(steps)
-    moves = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
-    if not moves or before.spaces is None or not await _is_wide(store):
+async def move(store: ReleaseClient, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
+    """Changes a route. Any spaces that move with it get new epochs, so that two versions never write to one space."""
+    before, after = draft.state, draft.state_after(steps)
+    moves_users = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
+    if not moves_users or before.spaces is None or not await supports_bulk_updates(store):
         await store.kv.txn(steps, reason)
         return
-    async with _held(store, draft.service) as window:
-        await _when_free(lambda: window.extend((), steps, reason, before.spaces))
+    async with _guard_route(store, draft.service) as open_update:
+        await _retry_while_in_update(lambda: open_update.extend((), steps, reason, before.spaces))
 
 
-def _changes(back: RolledBack) -> int:
-    return back.from_lvc - back.to_lvc if isinstance(back.undone, UnsetType) else back.undone
+def _count_undone_writes(rollback: RolledBack) -> int:
+    return rollback.from_lvc - rollback.to_lvc if isinstance(rollback.undone, UnsetType) else rollback.undone
 
 
-async def take_back(store: _Releaser, service: str, reason: str) -> TakenBack:
-    """See `Routes.take_back`."""
+async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBack:
+    """Implements `Routes.take_back`."""
     draft = await store.routes.draft(service)
     release = draft.state.release
     if release is not None and not release.ended:
-        ended = await store.updates.abort(release.update, reason)
-        rolled_back = [part.rollback for part in ended.spaces if part.rollback is not None]
-        writes = None if ended.count else sum(_changes(one) for one in rolled_back)
-        touched = sum(one.from_lvc > one.to_lvc for one in rolled_back)
-        return TakenBack(service, (await store.routes.get(service)).version or "", ended.touched or touched, writes)
-    spaces = draft.state.spaces
-    if not draft.released:
-        why = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
-        if spaces is not None:
-            command = f"lastgood rollback --prefix {shlex.quote(spaces)} --keep-new --update VERSION"
-            why += f". `{command}` undoes what was written since the release of a version"
-        raise Conflict(why)
-    *earlier, newest = draft.released
-    update = await store.updates.get(newest)
-    version, rules = draft.gone_back()
-    kept = ReleaseState(version, earlier[-1], 100, ended=True, before=tuple(earlier[:-1])) if earlier else None
-    steps = draft.steps(version, rules, release=kept)
+        aborted_update = await store.updates.abort(release.update, reason)
+        rollbacks = [part.rollback for part in aborted_update.spaces if part.rollback is not None]
+        writes = None if aborted_update.count else sum(_count_undone_writes(rollback) for rollback in rollbacks)
+        changed_count = sum(rollback.from_lvc > rollback.to_lvc for rollback in rollbacks)
+        return TakenBack(
+            service, (await store.routes.get(service)).version or "", aborted_update.touched or changed_count, writes
+        )
+    space_prefix = draft.state.spaces
+    if not draft.completed_updates:
+        message = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
+        if space_prefix is not None:
+            command = f"lastgood rollback --prefix {shlex.quote(space_prefix)} --keep-new --update VERSION"
+            message += f". `{command}` undoes what was written since the release of a version"
+        raise Conflict(message)
+    *earlier_updates, newest_update = draft.completed_updates
+    update = await store.updates.get(newest_update)
+    version, rules = draft.rollback_target()
+    previous_release = (
+        ReleaseState(version, earlier_updates[-1], 100, ended=True, before=tuple(earlier_updates[:-1]))
+        if earlier_updates
+        else None
+    )
+    steps = draft.steps(version, rules, release=previous_release)
     if not update.spaces and not update.count:
         await move(store, draft, steps, reason)
         return TakenBack(service, version)
     # One entry for both. Otherwise the old version's writes could be undone a moment later, or the new version's writes
     # could survive.
-    asked = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=spaces, steps=steps)
-    size = 1024 + sum(len(step.value) for step in steps)
-    done = await _when_free(lambda: store.ask(asked, size=size))
-    return TakenBack(service, version, done.changed, done.writes, done.undo, done.one_sided, done.one_sided_complete)
+    request = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=space_prefix, steps=steps)
+    request_bytes = 1024 + sum(len(step.value) for step in steps)
+    response = await _retry_while_in_update(lambda: store.ask(request, size=request_bytes))
+    return TakenBack(
+        service,
+        version,
+        response.changed,
+        response.writes,
+        response.undo,
+        response.one_sided,
+        response.one_sided_complete,
+    )
 
 
-async def _is_wide(store: _Releaser) -> bool:
-    """Tells whether all nodes support updates over any number of spaces, and cohorts that list users."""
-    return (await store.cluster()).cluster_version >= WIDE_LEVEL
+async def supports_bulk_updates(store: ReleaseClient) -> bool:
+    """Returns whether all nodes support updates of any number of spaces, and cohorts that list users."""
+    return (await store.cluster()).cluster_version >= BULK_UPDATES_LEVEL
 
 
 # ------------------------------------------------------------ step by step
 
 
 @dataclass(eq=False)
-class _Moving:
-    """One release while it is under way."""
+class _Rollout:
+    """Executes the steps of one release."""
 
-    _store: _Releaser
+    _store: ReleaseClient
     _service: str
     _version: str
     _prefix: str | None
-    _window: Window
-    health: Health
-    _tell: Callable[[ReleaseStep], object] | None
-    _cohorts: tuple[Cohort, ...] | None = None  # of the route, if some users had the version before the release
+    _update: Window
+    health: HealthMonitor
+    _on_progress: Callable[[ReleaseStep], object] | None
+    _original_cohorts: tuple[Cohort, ...] | None = (
+        None  # of the route, if some users had the version before the release
+    )
     _rules: Rules | None = None  # as of the last step
-    _now: ReleaseState | None = None  # as reported last
-    _wide: bool = False
+    _reported_progress: ReleaseState | None = None  # as reported last
+    _has_bulk_updates: bool = False
     before: tuple[int, ...] = ()  # see `ReleaseState`
 
-    def _spaces(self) -> list[str]:
-        return [part.space for part in self._window.known.spaces]
+    def _covered_spaces(self) -> list[str]:
+        return [part.space for part in self._update.known.spaces]
 
     @asynccontextmanager
-    async def testers_aside(self) -> AsyncIterator[None]:
-        """Takes the version away from its test users while the update is opened: a rollback restores the route as of
-        then.
+    async def suspend_testers(self) -> AsyncIterator[None]:
+        """Validates the release, and takes the version away from its testers while the block opens the update.
 
-        The first step gives the version back to them.
+        A rollback restores the route as it was when the update was opened, and must not leave any user on the bad
+        version. The first step gives the version back to the testers.
         """
-        draft = await self._draft()
+        draft = await self._read_route()
         if draft.rules_of(self._version) is None:  # else going back would lead in a circle
-            self.before = draft.released
-        await self._find_prefix(draft.state.spaces)
-        self._wide = self._prefix is not None and await _is_wide(self._store)
+            self.before = draft.completed_updates
+        await self._resolve_prefix(draft.state.spaces)
+        self._has_bulk_updates = self._prefix is not None and await supports_bulk_updates(self._store)
         self._check_cohorts(draft.state.rules)
-        if not draft.testers(self._version):
+        if not draft.tester_cohorts(self._version):
             yield
             return
-        before = draft.rules
-        after = without(before, {self._version})
-        await move(self._store, draft, draft.same(after), f"{self._version} goes into a release")
-        self._cohorts = before.cohorts
+        original_rules = draft.rules
+        rules_without_testers = without_cohorts_for(original_rules, {self._version})
+        await move(
+            self._store, draft, draft.replace_rules_steps(rules_without_testers), f"{self._version} goes into a release"
+        )
+        self._original_cohorts = original_rules.cohorts
         try:
             yield
         except BaseException:
-            draft = await self._draft()
-            if draft.state.rules == after:
-                await move(self._store, draft, draft.same(before), f"no release of {self._version}")
+            draft = await self._read_route()
+            if draft.state.rules == rules_without_testers:
+                await move(
+                    self._store, draft, draft.replace_rules_steps(original_rules), f"no release of {self._version}"
+                )
             raise
 
-    async def _find_prefix(self, before: str | None) -> None:
-        """Decides which spaces move. By default those that moved `before`, or two versions would write to them.
+    async def _resolve_prefix(self, route_prefix: str | None) -> None:
+        """Decides which spaces move. The default is the route's own spaces, or two versions would write to them.
 
-        Raises NotFound if no space has the prefix: after a typing error the version would write to spaces that are not
-        rolled back with it.
+        Raises NotFound if no space has the prefix. After a typing error, the version would otherwise write to spaces
+        that are not rolled back with it.
         """
         if self._prefix is None:
-            self._prefix = before
-        elif not (before or "").startswith(self._prefix):  # a known service may have no space just now
+            self._prefix = route_prefix
+        elif not (route_prefix or "").startswith(self._prefix):  # a known service may have no space just now
             async for _ in self._store.spaces(self._prefix):
                 return
-            known = f"; those of {self._service!r} begin with {before!r}" if before else ""
-            raise NotFound(f"no space begins with {self._prefix!r}{known}")
+            hint = f"; those of {self._service!r} begin with {route_prefix!r}" if route_prefix else ""
+            raise NotFound(f"no space begins with {self._prefix!r}{hint}")
 
     def _check_cohorts(self, rules: Rules | None) -> None:
         """Checks that each user gets the version that serves the user's space. Raises BadRequest, Conflict."""
@@ -334,129 +358,136 @@ class _Moving:
             return
         for cohort in rules.cohorts:
             if cohort.match.attr != USER:
-                why = (
+                message = (
                     f"cohort {cohort.name!r} matches on {cohort.match.attr!r}, so the spaces of its users cannot be "
                     "determined"
                 )
-                raise BadRequest(f"{why}; list the users instead, as in {{'attr': '{USER}', 'in': ['ann']}}")
-        if not self._wide:
+                raise BadRequest(f"{message}; list the users instead, as in {{'attr': '{USER}', 'in': ['ann']}}")
+        if not self._has_bulk_updates:
             raise Conflict("cohorts cannot move spaces until all nodes run this release")
 
-    async def step(self, now: ReleaseState, url: str | None, first: Mapping[str, Sequence[str] | str] | None) -> None:
+    async def step(
+        self, progress: ReleaseState, url: str | None, first_users: Mapping[str, Sequence[str] | str] | None
+    ) -> None:
         """Gives the version its next share."""
 
-        def decide(draft: Draft) -> Rules:
+        def build_rules(draft: Draft) -> Rules:
             if self._rules is not None:
-                return draft.weighted(now.percent)
-            rules = draft.started(self._version, now.percent, url, released=True)
-            cohorts = rules.cohorts if self._cohorts is None else self._cohorts
-            for at, (attr, among) in enumerate((first or {}).items()):
-                name = f"{FIRST}-{at + 1}" if at else FIRST
-                one = Cohort(name, Match(attr, tuple(map(str, several(among)))), self._version)
-                cohorts = (one, *(cohort for cohort in cohorts if cohort.name != name))
+                return draft.reweighted_rules(progress.percent)
+            rules = draft.starting_rules(self._version, progress.percent, url, is_release=True)
+            cohorts = rules.cohorts if self._original_cohorts is None else self._original_cohorts
+            for index, (attr, values) in enumerate((first_users or {}).items()):
+                name = f"{FIRST_USERS_COHORT}-{index + 1}" if index else FIRST_USERS_COHORT
+                new_cohort = Cohort(name, Match(attr, tuple(map(str, several(values)))), self._version)
+                cohorts = (new_cohort, *(cohort for cohort in cohorts if cohort.name != name))
             return replace(rules, cohorts=cohorts)
 
-        await self._go(decide, now, f"{now.percent:g} %")
-        self._say(now)
+        await self._apply_rules(build_rules, progress, f"{progress.percent:g} %")
+        self._report(progress)
 
     async def promote(self) -> None:
-        done = ReleaseState(self._version, self._window.known.id, 100, ended=True, before=self.before)
-        await self._go(Draft.promoted, done, f"everybody meets {self._version}")
+        done = ReleaseState(self._version, self._update.known.id, 100, ended=True, before=self.before)
+        await self._apply_rules(Draft.promoted_rules, done, f"everybody meets {self._version}")
 
-    def _say(self, now: ReleaseState) -> None:
-        self._now = now
-        if self._tell is not None:
-            names, count = self._spaces(), self._window.known.count
-            self._tell(ReleaseStep(now.percent, names, now.update, now.paused, count or len(names)))
+    def _report(self, progress: ReleaseState) -> None:
+        self._reported_progress = progress
+        if self._on_progress is not None:
+            names, count = self._covered_spaces(), self._update.known.count
+            self._on_progress(
+                ReleaseStep(progress.percent, names, progress.update, progress.paused, count or len(names))
+            )
 
-    async def _go(self, decide: Callable[[Draft], Rules], now: ReleaseState, reason: str) -> None:
-        """Makes one step of the release. Waits while the release is paused, and a while for spaces in other updates."""
+    async def _apply_rules(self, build_rules: Callable[[Draft], Rules], progress: ReleaseState, reason: str) -> None:
+        """Commits one step. Waits while the release is paused, and for a limited time for spaces in other updates."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + BUSY_S
+        deadline_s = loop.time() + BUSY_TIMEOUT_S
         while True:
-            draft = await self._draft()
-            if self._rules is not None and draft.releasing.paused:
-                await self.stay(0)
-                end = loop.time() + BUSY_S
+            draft = await self._read_route()
+            if self._rules is not None and draft.active_release.paused:
+                await self.monitor(0)
+                deadline_s = loop.time() + BUSY_TIMEOUT_S
                 continue
-            rules = decide(draft)
+            rules = build_rules(draft)
             self._check_cohorts(rules)
-            spaces, known = self._prefix, draft.state.spaces
-            if spaces is not None and known is not None and known.startswith(spaces):
-                spaces = known  # the service has named the longer prefix itself
-            steps = draft.steps(self._version, rules, spaces=spaces, release=now)
+            space_prefix, route_prefix = self._prefix, draft.state.spaces
+            if space_prefix is not None and route_prefix is not None and route_prefix.startswith(space_prefix):
+                space_prefix = route_prefix  # the service has named the longer prefix itself
+            steps = draft.steps(self._version, rules, spaces=space_prefix, release=progress)
             try:
-                await self._extend(rules, spaces or "", now.percent, steps, reason)
+                await self._extend_update(rules, space_prefix or "", progress.percent, steps, reason)
                 break
             except (UpdateInProgress, Conflict, NotFound):  # also when the route or the list of spaces has changed
-                if loop.time() > end or await self._window.ends_within(AGAIN_S):
+                if loop.time() > deadline_s or await self._update.ends_within(BUSY_RETRY_S):
                     raise
         self._rules = rules
 
-    async def _extend(self, rules: Rules, spaces: str, percent: float, steps: Sequence[KeyStep], reason: str) -> None:
-        """Applies the steps on the route, and moves all spaces that the rules give to the version, in one entry of the
-        log.
+    async def _extend_update(
+        self, rules: Rules, space_prefix: str, percent: float, steps: Sequence[KeyStep], reason: str
+    ) -> None:
+        """Changes the route and adds the spaces that the rules assign to the version, in one log entry.
 
-        A share of the spaces is chosen by the same hashes as the route's users. The spaces are named one by one where
-        some users stay on another version, or a node has an older release.
+        The cluster selects a share of the spaces with the same hash that the route uses for users. The spaces are
+        listed by name instead if a cohort stays on another version, or if a node runs an older lastgood release.
         """
         if self._prefix is None:
-            await self._window.extend((), steps, reason)
-        elif self._wide and all(cohort.target == self._version for cohort in rules.cohorts):
-            listed = {space_of(user, spaces) for cohort in rules.cohorts for user in cohort.match.among}
-            testers = [name for name in sorted(listed) if await if_there(self._store.space_info(name))]
-            await self._window.extend(testers, steps, reason, self._prefix, percent)
+            await self._update.extend((), steps, reason)
+        elif self._has_bulk_updates and all(cohort.target == self._version for cohort in rules.cohorts):
+            cohort_spaces = {space_of(user, space_prefix) for cohort in rules.cohorts for user in cohort.match.among}
+            tester_spaces = [name for name in sorted(cohort_spaces) if await if_there(self._store.space_info(name))]
+            await self._update.extend(tester_spaces, steps, reason, self._prefix, percent)
         else:
-            await self._window.extend(await self._moved(Router(rules, spaces)), steps, reason)
+            await self._update.extend(await self._list_spaces_to_move(Router(rules, space_prefix)), steps, reason)
 
-    async def _draft(self) -> Draft:
-        """Returns the route as it is now. Raises Conflict if somebody else has changed which users get which
-        version."""
+    async def _read_route(self) -> Draft:
+        """Reads the current route. Raises Conflict if another client has changed which users get which version."""
         draft = await self._store.routes.draft(self._service)
         if self._rules is not None and decisive(draft.state.rules) != decisive(self._rules):
             raise Conflict(f"another client changed route {self._service!r} during the release")
         return draft
 
-    async def _moved(self, router: Router) -> list[str]:
+    async def _list_spaces_to_move(self, router: Router) -> list[str]:
         """Lists spaces that the rules give to the version and that it does not have yet, including new ones."""
-        known, names = set(self._spaces()), [space.name async for space in self._store.spaces(self._prefix)]
+        covered_names, names = (
+            set(self._covered_spaces()),
+            [space.name async for space in self._store.spaces(self._prefix)],
+        )
         if len(names) > SPACES_MAX:
             raise BadRequest(f"{len(names)} spaces begin with {self._prefix!r}; the limit is {SPACES_MAX}")
-        return [name for name in names if name not in known and router.choose(name).target == self._version]
+        return [name for name in names if name not in covered_names and router.choose(name).target == self._version]
 
-    async def stay(self, seconds: float) -> None:
-        """Waits for so many seconds, and longer while the check fails or the release is paused.
+    async def monitor(self, seconds: float) -> None:
+        """Runs the check for `seconds`, and continues for as long as it fails or the release is paused.
 
-        Raises the check's exception, and Conflict as soon as the update has ended.
+        Raises the check's exception, or Conflict as soon as the update has ended.
         """
         loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
+        deadline_s = loop.time() + seconds
         while True:
-            well = await self.health.goes_on()
-            left = end - loop.time()
-            if left > 0:
-                pause_s = min(left, seconds / LOOKS, LOOK_S_MAX)
-            elif well and not await self._is_paused():
+            is_healthy = await self.health.is_healthy()
+            remaining_s = deadline_s - loop.time()
+            if remaining_s > 0:
+                delay_s = min(remaining_s, seconds / CHECKS_PER_PERIOD, CHECK_INTERVAL_S_MAX)
+            elif is_healthy and not await self._is_paused():
                 return
             else:
-                pause_s = PAUSED_S
-                if self._window.ends_at - loop.time() < GRACE_S / 2:
+                delay_s = PAUSED_POLL_S
+                if self._update.ends_at - loop.time() < GRACE_S / 2:
                     with suppress(LastgoodError):  # a node that can't be asked now is asked again soon
-                        await self._window.extend((), (), "")
-            if await self._window.ends_within(pause_s if well else min(pause_s, self.health.pause_s)):
+                        await self._update.extend((), (), "")
+            if await self._update.ends_within(delay_s if is_healthy else min(delay_s, self.health.retry_s)):
                 raise Conflict("the update of the release has ended")
 
     async def _is_paused(self) -> bool:
         try:
-            now = (await self._draft()).state.release
+            progress = (await self._read_route()).state.release
         except Conflict:
             raise
         except LastgoodError:
-            if asyncio.get_running_loop().time() > self._window.ends_at:
+            if asyncio.get_running_loop().time() > self._update.ends_at:
                 raise
             return True  # no answer: nothing is done without one
-        if now is None or now.paused is None:
+        if progress is None or progress.paused is None:
             return False
-        if now != self._now:
-            self._say(now)
+        if progress != self._reported_progress:
+            self._report(progress)
         return True

@@ -1,4 +1,4 @@
-"""Rules of a route: who meets which version, for ever, and what is refused."""
+"""The rules of a route assign users to versions deterministically, and invalid rules are rejected."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_hashes_are_fixed() -> None:
     assert {name: hash_of(name) for name in GOLDEN} == GOLDEN
 
 
-def test_shares_are_right_and_nobody_moves_back() -> None:
+def test_growing_share_has_the_right_size_and_keeps_its_users() -> None:
     moved: set[str] = set()
     for percent in (10, 20, 50):
         router = Router(canary(percent))
@@ -53,14 +53,14 @@ def test_shares_are_right_and_nobody_moves_back() -> None:
         moved = now
 
 
-def test_all_means_everybody() -> None:
+def test_weights_of_100_percent_cover_all_hashes() -> None:
     assert limits_of([10_000, 0]) == [1 << 32, 1 << 32]
     assert limits_of([10_000]) == limits_of([0, 10_000])[1:] == [1 << 32]
     assert limits_of([3_333, 3_333, 3_334])[-1] == 1 << 32
     assert limits_of([9_999])[-1] < (1 << 32) - 1
 
 
-def test_cohorts_come_first_in_their_order() -> None:
+def test_cohorts_are_matched_in_order_before_weights() -> None:
     rules = Rules(
         default="v1",
         cohorts=(
@@ -77,7 +77,7 @@ def test_cohorts_come_first_in_their_order() -> None:
     assert router.choose(None, {"group": "beta"}) == ("v2", "beta")
 
 
-def test_a_user_moves_with_his_space() -> None:
+def test_user_and_space_get_the_same_version() -> None:
     listed = Cohort("first", Match("user", ("ann", "account-bob")), "v3")
     router = Router(Rules(default="v1", cohorts=(listed,), weights=(Weight("canary", 50, "v2"),)), "account-")
     plain = Router(canary(50))
@@ -103,7 +103,7 @@ def test_ids_of_users_may_be_numbers() -> None:
 
 
 @pytest.mark.parametrize("nobody", [None, ""])
-def test_who_has_no_id_belongs_to_no_share(nobody: str | None) -> None:
+def test_user_without_an_id_gets_the_default(nobody: str | None) -> None:
     assert Router(canary(100)).choose(nobody) == ("v1", "default")
 
 
