@@ -22,7 +22,7 @@ from msgspec.structs import asdict, replace
 import lastgood
 from lastgood.api.operation import APPLIED_KEYS
 from lastgood.requests import KeyStep
-from lastgood.routes.releases import move
+from lastgood.routes.changes import move
 from lastgood.routes.rules import Rules
 from lastgood.routes.state import Draft
 from lastgood_server.tools.backups.documents import Owner

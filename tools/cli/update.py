@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 import lastgood
 from lastgood.names import is_space_name, time_text
-from lastgood.routes.state import ROUTES
+from lastgood.routes.key_layout import ROUTES
 from lastgood_server.tools.cli.client import Client, client_options, past_guards
 from lastgood_server.tools.cli.output import Output, counted, moment, rough_time, shell_word
 from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration, Integer

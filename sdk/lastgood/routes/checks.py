@@ -17,7 +17,7 @@ from lastgood.verdicts import is_false
 Check = Callable[[], object]
 """Checks a version. Its result may be awaitable."""
 CHECK_TIMEOUT_S: Final = 10.0  # a check that takes longer has failed
-CHECKS_PER_PERIOD: Final = 10  # so many per step of a release, or per time that a check may fail
+CHECKS_PER_PERIOD: Final = 10  # the period is one step of a release or, while the check fails, `patience_s`
 RETRY_S_MIN: Final = 0.05
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 
@@ -65,11 +65,12 @@ def metric_check(prometheus: str, expression: str) -> Check:
         body = await _http_get(f"{prometheus.rstrip('/')}/api/v1/query", {"query": expression})
         try:
             data = msgspec.json.decode(body)["data"]
-            rows = [data] if data["resultType"] == "scalar" else data["result"]
-            values = [float((row["result"] if row is data else row["value"])[1]) for row in rows]
+            is_scalar = data["resultType"] == "scalar"
+            samples = [data["result"]] if is_scalar else [series["value"] for series in data["result"]]
+            values = [float(sample[1]) for sample in samples]  # each sample is [timestamp, value]
         except (msgspec.DecodeError, LookupError, TypeError, ValueError) as error:
             raise CheckFailed(f"{prometheus} did not return a query result") from error
-        if not all(values) or (has_users and not values):  # a version without users may have no figures
+        if not all(values) or (has_users and not values):  # a version without users may have no metrics
             raise CheckFailed(f"{expression} {'is 0' if values else 'has no result'}")
 
     return EarlyCheck(probe)
@@ -134,13 +135,14 @@ class HealthMonitor:
                 await run_check(check)
         except Exception as error:
             failure = error
-        previous_check_s, self._last_check_s = self._last_check_s or started_s, loop.time()
+        previous_check_s = self._last_check_s or started_s
+        self._last_check_s = loop.time()
         if failure is None:
             self._failed_s = max(0.0, self._failed_s - (self._last_check_s - previous_check_s))
             return True
-        self._failed_s += max(
-            self._last_check_s - (previous_check_s if self._failed_s else started_s), 1e-9
-        )  # uvloop's clock counts ms
+        failing_since_s = previous_check_s if self._failed_s else started_s
+        # uvloop's clock counts whole milliseconds, but even an instant failure must be recorded.
+        self._failed_s += max(self._last_check_s - failing_since_s, 1e-9)
         if self._failed_s >= self._patience_s:
             raise failure
         return False

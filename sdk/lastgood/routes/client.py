@@ -16,17 +16,18 @@ from lastgood.errors import Conflict, Forbidden, LastgoodError, NotFound, Update
 from lastgood.process.blocking import Blocking, Worker, attribute, blocking
 from lastgood.process.forks import FORKED, own
 from lastgood.requests import GetEvents, GetRoute, KeyStep
-from lastgood.routes.releases import TakenBack, move, take_back
+from lastgood.routes.changes import TakenBack, move, take_back
+from lastgood.routes.key_layout import ROUTES, service_prefix
 from lastgood.routes.rules import BadRules, Choice, Name, Router, Rules
-from lastgood.routes.state import ROUTES, Draft, RouteState, check_share, check_version, route_states, service_prefix
+from lastgood.routes.state import Draft, RouteState, check_share, check_version, route_states
 from lastgood.space import Space, SyncSpace
 
 if TYPE_CHECKING:
     from lastgood.store import Store
 
-WATCH_RETRY_S: Final = 0.5  # between two attempts to read changes
+WATCH_RETRY_S: Final = 0.5
 PROMOTION_REASON: Final = "everybody meets the new version"
-CHANGE_ATTEMPTS_MAX: Final = 8  # for a change that conflicts with others
+CHANGE_ATTEMPTS_MAX: Final = 8
 _NO_ATTRS: Final[Mapping[str, str]] = {}
 log = logging.getLogger("lastgood.routes")
 
@@ -81,7 +82,10 @@ class Routes:
                 return ()
             return draft.steps(version, draft.starting_rules(version, percent, url))
 
-        return await self._change(service, plan_steps, f"{version} starts" + f" with {percent:g} %" * bool(percent))
+        reason = f"{version} starts"
+        if percent:
+            reason += f" with {percent:g} %"
+        return await self._change(service, plan_steps, reason)
 
     async def weight(self, service: str, percent: float) -> RouteState:
         """Changes the percentage of users on the version being rolled out. Raises Conflict if there is none."""
@@ -187,7 +191,8 @@ class SyncRoutes(Blocking):
     """
 
     def __init__(self, worker: Worker, routes: Routes) -> None:
-        self._worker, self._twin = worker, routes
+        self._worker = worker
+        self._twin = routes
 
     get = blocking(Routes.get)
     start = blocking(Routes.start)
@@ -284,7 +289,8 @@ class Route:
         When the space moves to another version, writes by this handle are refused with StaleEpoch. Then call this
         again. The program may keep its state, unless the space was written or rolled back since: then call `load()`.
         """
-        # In this order: a release moves space and route in one step, so either the epoch or the answer shows it.
+        # The space is opened before the route is read. A release changes both atomically, so a concurrent step either
+        # makes the handle's epoch stale or is visible in the route.
         space = await self._store.space(name)
         if space._saving.memory.is_newest and not await self._was_rolled_back(space):
             space._resynced = space.epoch
@@ -297,12 +303,14 @@ class Route:
         If the rollback did not change the space, its version is the same, but the program's unsaved work must still be
         discarded.
         """
-        loaded_epoch, last_seq, limit = space.state_epoch, 0, 1000
+        loaded_epoch = space.state_epoch
+        last_seq = 0
+        limit = 1000
         while loaded_epoch < space.epoch:
             request = GetEvents(index=last_seq, types="spaces.rolled_back", limit=limit)
             try:
                 events = await space.store.stream.call("getEvents", request, _decode_events, changing=False)
-            except Forbidden:  # a limited token can't tell, so the program loads the state again
+            except Forbidden:  # a limited token cannot read these events, so the program must reload the state
                 return True
             if any(
                 loaded_epoch < event.epoch <= space.epoch and space.name.startswith(event.prefix or "")
@@ -361,7 +369,8 @@ class SyncRoute(Blocking):
     rules: Rules = attribute("rules", "Those in force.")
 
     def __init__(self, worker: Worker, route: Route) -> None:
-        self._worker, self._twin = worker, route
+        self._worker = worker
+        self._twin = route
 
     def choose(self, user: Name | None = None, attrs: Mapping[str, Name] = _NO_ATTRS) -> Choice:
         """See `Route.choose`."""

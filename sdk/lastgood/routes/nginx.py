@@ -28,6 +28,7 @@ def render(
     name = re.sub(r"[^A-Za-z0-9_]", "_", service)
     attrs = attrs or {}
     user_variable = _check_variable(user, "the user's id")
+    # The blocks are built from the lowest priority to the highest. Each falls back to the result of the previous one.
     version_expression = _quote(rules.default)
     blocks = []
     if spaces:
@@ -36,7 +37,7 @@ def render(
         user_variable = f"${name}_space"
     if any(weight.parts for weight in rules.weights):
         blocks.append(_block(f"split_clients {user_variable} ${name}_share", _split_clients_rows(rules)))
-        # An empty text has a hash too, which lies in the first share. So users without an id are handled before.
+        # An empty string also has a hash, which falls into the first share, so users without an ID bypass the split.
         version_expression = f"${name}_known"
         blocks.append(
             _block(
@@ -45,10 +46,12 @@ def render(
             )
         )
     for index, cohort in reversed(list(enumerate(rules.cohorts))):
-        attr, values = cohort.match.attr, cohort.match.among
+        attr = cohort.match.attr
+        values = cohort.match.among
         source_variable = _check_variable(attrs.get(attr, f"$cookie_{attr}"), f"attribute {attr!r}")
         if attr == USER and attr not in attrs:
-            source_variable, values = user_variable, tuple(space_of(value, spaces) for value in values)
+            source_variable = user_variable
+            values = tuple(space_of(value, spaces) for value in values)
         rows = [("default", version_expression), *((_exact_pattern(value), _quote(cohort.target)) for value in values)]
         version_expression = f"${name}_cohort_{index}"
         blocks.append(_block(f"map {source_variable} {version_expression}", rows))
@@ -63,7 +66,7 @@ def _split_clients_rows(rules: Rules) -> Iterator[tuple[str, str]]:
     remaining_parts = PARTS
     for weight in rules.weights:
         remaining_parts -= weight.parts
-        if weight.parts:  # NGINX refuses a share of nothing
+        if weight.parts:  # NGINX rejects a share of 0 %
             share = f"{weight.parts / 100:.2f}%" if remaining_parts else "*"
             yield share, _quote(weight.target)
             if not remaining_parts:

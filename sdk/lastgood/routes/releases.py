@@ -11,74 +11,47 @@ therefore happen after `pause` has returned.
 from __future__ import annotations
 
 import asyncio
-import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import Struct
 from msgspec.structs import replace
 
-from lastgood.answers import ClusterStatus, OneSided, RolledBack, Update
+from lastgood.answers import Update
 from lastgood.connection.calls import if_there
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UpdateInProgress, UpdateRolledBack
-from lastgood.keys import Keys
-from lastgood.names import LABEL_CHARS_MAX, check_seconds, several
-from lastgood.protocols import Client
-from lastgood.requests import KeyStep, PostRollbacks
+from lastgood.names import check_seconds, several
+from lastgood.requests import KeyStep
+from lastgood.routes.changes import (
+    BUSY_RETRY_S,
+    BUSY_TIMEOUT_S,
+    GRACE_S,
+    move,
+    supports_bulk_updates,
+)
 from lastgood.routes.checks import CHECK_TIMEOUT_S, CHECKS_PER_PERIOD, Check, HealthMonitor, url_check
+from lastgood.routes.key_layout import service_prefix
+from lastgood.routes.protocols import ReleaseClient
 from lastgood.routes.rules import USER, Cohort, Match, Router, Rules, space_of
 from lastgood.routes.state import (
     Draft,
     ReleaseState,
-    RouteState,
     check_share,
     check_version,
     decisive,
-    service_prefix,
     without_cohorts_for,
 )
-from lastgood.updates import Updater, Window, opening
+from lastgood.updates import Window, opening
 
 WEIGHTS: Final = (1.0, 10.0, 50.0, 100.0)
-GRACE_S: Final = 60.0  # without further steps, the cluster ends a release so long after a step's time
-SPACES_MAX: Final = 1_024  # that an update can name
-BUSY_TIMEOUT_S: Final = 30.0
-BUSY_RETRY_S: Final = 0.2
+SPACES_MAX: Final = 1_024  # the number of spaces that an update can list by name
 CHECK_INTERVAL_S_MAX: Final = 10.0
-PAUSED_POLL_S: Final = 1.0  # between two looks at whether a paused release may continue
-BULK_UPDATES_LEVEL: Final = 3  # feature level of the cluster for updates over any number of spaces
+PAUSED_POLL_S: Final = 1.0
 FIRST_USERS_COHORT: Final = "first"
-HOLDER_TIMEOUT_S: Final = 1.0
-T = TypeVar("T")
 APPROVAL_REASON: Final = "waits for approval"
-
-
-class _RouteReader(Protocol):
-    """The read-only part of `Routes`."""
-
-    async def draft(self, service: str) -> Draft: ...
-    async def get(self, service: str) -> RouteState: ...
-
-
-class _FleetOfRoutes(Protocol):
-    """A fleet, whose first cluster has the routes."""
-
-    @property
-    def first(self) -> ReleaseClient: ...
-
-
-class ReleaseClient(Client, Updater, Protocol):
-    """The part of `Store` that releases and other changes of a route use."""
-
-    @property
-    def kv(self) -> Keys: ...
-    @property
-    def routes(self) -> _RouteReader: ...
-    def cluster(self) -> Awaitable[ClusterStatus]: ...
-    async def fleet(self) -> _FleetOfRoutes | None: ...
 
 
 class ReleaseStep(Struct, frozen=True):
@@ -124,16 +97,19 @@ async def release(
     `approve`, the release waits after each step until `routes.resume` is called. `patience_s` is how long the check may
     fail.
     """
-    shares, check = several(weights), url_check(check) if isinstance(check, str) else check
+    shares = several(weights)
+    check = url_check(check) if isinstance(check, str) else check
     check_version(version)
     check_seconds(every_s=every_s, holder_s=holder_s, patience_s=patience_s)
     for share in shares:
         check_share(share)
-    if not shares or shares[-1] != 100 or any(a >= b for a, b in zip((0, *shares), shares, strict=False)):
+    is_out_of_order = any(previous >= share for previous, share in zip((0, *shares), shares, strict=False))
+    if not shares or shares[-1] != 100 or is_out_of_order:
         raise ValueError(f"weights must rise from above 0 to 100, got {', '.join(f'{share:g}' for share in shares)}")
     deadline_s = every_s + CHECK_TIMEOUT_S + GRACE_S
 
-    store, fleet = self, await self.fleet()
+    store = self
+    fleet = await self.fleet()
     if fleet is not None and prefix is None and (await self.routes.get(service)).spaces is None:
         store = fleet.first  # it has the route, and the other clusters may be down
 
@@ -147,8 +123,9 @@ async def release(
         shares = ([0.0] if first else []) + shares
         for index, share in enumerate(shares):
             pause_reason = APPROVAL_REASON if approve else None
+            later_shares = tuple(shares[index + 1 :])
             progress = ReleaseState(
-                version, open_update.known.id, share, tuple(shares[index + 1 :]), pause_reason, before=rollout.before
+                version, open_update.known.id, share, later_shares, pause_reason, before=rollout.earlier_updates
             )
             await rollout.step(progress, url, first)
             await rollout.monitor(every_s)
@@ -162,128 +139,6 @@ async def release(
     return open_update.known
 
 
-# ------------------------------------------------------------ changes outside of a release, and taking one back
-
-
-class TakenBack(Struct, frozen=True):
-    """Result of rolling back a release.
-
-    `version` now serves all users. `spaces` counts the spaces that had changed and were rolled back, and `writes`
-    counts their discarded changes, if known. `undo` is the label of the snapshots taken before the rollback.
-    `one_sided` and `one_sided_complete` are as in `SpacesRolledBack`.
-
-    >>> lastgood.TakenBack("game", "v1", spaces=3, writes=7, undo="@before-rollback-12")
-    TakenBack(service='game', version='v1', spaces=3, writes=7, undo='@before-rollback-12', ...)
-    """
-
-    service: str
-    version: str
-    spaces: int = 0
-    writes: int | None = None
-    undo: str | None = None
-    one_sided: list[OneSided] | UnsetType = UNSET
-    one_sided_complete: bool | UnsetType = UNSET
-
-
-@asynccontextmanager
-async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Window]:
-    """Opens an update of the route alone: if this process dies, or the block raises, the route is rolled back."""
-    label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
-
-    prepare = partial(opening, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service))
-    open_update = Window(store, (), prepare, GRACE_S)
-    await open_update.open()
-    try:
-        yield open_update
-    except BaseException as error:
-        await open_update.finish(error)
-        raise
-    await open_update.finish(None)
-
-
-async def _retry_while_in_update(send: Callable[[], Awaitable[T]]) -> T:
-    """Retries a request for up to BUSY_TIMEOUT_S while some of its spaces are in another update."""
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + BUSY_TIMEOUT_S
-    while True:
-        try:
-            return await send()
-        except UpdateInProgress:
-            if loop.time() > deadline_s:
-                raise
-        await asyncio.sleep(BUSY_RETRY_S)
-
-
-async def move(store: ReleaseClient, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
-    """Changes a route. Any spaces that move with it get new epochs, so that two versions never write to one space."""
-    before, after = draft.state, draft.state_after(steps)
-    moves_users = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
-    if not moves_users or before.spaces is None or not await supports_bulk_updates(store):
-        await store.kv.txn(steps, reason)
-        return
-    async with _guard_route(store, draft.service) as open_update:
-        await _retry_while_in_update(lambda: open_update.extend((), steps, reason, before.spaces))
-
-
-def _count_undone_writes(rollback: RolledBack) -> int:
-    return rollback.from_lvc - rollback.to_lvc if isinstance(rollback.undone, UnsetType) else rollback.undone
-
-
-async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBack:
-    """Implements `Routes.take_back`."""
-    draft = await store.routes.draft(service)
-    release = draft.state.release
-    if release is not None and not release.ended:
-        aborted_update = await store.updates.abort(release.update, reason)
-        rollbacks = [part.rollback for part in aborted_update.spaces if part.rollback is not None]
-        writes = None if aborted_update.count else sum(_count_undone_writes(rollback) for rollback in rollbacks)
-        changed_count = sum(rollback.from_lvc > rollback.to_lvc for rollback in rollbacks)
-        return TakenBack(
-            service, (await store.routes.get(service)).version or "", aborted_update.touched or changed_count, writes
-        )
-    space_prefix = draft.state.spaces
-    if not draft.completed_updates:
-        message = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
-        if space_prefix is not None:
-            command = f"lastgood rollback --prefix {shlex.quote(space_prefix)} --keep-new --update VERSION"
-            message += f". `{command}` undoes what was written since the release of a version"
-        raise Conflict(message)
-    *earlier_updates, newest_update = draft.completed_updates
-    update = await store.updates.get(newest_update)
-    version, rules = draft.rollback_target()
-    previous_release = (
-        ReleaseState(version, earlier_updates[-1], 100, ended=True, before=tuple(earlier_updates[:-1]))
-        if earlier_updates
-        else None
-    )
-    steps = draft.steps(version, rules, release=previous_release)
-    if not update.spaces and not update.count:
-        await move(store, draft, steps, reason)
-        return TakenBack(service, version)
-    # One entry for both. Otherwise the old version's writes could be undone a moment later, or the new version's writes
-    # could survive.
-    request = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=space_prefix, steps=steps)
-    request_bytes = 1024 + sum(len(step.value) for step in steps)
-    response = await _retry_while_in_update(lambda: store.ask(request, size=request_bytes))
-    return TakenBack(
-        service,
-        version,
-        response.changed,
-        response.writes,
-        response.undo,
-        response.one_sided,
-        response.one_sided_complete,
-    )
-
-
-async def supports_bulk_updates(store: ReleaseClient) -> bool:
-    """Returns whether all nodes support updates of any number of spaces, and cohorts that list users."""
-    return (await store.cluster()).cluster_version >= BULK_UPDATES_LEVEL
-
-
-# ------------------------------------------------------------ step by step
-
-
 @dataclass(eq=False)
 class _Rollout:
     """Executes the steps of one release."""
@@ -295,13 +150,11 @@ class _Rollout:
     _update: Window
     health: HealthMonitor
     _on_progress: Callable[[ReleaseStep], object] | None
-    _original_cohorts: tuple[Cohort, ...] | None = (
-        None  # of the route, if some users had the version before the release
-    )
-    _rules: Rules | None = None  # as of the last step
-    _reported_progress: ReleaseState | None = None  # as reported last
+    _original_cohorts: tuple[Cohort, ...] | None = None  # set if testers had the version before the release
+    _rules: Rules | None = None  # as of the last step; None before the first
+    _reported_progress: ReleaseState | None = None
     _has_bulk_updates: bool = False
-    before: tuple[int, ...] = ()  # see `ReleaseState`
+    earlier_updates: tuple[int, ...] = ()  # see `ReleaseState.before`
 
     def _covered_spaces(self) -> list[str]:
         return [part.space for part in self._update.known.spaces]
@@ -314,8 +167,8 @@ class _Rollout:
         version. The first step gives the version back to the testers.
         """
         draft = await self._read_route()
-        if draft.rules_of(self._version) is None:  # else going back would lead in a circle
-            self.before = draft.completed_updates
+        if draft.rules_of(self._version) is None:  # otherwise successive rollbacks would form a cycle
+            self.earlier_updates = draft.completed_updates
         await self._resolve_prefix(draft.state.spaces)
         self._has_bulk_updates = self._prefix is not None and await supports_bulk_updates(self._store)
         self._check_cohorts(draft.state.rules)
@@ -386,13 +239,14 @@ class _Rollout:
         self._report(progress)
 
     async def promote(self) -> None:
-        done = ReleaseState(self._version, self._update.known.id, 100, ended=True, before=self.before)
-        await self._apply_rules(Draft.promoted_rules, done, f"everybody meets {self._version}")
+        progress = ReleaseState(self._version, self._update.known.id, 100, ended=True, before=self.earlier_updates)
+        await self._apply_rules(Draft.promoted_rules, progress, f"everybody meets {self._version}")
 
     def _report(self, progress: ReleaseState) -> None:
         self._reported_progress = progress
         if self._on_progress is not None:
-            names, count = self._covered_spaces(), self._update.known.count
+            names = self._covered_spaces()
+            count = self._update.known.count
             self._on_progress(
                 ReleaseStep(progress.percent, names, progress.update, progress.paused, count or len(names))
             )
@@ -409,7 +263,8 @@ class _Rollout:
                 continue
             rules = build_rules(draft)
             self._check_cohorts(rules)
-            space_prefix, route_prefix = self._prefix, draft.state.spaces
+            space_prefix = self._prefix
+            route_prefix = draft.state.spaces
             if space_prefix is not None and route_prefix is not None and route_prefix.startswith(space_prefix):
                 space_prefix = route_prefix  # the service has named the longer prefix itself
             steps = draft.steps(self._version, rules, spaces=space_prefix, release=progress)
@@ -447,10 +302,8 @@ class _Rollout:
 
     async def _list_spaces_to_move(self, router: Router) -> list[str]:
         """Lists spaces that the rules give to the version and that it does not have yet, including new ones."""
-        covered_names, names = (
-            set(self._covered_spaces()),
-            [space.name async for space in self._store.spaces(self._prefix)],
-        )
+        covered_names = set(self._covered_spaces())
+        names = [space.name async for space in self._store.spaces(self._prefix)]
         if len(names) > SPACES_MAX:
             raise BadRequest(f"{len(names)} spaces begin with {self._prefix!r}; the limit is {SPACES_MAX}")
         return [name for name in names if name not in covered_names and router.choose(name).target == self._version]
@@ -472,9 +325,11 @@ class _Rollout:
             else:
                 delay_s = PAUSED_POLL_S
                 if self._update.ends_at - loop.time() < GRACE_S / 2:
-                    with suppress(LastgoodError):  # a node that can't be asked now is asked again soon
-                        await self._update.extend((), (), "")
-            if await self._update.ends_within(delay_s if is_healthy else min(delay_s, self.health.retry_s)):
+                    with suppress(LastgoodError):  # the next iteration retries
+                        await self._update.extend((), (), "")  # only postpones the deadline
+            if not is_healthy:
+                delay_s = min(delay_s, self.health.retry_s)
+            if await self._update.ends_within(delay_s):
                 raise Conflict("the update of the release has ended")
 
     async def _is_paused(self) -> bool:
@@ -485,7 +340,7 @@ class _Rollout:
         except LastgoodError:
             if asyncio.get_running_loop().time() > self._update.ends_at:
                 raise
-            return True  # no answer: nothing is done without one
+            return True  # the release must not continue while its state is unknown
         if progress is None or progress.paused is None:
             return False
         if progress != self._reported_progress:

@@ -1,0 +1,148 @@
+"""Changes a route outside of a release, and rolls a release back, together with the spaces that move with it."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec import UNSET, Struct, UnsetType
+
+from lastgood.answers import OneSided, RolledBack
+from lastgood.errors import Conflict, UpdateInProgress
+from lastgood.names import LABEL_CHARS_MAX
+from lastgood.requests import KeyStep, PostRollbacks
+from lastgood.routes.key_layout import service_prefix
+from lastgood.routes.protocols import ReleaseClient
+from lastgood.routes.state import (
+    Draft,
+    ReleaseState,
+    decisive,
+)
+from lastgood.updates import Window, opening
+
+GRACE_S: Final = 60.0  # the cluster rolls a release back if its next step is overdue by this long
+BUSY_TIMEOUT_S: Final = 30.0  # how long to wait for spaces that are in another update
+BUSY_RETRY_S: Final = 0.2
+BULK_UPDATES_LEVEL: Final = 3  # the feature level from which an update can cover any number of spaces
+HOLDER_TIMEOUT_S: Final = 1.0
+T = TypeVar("T")
+
+
+class TakenBack(Struct, frozen=True):
+    """Result of rolling back a release.
+
+    `version` now serves all users. `spaces` counts the spaces that had changed and were rolled back, and `writes`
+    counts their discarded changes, if known. `undo` is the label of the snapshots taken before the rollback.
+    `one_sided` and `one_sided_complete` are as in `SpacesRolledBack`.
+
+    >>> lastgood.TakenBack("game", "v1", spaces=3, writes=7, undo="@before-rollback-12")
+    TakenBack(service='game', version='v1', spaces=3, writes=7, undo='@before-rollback-12', ...)
+    """
+
+    service: str
+    version: str
+    spaces: int = 0
+    writes: int | None = None
+    undo: str | None = None
+    one_sided: list[OneSided] | UnsetType = UNSET
+    one_sided_complete: bool | UnsetType = UNSET
+
+
+@asynccontextmanager
+async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Window]:
+    """Opens an update of the route alone: if this process dies, or the block raises, the route is rolled back."""
+    label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
+
+    prepare = partial(opening, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service))
+    open_update = Window(store, (), prepare, GRACE_S)
+    await open_update.open()
+    try:
+        yield open_update
+    except BaseException as error:
+        await open_update.finish(error)
+        raise
+    await open_update.finish(None)
+
+
+async def _retry_while_in_update(send: Callable[[], Awaitable[T]]) -> T:
+    """Retries a request for up to BUSY_TIMEOUT_S while some of its spaces are in another update."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + BUSY_TIMEOUT_S
+    while True:
+        try:
+            return await send()
+        except UpdateInProgress:
+            if loop.time() > deadline_s:
+                raise
+        await asyncio.sleep(BUSY_RETRY_S)
+
+
+async def move(store: ReleaseClient, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
+    """Changes a route. Any spaces that move with it get new epochs, so that two versions never write to one space."""
+    before = draft.state
+    after = draft.state_after(steps)
+    moves_users = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
+    if not moves_users or before.spaces is None or not await supports_bulk_updates(store):
+        await store.kv.txn(steps, reason)
+        return
+    async with _guard_route(store, draft.service) as open_update:
+        await _retry_while_in_update(lambda: open_update.extend((), steps, reason, before.spaces))
+
+
+def _count_undone_writes(rollback: RolledBack) -> int:
+    return rollback.from_lvc - rollback.to_lvc if isinstance(rollback.undone, UnsetType) else rollback.undone
+
+
+async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBack:
+    """Implements `Routes.take_back`."""
+    draft = await store.routes.draft(service)
+    release = draft.state.release
+    if release is not None and not release.ended:
+        aborted_update = await store.updates.abort(release.update, reason)
+        rollbacks = [part.rollback for part in aborted_update.spaces if part.rollback is not None]
+        writes = None if aborted_update.count else sum(_count_undone_writes(rollback) for rollback in rollbacks)
+        changed_count = sum(rollback.from_lvc > rollback.to_lvc for rollback in rollbacks)
+        route = await store.routes.get(service)
+        return TakenBack(service, route.version or "", aborted_update.touched or changed_count, writes)
+    space_prefix = draft.state.spaces
+    if not draft.completed_updates:
+        message = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
+        if space_prefix is not None:
+            command = f"lastgood rollback --prefix {shlex.quote(space_prefix)} --keep-new --update VERSION"
+            message += f". `{command}` undoes what was written since the release of a version"
+        raise Conflict(message)
+    *earlier_updates, newest_update = draft.completed_updates
+    update = await store.updates.get(newest_update)
+    version, rules = draft.rollback_target()
+    previous_release = None
+    if earlier_updates:
+        previous_release = ReleaseState(
+            version, earlier_updates[-1], 100, ended=True, before=tuple(earlier_updates[:-1])
+        )
+    steps = draft.steps(version, rules, release=previous_release)
+    if not update.spaces and not update.count:
+        await move(store, draft, steps, reason)
+        return TakenBack(service, version)
+    # The route and the spaces are rolled back in one log entry. Otherwise the old version's writes could be undone a
+    # moment later, or the new version's writes could survive.
+    request = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=space_prefix, steps=steps)
+    request_bytes = 1024 + sum(len(step.value) for step in steps)
+    response = await _retry_while_in_update(lambda: store.ask(request, size=request_bytes))
+    return TakenBack(
+        service,
+        version,
+        response.changed,
+        response.writes,
+        response.undo,
+        response.one_sided,
+        response.one_sided_complete,
+    )
+
+
+async def supports_bulk_updates(store: ReleaseClient) -> bool:
+    """Returns whether all nodes support updates of any number of spaces, and cohorts that list users."""
+    return (await store.cluster()).cluster_version >= BULK_UPDATES_LEVEL

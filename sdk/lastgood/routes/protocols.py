@@ -1,0 +1,40 @@
+"""The parts of `Store`, `Routes` and `Fleet` that releases and other changes of a route use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Protocol
+
+from lastgood.answers import ClusterStatus
+from lastgood.keys import Keys
+from lastgood.protocols import Client
+from lastgood.routes.state import (
+    Draft,
+    RouteState,
+)
+from lastgood.updates import Updater
+
+
+class _RouteReader(Protocol):
+    """The read-only part of `Routes`."""
+
+    async def draft(self, service: str) -> Draft: ...
+    async def get(self, service: str) -> RouteState: ...
+
+
+class _FleetOfRoutes(Protocol):
+    """A fleet, whose first cluster has the routes."""
+
+    @property
+    def first(self) -> ReleaseClient: ...
+
+
+class ReleaseClient(Client, Updater, Protocol):
+    """The part of `Store` that releases and other changes of a route use."""
+
+    @property
+    def kv(self) -> Keys: ...
+    @property
+    def routes(self) -> _RouteReader: ...
+    def cluster(self) -> Awaitable[ClusterStatus]: ...
+    async def fleet(self) -> _FleetOfRoutes | None: ...
