@@ -360,7 +360,7 @@ async def test_a_version_gets_no_space_before_its_cluster_has_followed_the_route
     async with lastgood.connect(fleet["a"].endpoints) as store, lastgood.connect(fleet["a"].endpoints) as author:
         await written(store, b"v1  ")
         for one in (store, author):
-            (await one.fleet())._following.cancel()
+            (await one.fleet())._recovery_task.cancel()
         await author.release("game", "v3", weights=[100], every_s=0)
         await written(store, b"v3  ")
         monkeypatch.setattr((await author.fleet()).steps, "_do", dies)
@@ -399,7 +399,7 @@ async def test_a_rollback_of_the_keys_of_a_route_takes_its_spaces_from_the_bad_v
 
         old = await serving(store, "v1")
         for one in (store, author):
-            (await one.fleet())._following.cancel()
+            (await one.fleet())._recovery_task.cancel()
         with monkeypatch.context() as patched, pytest.raises(SystemError):
             patched.setattr("lastgood.fleet.steps.Held.release", dies)  # only the first cluster has done it
             await author.kv.undo("route/game/", done.undo)

@@ -155,8 +155,8 @@ class _ScriptProcess:
                 self._pending_output += await self.stdout.read(PIECE_BYTES)
         if self._pending_output.strip():  # it could be mistaken for the response to a newer state of the same space
             raise RepairFailed(
-                f"the script printed unexpected output {_excerpt(self._pending_output)}; it must print exactly one line per "
-                "input line"
+                f"the script printed unexpected output {_excerpt(self._pending_output)}; it must print exactly one "
+                "line per input line"
             )
         self._sent_bytes = 0
         started_s = asyncio.get_running_loop().time()

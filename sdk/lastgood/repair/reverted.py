@@ -65,8 +65,9 @@ async def describe_overwrite(
     if not repaired_fields.is_lost(state):
         return None
     return (
-        f"the repair may have been overwritten: the current state (lvc:{info.lvc}) has {repaired_fields.describe(state)}. This "
-        f"can also be a valid change, so inspect it first with `lastgood log {space.name}`"
+        f"the repair may have been overwritten: the current state (lvc:{info.lvc}) has "
+        f"{repaired_fields.describe(state)}. This can also be a valid change, so inspect it first with "
+        f"`lastgood log {space.name}`"
     )
 
 
@@ -90,7 +91,8 @@ class RepairedFields:
         path, repair_change = next(iter(self._repair_changes.items()))
         change = self._changes_from_old(state).get(path)
         current_value = repair_change.before if change is None else change.after
-        return f"{path.removeprefix('/') or '(all)'}: {_format_value(repair_change.after)} → {_format_value(current_value)}"
+        field = path.removeprefix("/") or "(all)"
+        return f"{field}: {_format_value(repair_change.after)} → {_format_value(current_value)}"
 
     def is_intact(self, state: Any) -> bool:
         """Returns whether all of these fields have their repaired values."""

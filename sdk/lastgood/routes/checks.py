@@ -25,9 +25,9 @@ _RESPONSE_BYTES_MAX: Final = 1 << 20
 class CheckFailed(LastgoodError):
     """The check of a new version failed.
 
-    >>> raise lastgood.CheckFailed("http://10.0.0.7:8080/health answered 500")
+    >>> raise lastgood.CheckFailed("http://10.0.0.7:8080/health returned status 500")
     Traceback (most recent call last):
-    lastgood.routes.checks.CheckFailed: http://10.0.0.7:8080/health answered 500
+    lastgood.routes.checks.CheckFailed: http://10.0.0.7:8080/health returned status 500
     """
 
 

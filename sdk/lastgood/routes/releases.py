@@ -114,10 +114,10 @@ async def release(
         store = fleet.first  # it has the route, and the other clusters may be down
 
     prepare = partial(opening, store, None, None, version, deadline_s, holder_s, keys=service_prefix(service))
-    open_update = Window(store, (), prepare, deadline_s)
-    rollout = _Rollout(self, service, version, prefix, open_update, HealthMonitor(check, patience_s), tell)
+    update = Window(store, (), prepare, deadline_s)
+    rollout = _Rollout(self, service, version, prefix, update, HealthMonitor(check, patience_s), tell)
     async with rollout.suspend_testers():
-        await open_update.open()
+        await update.open()
     try:
         await rollout.health.wait_until_ready()
         shares = ([0.0] if first else []) + shares
@@ -125,18 +125,18 @@ async def release(
             pause_reason = APPROVAL_REASON if approve else None
             later_shares = tuple(shares[index + 1 :])
             progress = ReleaseState(
-                version, open_update.known.id, share, later_shares, pause_reason, before=rollout.earlier_updates
+                version, update.known.id, share, later_shares, pause_reason, before=rollout.earlier_updates
             )
             await rollout.step(progress, url, first)
             await rollout.monitor(every_s)
         await rollout.promote()
     except BaseException as error:
-        await open_update.finish(error)
-        if isinstance(error, Exception) and open_update.known.state != "confirmed":
-            raise UpdateRolledBack(open_update.told(open_update.known), update=open_update.known) from error
+        await update.finish(error)
+        if isinstance(error, Exception) and update.known.state != "confirmed":
+            raise UpdateRolledBack(update.told(update.known), update=update.known) from error
         raise
-    await open_update.finish(None)
-    return open_update.known
+    await update.finish(None)
+    return update.known
 
 
 @dataclass(eq=False)
