@@ -4,4 +4,7 @@
 validate it before passing it to the service. Routes, validation and the OpenAPI document are derived from the
 declarations in `lastgood.api`, so an operation has the same rules on both transports. `ConnectionServer` limits the
 number of connections and how long a client may stall one.
+
+Where both layers meet, `request` and `response` are aiohttp's objects. `args` (a `Request`) and `answer` (an `Answer`)
+are their transport-independent counterparts, which the service receives and returns.
 """

@@ -1,7 +1,7 @@
-"""Structured logs: one JSON object per line, with the name of an event and its facts. No secrets, no free text.
+"""Writes structured logs: one JSON object per line, with an event name and its fields. Secrets are redacted.
 
-`log = get_log("cluster.api")`, then `log.info("transfer.resumed", peer=peer, done_bytes=n)`. `configure` is called once
-at start.
+Call `configure` once at startup. A module creates its logger with `log = get_log("cluster.api")`, and then calls, for
+example, `log.info("transfer.resumed", peer=peer, done_bytes=n)`.
 """
 
 from __future__ import annotations
@@ -28,15 +28,14 @@ VALUE_CHARS_MAX: Final = 8_192
 
 
 class _LogSink:
-    """Destination of all logs of the process. Separate from `EventLog`, so that loggers made before `configure` use it
-    too."""
+    """The destination and settings that all loggers share, including those created before `configure` is called."""
 
     def __init__(self) -> None:
         self.stream: TextIO | None = None
         self.buffer: LogBuffer | None = None
         self.failed_lines = 0
         self.threshold = LEVELS["info"]
-        self.facts: dict[str, object] = {}
+        self.fields: dict[str, object] = {}
         self.wall_s: Callable[[], float] = time.time
 
 
@@ -50,9 +49,9 @@ def configure(
     wall_s: Callable[[], float] = time.time,
     bridge_stdlib: bool = True,
     buffered: bool = False,
-    **facts: object,
+    **fields: object,
 ) -> None:
-    """Sets the stream (default stderr), the lowest level, and facts that every line has (`node="n1"`).
+    """Sets the stream (stderr by default), the minimum level, and fields to add to every line, such as `node="n1"`.
 
     `bridge_stdlib` also logs what libraries write to `logging`. With `buffered`, a stalled reader causes lines to be
     dropped instead of blocking the caller; call `drain` before exiting. Raises ValueError for an unknown level.
@@ -63,11 +62,11 @@ def configure(
     _sink.buffer = _buffer_for(stream or sys.stderr) if buffered else None
     _sink.failed_lines = 0
     _sink.threshold = LEVELS[level]
-    _sink.facts = dict(facts)
+    _sink.fields = dict(fields)
     _sink.wall_s = wall_s
     if bridge_stdlib:
         root = logging.getLogger()
-        root.handlers[:] = [_Bridge()]
+        root.handlers[:] = [_StdlibHandler()]
         root.setLevel(max(LEVELS[level], logging.WARNING))
 
 
@@ -106,14 +105,14 @@ def dropped_lines() -> int:
 
 
 class EventLog:
-    """Logger of one part of the program. Lines below the threshold cost one comparison."""
+    """A named logger. A line below the minimum level costs only one comparison."""
 
     __slots__ = ("name",)
 
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def write(self, level: str, event: str, /, **facts: object) -> None:
+    def write(self, level: str, event: str, /, **fields: object) -> None:
         if LEVELS[level] < _sink.threshold:
             return
         line: dict[str, object] = {
@@ -121,10 +120,10 @@ class EventLog:
             "level": level,
             "log": self.name,
             "event": event,
-            **_sink.facts,
+            **_sink.fields,
         }
-        for key, value in facts.items():
-            line[key] = clean(key, value)
+        for key, value in fields.items():
+            line[key] = sanitize(key, value)
         write_line(msgspec.json.encode(line).decode())
 
     debug = partialmethod(write, "debug")
@@ -136,9 +135,8 @@ class EventLog:
 get_log: Final = EventLog
 
 
-def clean(key: str, value: object) -> object:
-    """Makes a value fit for the log: hides secrets, which it knows by the name of the fact, adds the trace of an
-    exception, and cuts long text."""
+def sanitize(key: str, value: object) -> object:
+    """Converts a field to a JSON value of limited length, or redacts it if its key suggests a secret."""
     lowered = key.lower()
     if any(word in lowered for word in SECRET_WORDS):
         return REDACTED
@@ -156,26 +154,27 @@ def clean(key: str, value: object) -> object:
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, float):
-        return value if value - value == 0 else str(value)
+        return value if value - value == 0 else str(value)  # JSON cannot represent NaN or infinity.
     if isinstance(value, dict):
-        return {str(name): clean(str(name), entry) for name, entry in value.items()}
+        return {str(name): sanitize(str(name), entry) for name, entry in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [clean("", entry) for entry in value]
+        return [sanitize("", entry) for entry in value]
     return str(value)[:VALUE_CHARS_MAX]
 
 
-class _Bridge(logging.Handler):
+class _StdlibHandler(logging.Handler):
+    """Redirects the records that libraries write with `logging` to the structured log."""
+
     def emit(self, record: logging.LogRecord) -> None:
-        facts: dict[str, Any] = {"text": record.getMessage()}
+        fields: dict[str, Any] = {"text": record.getMessage()}
         if record.exc_info and record.exc_info[1] is not None:
-            facts["error"] = record.exc_info[1]
+            fields["error"] = record.exc_info[1]
         level = "error" if record.levelno >= 40 else "warning" if record.levelno >= 30 else "info"
-        EventLog(record.name).write(level, "library.message", **facts)
+        EventLog(record.name).write(level, "library.message", **fields)
 
 
 def plain(error: BaseException) -> str:
-    """Formats an error as a line for people. Errors of the system come without their number: `FILE: Permission
-    denied`."""
+    """Formats an error for users. An OSError is shown without its number, as in `FILE: Permission denied`."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error)

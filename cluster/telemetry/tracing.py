@@ -1,9 +1,10 @@
-"""Traces single requests for OpenTelemetry, to show where a write has waited. Switched off, it costs one comparison for
-each request.
+"""Exports OpenTelemetry traces that show where a request spent its time.
 
-Spans are made when a request has been answered, from times noted for whole batches, so the path of a write does not
-know of them. A sampled `traceparent` is always followed, from programs and from nodes that pass requests on. A thread
-sends the spans to a collector, as OTLP in JSON. OpenTelemetry's own library would take some twenty times as long.
+Spans are created when a request completes, from timings that are recorded per batch, so the write path does not need to
+know which requests are traced. When tracing is disabled, it costs one comparison per request. A request with a sampled
+`traceparent` is always traced, whether it comes from a client or from a forwarding node.
+
+A thread sends the spans to a collector as OTLP/JSON. The OpenTelemetry library would be about twenty times slower.
 """
 
 from __future__ import annotations
@@ -27,27 +28,27 @@ from lastgood_server.cluster.telemetry.logs import get_log, plain
 if TYPE_CHECKING:
     from lastgood_server.node.machine import StateMachine
 
-CHANGING: Final = frozenset(row.id for row in OPERATIONS if row.changing)
-PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]([0-9a-f])(?:-.*)?")
-SYNCS_KEPT: Final = 16  # more than can happen while a batch is on its way, except for very long ones
-SPANS_MAX: Final = 20_000  # waiting to be sent; further ones are dropped
-SEND_EVERY_S: Final = 1.0
-SEND_S: Final = 2.0  # a collector that hangs must not delay the stop of a node
-SERVER, INTERNAL = 2, 1
-ERROR: Final = {"code": 2}
+WRITE_OPERATIONS: Final = frozenset(operation.id for operation in OPERATIONS if operation.changing)
+TRACEPARENT_PATTERN: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]([0-9a-f])(?:-.*)?")
+RECENT_SYNCS_MAX: Final = 16  # enough to cover the time that a batch is in flight, unless it is very slow
+SPANS_MAX: Final = 20_000  # Spans are dropped while this many are waiting to be exported.
+EXPORT_INTERVAL_S: Final = 1.0
+EXPORT_TIMEOUT_S: Final = 2.0  # a collector that hangs must not delay the stop of a node
+SPAN_KIND_SERVER, SPAN_KIND_INTERNAL = 2, 1
+ERROR_STATUS: Final = {"code": 2}
 
 log = get_log("cluster.tracing")
 
 
-class Stage(NamedTuple):
-    """Start and end of something that took time, in ns since 1970."""
+class Interval(NamedTuple):
+    """A period of time, in nanoseconds since the Unix epoch."""
 
-    began: int
-    ended: int
+    start_ns: int
+    end_ns: int
 
 
 class Span(msgspec.Struct, rename="camel"):
-    """Span in the JSON form of OTLP: ids in hex, 64-bit numbers as text."""
+    """A span in OTLP's JSON encoding, in which IDs are hexadecimal and 64-bit numbers are strings."""
 
     trace_id: str
     span_id: str
@@ -61,106 +62,126 @@ class Span(msgspec.Struct, rename="camel"):
 
 
 class Tracer:
-    """Traces requests of one node. Loop thread only; a thread of its own sends the spans."""
+    """Creates the spans of one node's requests on the event loop, and queues them for export."""
 
-    def __init__(self, to: str, ratio: float, cluster_id: str, node_id: str) -> None:
-        """`to`: URL of a collector. `ratio`: share of traced requests among those without a `traceparent`."""
-        self._ratio = ratio
-        self._batch = self._apply = Stage(0, 0)
-        self._syncs: deque[Stage] = deque(maxlen=SYNCS_KEPT)
-        about = {"service.name": "lastgood", "service.namespace": cluster_id, "service.instance.id": node_id}
-        self._sender = Sender(to, about)
+    def __init__(self, collector_url: str, sample_ratio: float, cluster_id: str, node_id: str) -> None:
+        """`sample_ratio` is the fraction of requests without a `traceparent` that are traced."""
+        self._sample_ratio = sample_ratio
+        self._last_batch = self._last_apply = Interval(0, 0)
+        self._recent_syncs: deque[Interval] = deque(maxlen=RECENT_SYNCS_MAX)
+        resource = {"service.name": "lastgood", "service.namespace": cluster_id, "service.instance.id": node_id}
+        self._exporter = SpanExporter(collector_url, resource)
         self.passing: str | None = None
-        """The `traceparent` of the request that is being dispatched, for who passes it on."""
+        """The `traceparent` to send if the request that is being dispatched is forwarded to the leader."""
 
-    def follow(self, op: str, parent: str | None, reply: Reply) -> Reply:
-        """Begins the span of a request that is about to be dispatched. Returns a reply that also ends the span, or the
-        same reply if the request is not traced."""
+    def start_span(self, op: str, traceparent: str | None, reply: Reply) -> Reply:
+        """Starts the span of a request that is about to be dispatched.
+
+        Returns a reply callback that also ends the span, or `reply` itself if the request is not sampled.
+        """
         self.passing = None
-        known = PARENT.fullmatch(parent) if parent is not None else None
-        if not (int(known[3], 16) & 1 if known is not None else random() < self._ratio):
+        known = TRACEPARENT_PATTERN.fullmatch(traceparent) if traceparent is not None else None
+        if not (int(known[3], 16) & 1 if known is not None else random() < self._sample_ratio):
             return reply
-        trace, above = (known[1], known[2]) if known is not None else (f"{getrandbits(128):032x}", "")
-        own, began = _new_id(), time.time_ns()
-        self.passing = f"00-{trace}-{own}-01"
+        trace_id, parent_id = (known[1], known[2]) if known is not None else (f"{getrandbits(128):032x}", "")
+        span_id, start_ns = _new_span_id(), time.time_ns()
+        self.passing = f"00-{trace_id}-{span_id}-01"
 
-        def answered(answer: Answer) -> None:
-            # A batch is noted right before its replies. The answer to a write is one of these, or a refusal.
-            if op in CHANGING and self._batch.began >= began:
-                self._tell(trace, own, began)
-            about = {"key": "http.response.status_code", "value": {"intValue": str(answer.status)}}
-            # By OpenTelemetry's conventions for HTTP, an error of the client (4xx) is no error of the server.
-            status = ERROR if answer.status >= 500 else {}
-            self._add(trace, own, above, op, Stage(began, time.time_ns()), SERVER, [about], status)
+        def end_span_and_reply(answer: Answer) -> None:
+            # A batch is recorded just before its replies, so a write that was not refused belongs to the last batch.
+            if op in WRITE_OPERATIONS and self._last_batch.start_ns >= start_ns:
+                self._add_write_spans(trace_id, span_id, start_ns)
+            status_attribute = {"key": "http.response.status_code", "value": {"intValue": str(answer.status)}}
+            # OpenTelemetry's HTTP conventions do not treat a 4xx status as an error of the server span.
+            status = ERROR_STATUS if answer.status >= 500 else {}
+            self._add_span(
+                trace_id,
+                span_id,
+                parent_id,
+                op,
+                Interval(start_ns, time.time_ns()),
+                SPAN_KIND_SERVER,
+                [status_attribute],
+                status,
+            )
             reply(answer)
 
-        return answered
+        return end_span_and_reply
 
-    def _tell(self, trace: str, request: str, began: int) -> None:
-        """Adds spans for the stages in which a write has waited."""
-        batch, commit = self._batch, _new_id()
-        self._add(trace, _new_id(), request, "queue", Stage(began, batch.began))
-        self._add(trace, commit, request, "commit", batch)
-        sync = next((sync for sync in self._syncs if sync.began >= batch.began), None)
+    def _add_write_spans(self, trace_id: str, request_span_id: str, start_ns: int) -> None:
+        """Adds a child span for each stage of a write."""
+        batch, commit_span_id = self._last_batch, _new_span_id()
+        self._add_span(trace_id, _new_span_id(), request_span_id, "queue", Interval(start_ns, batch.start_ns))
+        self._add_span(trace_id, commit_span_id, request_span_id, "commit", batch)
+        sync = next((sync for sync in self._recent_syncs if sync.start_ns >= batch.start_ns), None)
         if sync is not None:
-            self._add(trace, _new_id(), commit, "fsync", sync)
-        if self._apply.began >= batch.began:
-            self._add(trace, _new_id(), commit, "majority", Stage(batch.began, self._apply.began))
-            self._add(trace, _new_id(), commit, "apply", self._apply)
+            self._add_span(trace_id, _new_span_id(), commit_span_id, "fsync", sync)
+        if self._last_apply.start_ns >= batch.start_ns:
+            self._add_span(
+                trace_id,
+                _new_span_id(),
+                commit_span_id,
+                "majority",
+                Interval(batch.start_ns, self._last_apply.start_ns),
+            )
+            self._add_span(trace_id, _new_span_id(), commit_span_id, "apply", self._last_apply)
 
-    def _add(
+    def _add_span(
         self,
-        trace: str,
-        own: str,
-        above: str,
+        trace_id: str,
+        span_id: str,
+        parent_id: str,
         name: str,
-        stage: Stage,
-        kind: int = INTERNAL,
+        interval: Interval,
+        kind: int = SPAN_KIND_INTERNAL,
         attributes: list[dict[str, Any]] | None = None,
         status: dict[str, int] | None = None,
     ) -> None:
-        if len(self._sender.spans) < SPANS_MAX:
-            began, ended = map(str, stage)
-            self._sender.spans.append(Span(trace, own, above, name, kind, began, ended, attributes or [], status or {}))
+        if len(self._exporter.spans) < SPANS_MAX:
+            start_ns, end_ns = map(str, interval)
+            self._exporter.spans.append(
+                Span(trace_id, span_id, parent_id, name, kind, start_ns, end_ns, attributes or [], status or {})
+            )
 
     def batch_done(self, seconds: float) -> None:
-        """Notes a batch that was just applied, and the time since it was proposed."""
-        self._batch = _until_now(seconds)
+        """Records a batch that has just been applied, `seconds` after it was proposed."""
+        self._last_batch = _interval_ending_now(seconds)
 
     def synced(self, seconds: float) -> None:
-        self._syncs.append(_until_now(seconds))
+        """Records a journal sync that has just completed."""
+        self._recent_syncs.append(_interval_ending_now(seconds))
 
     def time(self, machine: StateMachine) -> None:
         """Measures each `apply` of the state machine from now on."""
         apply = machine.apply
 
-        def looked_at(*entry: Any) -> Any:
-            began = time.time_ns()
+        def timed_apply(*entry: Any) -> Any:
+            start_ns = time.time_ns()
             result = apply(*entry)
-            self._apply = Stage(began, time.time_ns())
+            self._last_apply = Interval(start_ns, time.time_ns())
             return result
 
-        machine.apply = looked_at  # type: ignore[method-assign, assignment]
+        machine.apply = timed_apply  # type: ignore[method-assign, assignment]
 
     def close(self) -> None:
         """Sends the last spans, if the collector accepts them quickly."""
-        self._sender.close()
+        self._exporter.close()
 
 
-class Sender:
-    """Sends spans every second. Those that a collector does not accept are lost, which is logged once."""
+class SpanExporter:
+    """Sends queued spans every second from a thread. Rejected spans are dropped, with one warning per outage."""
 
-    def __init__(self, to: str, about: dict[str, str]) -> None:
+    def __init__(self, collector_url: str, resource: dict[str, str]) -> None:
         self.spans: deque[Span] = deque()
-        self._to = collector_address(to)
-        self._about = [{"key": name, "value": {"stringValue": value}} for name, value in about.items()]
+        self._collector = collector_address(collector_url)
+        self._resource_attributes = [{"key": name, "value": {"stringValue": value}} for name, value in resource.items()]
         self._failing = False
-        self._ending = threading.Event()
-        self._thread = threading.Thread(target=self._work, name="tracing", daemon=True)
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="tracing", daemon=True)
         self._thread.start()
 
-    def _work(self) -> None:
-        while not self._ending.wait(SEND_EVERY_S):
+    def _run(self) -> None:
+        while not self._stopping.wait(EXPORT_INTERVAL_S):
             self._send()
         self._send()
 
@@ -169,38 +190,40 @@ class Sender:
         if not spans:
             return
         scopes = [{"scope": {"name": "lastgood"}, "spans": spans}]
-        sent = {"resource": {"attributes": self._about}, "scopeSpans": scopes}
-        body = msgspec.json.encode({"resourceSpans": [sent]})
+        resource_spans = {"resource": {"attributes": self._resource_attributes}, "scopeSpans": scopes}
+        body = msgspec.json.encode({"resourceSpans": [resource_spans]})
         try:
             status = self._post(body)
-            why = "" if status < 300 else f"status {status}"
+            failure = "" if status < 300 else f"status {status}"
         except (OSError, ValueError, http.client.HTTPException) as error:
-            why = plain(error) or type(error).__name__
-        if why and not self._failing:
-            log.warning("tracing.not_taken", why=why)
-        self._failing = bool(why)
+            failure = plain(error) or type(error).__name__
+        if failure and not self._failing:
+            log.warning("tracing.not_taken", why=failure)
+        self._failing = bool(failure)
 
     def _post(self, body: bytes) -> int:
-        to = self._to
-        connection = http.client.HTTPConnection(to.host, to.port, timeout=SEND_S)
-        if to.tls:
+        collector = self._collector
+        connection = http.client.HTTPConnection(collector.host, collector.port, timeout=EXPORT_TIMEOUT_S)
+        if collector.tls:
             context = ssl.create_default_context()
-            connection = http.client.HTTPSConnection(to.host, to.port, timeout=SEND_S, context=context)
+            connection = http.client.HTTPSConnection(
+                collector.host, collector.port, timeout=EXPORT_TIMEOUT_S, context=context
+            )
         try:
-            connection.request("POST", to.path, body, {"Content-Type": "application/json"})
+            connection.request("POST", collector.path, body, {"Content-Type": "application/json"})
             return connection.getresponse().status
         finally:
             connection.close()
 
     def close(self) -> None:
-        self._ending.set()
-        self._thread.join(2 * SEND_S)
+        self._stopping.set()
+        self._thread.join(2 * EXPORT_TIMEOUT_S)
 
 
-def _new_id() -> str:
+def _new_span_id() -> str:
     return f"{getrandbits(64):016x}"
 
 
-def _until_now(seconds: float) -> Stage:
+def _interval_ending_now(seconds: float) -> Interval:
     now = time.time_ns()
-    return Stage(now - int(seconds * 1e9), now)
+    return Interval(now - int(seconds * 1e9), now)

@@ -24,7 +24,7 @@ from lastgood.files.hidden_spaces import held_snapshot
 from lastgood_server.cluster import node_main
 from lastgood_server.cluster.config import load_config
 from lastgood_server.cluster.consensus.frames import PROTOCOL_VERSION, Hello, encode_hello
-from lastgood_server.cluster.security.tls import contexts
+from lastgood_server.cluster.security.tls import create_peer_contexts
 from lastgood_server.cluster.security.tokens import ROLES
 from lastgood_server.cluster.transfer import frames as bulk
 from lastgood_server.tools import certs
@@ -68,7 +68,7 @@ def certificates(cluster):
 
 
 def tls_client(folder, node_id, ca):
-    return contexts(cert=str(folder / f"{node_id}.pem"), key=str(folder / f"{node_id}.key"), ca=str(ca))[1]
+    return create_peer_contexts(cert=str(folder / f"{node_id}.pem"), key=str(folder / f"{node_id}.key"), ca=str(ca))[1]
 
 
 # ---------------------------------------------------------------- those who may

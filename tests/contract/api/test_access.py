@@ -202,7 +202,7 @@ async def test_a_role_that_changes_holds_for_open_streams_at_once(door):
 
 async def test_a_request_that_meets_the_end_of_its_token_is_left_for_the_next_stream(door, monkeypatch):
     """Its client may have a new token by now, so a 401 would fail a request for nothing."""
-    take, write = streams.StreamSession._take_message, streams.StreamSession._write
+    take, write = streams.StreamSession._handle_message, streams.StreamSession._write
 
     def in_the_same_turn(session, message):
         door.access.replace_tokens(table("read", "admin"))
@@ -210,7 +210,7 @@ async def test_a_request_that_meets_the_end_of_its_token_is_left_for_the_next_st
         write(session)  # as if earlier answers were due
         return taken
 
-    monkeypatch.setattr(streams.StreamSession, "_take_message", in_the_same_turn)
+    monkeypatch.setattr(streams.StreamSession, "_handle_message", in_the_same_turn)
     async with stream(door, "write") as socket:
         await socket.send_bytes(msgspec.msgpack.encode([WRITE_ASK]))
         assert (await asyncio.wait_for(socket.receive(), 60)).data == 1008
@@ -276,7 +276,7 @@ async def test_a_token_taken_out_while_the_stream_opens_ends_it(door):
     door.access.replace_tokens(table("read"))
     ended = []
     caller.when_revoked(lambda: ended.append(True))
-    door.access.follow(caller)
+    door.access.track(caller)
     assert ended == [True] and caller.role is Role.NOBODY
 
 

@@ -48,7 +48,7 @@ def limits(**changed):
 
 
 async def test_at_the_bound_the_longest_idle_ones_make_room(monkeypatch):
-    monkeypatch.setattr(connections, "IDLE_LEAST_S", 0.05)
+    monkeypatch.setattr(connections, "EVICTION_IDLE_S_MIN", 0.05)
     async with running(limits(connections_max=16)) as door:
         held = [await connect(door) for _ in range(16)]
         held[0][1].write(LIVEZ)
@@ -170,7 +170,7 @@ async def test_a_connection_whose_client_has_gone_does_not_count():
 
 
 async def test_a_head_that_trickles_in_is_cut_off(monkeypatch):
-    monkeypatch.setattr(connections, "SWEEP_S", 0.02)
+    monkeypatch.setattr(connections, "SWEEP_INTERVAL_S", 0.02)
     async with running(limits(header_s=0.2)) as door:
         (slow, writer), (silent, other) = await connect(door), await connect(door)
 
@@ -191,7 +191,7 @@ async def test_a_head_that_trickles_in_is_cut_off(monkeypatch):
 
 
 async def test_a_client_that_takes_no_bytes_is_cut_off(monkeypatch):
-    monkeypatch.setattr(connections, "SWEEP_S", 0.02)
+    monkeypatch.setattr(connections, "SWEEP_INTERVAL_S", 0.02)
     async with running(limits(send_s=0.2)) as door:
         _, writer = await connect(door)
         writer.transport.pause_reading()
@@ -309,6 +309,6 @@ async def test_a_request_that_waited_too_long_for_its_turn_is_refused():
 
 def test_an_aiohttp_that_is_built_otherwise_is_refused(monkeypatch):
     connections.check_aiohttp()
-    monkeypatch.setattr(connections, "PRIVATE", ("_waiter", "_no_such_part"))
+    monkeypatch.setattr(connections, "REQUIRED_PRIVATE_MEMBERS", ("_waiter", "_no_such_part"))
     with pytest.raises(connections.WrongAiohttp, match=r"has no RequestHandler\._no_such_part; known to work: 3\."):
         connections.check_aiohttp()

@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-from lastgood_server.cluster.api.console import FOLDER
+from lastgood_server.cluster.api.console import UI_DIRECTORY
 from tests.contract.api.scripted import running
 from tests.contract.api.tokens import bearer, table
 
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-FILES = sorted(path.relative_to(FOLDER).as_posix() for path in FOLDER.rglob("*") if path.suffix in TYPES)
+FILES = sorted(path.relative_to(UI_DIRECTORY).as_posix() for path in UI_DIRECTORY.rglob("*") if path.suffix in TYPES)
 NAMED = re.compile(r"""(?:from\s*|import\s*|href=|src=)["']([\w./-]+\.\w+)["']""")
 
 
@@ -26,7 +26,7 @@ async def test_every_file_is_served_without_a_token(guarded):
     for name in FILES:
         path = "/ui/" if name == "index.html" else f"/ui/{name}"
         status, headers, body = await guarded.ask("GET", path)
-        assert (status, body) == (200, (FOLDER / name).read_bytes()), name
+        assert (status, body) == (200, (UI_DIRECTORY / name).read_bytes()), name
         assert headers["Content-Type"] == f"{TYPES['.' + name.rpartition('.')[2]]}; charset=utf-8"
         assert headers["X-Content-Type-Options"] == "nosniff"
         assert headers["Cache-Control"] == "no-cache"
@@ -37,13 +37,13 @@ async def test_every_file_is_served_without_a_token(guarded):
         status, _, body = await guarded.ask("GET", path, headers={"If-None-Match": headers["ETag"]})
         assert (status, body) == (304, b"")
         status, again, body = await guarded.ask("HEAD", path)
-        assert (status, again["Content-Length"], body) == (200, str((FOLDER / name).stat().st_size), b"")
+        assert (status, again["Content-Length"], body) == (200, str((UI_DIRECTORY / name).stat().st_size), b"")
 
 
 async def test_files_name_only_files_that_are_served(guarded):
     for name in FILES:
-        for other in NAMED.findall((FOLDER / name).read_text(encoding="utf-8")):
-            found = (FOLDER / name).parent.joinpath(other).resolve().relative_to(FOLDER.resolve())
+        for other in NAMED.findall((UI_DIRECTORY / name).read_text(encoding="utf-8")):
+            found = (UI_DIRECTORY / name).parent.joinpath(other).resolve().relative_to(UI_DIRECTORY.resolve())
             assert found.as_posix() in FILES, f"{name} names {other}"
 
 

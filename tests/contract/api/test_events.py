@@ -7,7 +7,7 @@ import pytest
 
 from lastgood_server.cluster.answer import problem
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.api.render import BEHIND, COMMENT, STOPPING
+from lastgood_server.cluster.api.render import KEEPALIVE_COMMENT, STOPPING_COMMENT, TOO_SLOW_COMMENT
 from tests.contract.api.scripted import running
 
 SSE = {"Accept": "text/event-stream"}
@@ -81,15 +81,15 @@ async def test_stopping_ends_the_stream(door):
     async with door.http.get(door.url("/v1/events"), headers=SSE) as response:
         await read_blocks(response, 1)
         await door.runner.stop()
-        assert await asyncio.wait_for(response.content.read(), 60) == STOPPING
+        assert await asyncio.wait_for(response.content.read(), 60) == STOPPING_COMMENT
     assert door.service.feed_open == 0
 
 
-@pytest.mark.parametrize(("behind", "last_words"), [(True, BEHIND), (False, STOPPING)])
+@pytest.mark.parametrize(("behind", "last_words"), [(True, TOO_SLOW_COMMENT), (False, STOPPING_COMMENT)])
 async def test_a_reader_hears_why_its_stream_ended(door, behind, last_words):
     door.service.behind = behind
     async with door.http.get(door.url("/v1/events"), headers=SSE) as response:
-        assert await asyncio.wait_for(response.content.read(), 60) == COMMENT + last_words
+        assert await asyncio.wait_for(response.content.read(), 60) == KEEPALIVE_COMMENT + last_words
 
 
 async def test_event_streams_are_bounded():

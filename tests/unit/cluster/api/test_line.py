@@ -1,4 +1,4 @@
-"""Whether a process lives, asked over its connection: a busy one does, one that was killed a moment ago does not."""
+"""The liveness check of a holder's connection distinguishes a busy process from one that was just killed."""
 
 from __future__ import annotations
 
@@ -55,5 +55,5 @@ async def ask_before_and_after_a_kill(stall_s: float) -> tuple[bool, bool]:
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("stall_s", [0, 2 * TCP_ACK_TIMEOUT_S])
-def test_a_busy_process_lives_and_a_dead_one_does_not(run, stall_s) -> None:
+def test_busy_holder_is_alive_and_killed_holder_is_not(run, stall_s) -> None:
     assert run(ask_before_and_after_a_kill(stall_s)) == (True, False)

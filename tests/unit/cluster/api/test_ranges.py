@@ -1,4 +1,4 @@
-"""Ranges, entity tags and durations: the forms of RFC 9110, against a naive twin."""
+"""Parsing of byte ranges and entity tags (RFC 9110), and of durations."""
 
 import pytest
 from hypothesis import given
@@ -21,7 +21,7 @@ def naive(size, first, last):
     first=st.none() | st.integers(0, 15),
     last=st.none() | st.integers(0, 15),
 )
-def test_a_range_selects_what_the_naive_twin_selects(size, first, last):
+def test_range_selection_matches_reference_model(size, first, last):
     if first is None and last is None:
         return
     header = f"bytes={'' if first is None else first}-{'' if last is None else last}"
@@ -41,7 +41,7 @@ def test_a_range_selects_what_the_naive_twin_selects(size, first, last):
 
 
 @given(size=st.integers(0, 12), offset=st.none() | st.integers(0, 15), length=st.none() | st.integers(0, 15))
-def test_offset_and_length_select_what_slicing_selects(size, offset, length):
+def test_offset_and_length_match_slicing(size, offset, length):
     span = select(size, range_header=None, offset=offset, length=length)
     start = offset or 0
     if start > size:
@@ -57,18 +57,18 @@ def test_offset_and_length_select_what_slicing_selects(size, offset, length):
 @pytest.mark.parametrize(
     "header", ["", "bytes", "bytes=", "bytes=-", "bytes=1", "bytes=1-2,x", "bytes=1-2,", "bytes=+1-2", "bytes=1-2x"]
 )
-def test_bad_ranges(header):
+def test_malformed_range_is_rejected(header):
     with pytest.raises(BadRange):
         parse_range(header)
 
 
 @pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=0-0, -1", "lines=1-2", "lines=x"])
-def test_of_several_ranges_and_of_other_units_all_is_sent(header):
+def test_multiple_ranges_and_unknown_units_select_everything(header):
     assert select(9, range_header=header, offset=None, length=None) == Span(0, 9, 200)
 
 
 @given(st.text(max_size=20))
-def test_no_text_crashes_the_parsers(text):
+def test_arbitrary_text_does_not_crash_parsers(text):
     try:
         parse_range(text)
     except BadRange:
@@ -81,7 +81,7 @@ def test_no_text_crashes_the_parsers(text):
         pass
 
 
-def test_live_tags():
+def test_live_etag_is_parsed_even_if_a_proxy_modified_it():
     tag = ranges.live_etag(7, 9, 12)
     assert tag == '"7-9-12"'
     assert ranges.parse_live(tag) == [(7, 9, 12)]
@@ -109,22 +109,22 @@ def test_live_tags():
         ('*, "a"', False),
     ],
 )
-def test_lists_of_tags(header, good):
+def test_tag_list_syntax_is_validated(header, good):
     assert ranges.is_tag_list(header) is good
 
 
-def test_nothing_there_fails_if_match_and_holds_if_none_match():
+def test_missing_resource_fails_if_match_and_passes_if_none_match():
     assert not ranges.if_match_holds("*", None)
     assert ranges.if_none_match_holds("*", None)
 
 
 @pytest.mark.parametrize(("text", "ms"), [("0s", 0), ("500ms", 500), ("10s", 10_000), ("10m", 600_000)])
-def test_waits(text, ms):
+def test_wait_is_parsed_to_milliseconds(text, ms):
     assert parse_wait_ms(text) == ms
 
 
 @pytest.mark.parametrize("text", ["", "1", "s", "1h", "-1s", "1.5s", "+1s", "1 s", "601s", "11m", "1s\n", "١s"])
-def test_bad_waits(text):
+def test_invalid_wait_is_rejected(text):
     with pytest.raises(ValueError, match="wait is"):
         parse_wait_ms(text)
 

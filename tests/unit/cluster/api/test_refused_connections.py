@@ -1,4 +1,4 @@
-"""Connections beyond the bound: each gets its answer, and the log one line with their number."""
+"""Connections over the limit receive 429, and the log reports their number."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MOST = 16
 MORE = 5
 
 
-async def test_refused_connections_are_one_counted_line(
+async def test_excess_connections_get_429_and_are_logged_in_aggregate(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     written = io.StringIO()

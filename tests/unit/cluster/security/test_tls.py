@@ -1,4 +1,4 @@
-"""Certificates: made, renewed, refused when they can't be used, and changed under running connections."""
+"""Creation, renewal, validation and reloading of certificates."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig
-from lastgood_server.cluster.security.reload import RETRY_LOOKS, NodeSecurity
+from lastgood_server.cluster.security.reload import POLLS_PER_RETRY, NodeSecurity
 from lastgood_server.cluster.security.tls import NodeTls, RotatingContext, TlsError, TlsFiles, node_names
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools import certs
@@ -53,7 +53,7 @@ def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject
 # ---------------------------------------------------------------- making
 
 
-def test_keys_are_for_their_owner_alone_and_names_are_in(pki: Path) -> None:
+def test_new_keys_are_private_and_certificates_contain_all_names(pki: Path) -> None:
     for name in ("ca.key", "n1.key", "n2.key"):
         assert os.stat(pki / name).st_mode & 0o777 == 0o600
     assert os.stat(pki).st_mode & 0o777 == 0o700
@@ -68,7 +68,7 @@ def test_keys_are_for_their_owner_alone_and_names_are_in(pki: Path) -> None:
 
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o600, False), (0o640, False), (0o644, True), (0o604, True)])
-def test_a_key_may_be_read_by_the_group_of_the_node(pki: Path, capsys: Any, mode: int, warned: bool) -> None:
+def test_only_world_readable_key_causes_a_warning(pki: Path, capsys: Any, mode: int, warned: bool) -> None:
     """As docs/install.md installs it: files of root, and a group for the node."""
     own = files(pki)
     os.chmod(own.key, mode)
@@ -77,7 +77,7 @@ def test_a_key_may_be_read_by_the_group_of_the_node(pki: Path, capsys: Any, mode
     assert ("key_is_readable_by_others" in capsys.readouterr().err) == warned
 
 
-def test_nothing_is_overwritten_and_nodes_can_be_added(pki: Path) -> None:
+def test_adding_a_node_never_overwrites_existing_files(pki: Path) -> None:
     before = {path.name: path.read_bytes() for path in pki.iterdir()}
     with pytest.raises(CertsError, match=r"already has n1.pem, n1.key"):
         certs.make(pki, {"n9": (), "n1": ()}, now=NOW)
@@ -88,13 +88,13 @@ def test_nothing_is_overwritten_and_nodes_can_be_added(pki: Path) -> None:
 
 
 @pytest.mark.parametrize("node", [{"ca": ()}, {"a/b": ()}, {"": ()}, {"n1": ("http://x",)}, {"n1": ("a b",)}])
-def test_what_is_no_node_and_no_host_is_refused(tmp_path: Path, node: dict[str, tuple[str, ...]]) -> None:
+def test_invalid_node_id_or_host_is_rejected(tmp_path: Path, node: dict[str, tuple[str, ...]]) -> None:
     with pytest.raises(CertsError):
         certs.make(tmp_path / "new", node, now=NOW)
     assert not (tmp_path / "new").exists()
 
 
-def test_the_authority_changes_in_three_steps(pki: Path) -> None:
+def test_nodes_can_connect_during_every_step_of_ca_rotation(pki: Path) -> None:
     other = NodeTls(files(pki, "n2"), "n2")
     assert certs.add_ca(pki, now=NOW) == 2
     with pytest.raises(CertsError, match="renew"):
@@ -127,7 +127,7 @@ def test_renewal_keeps_the_names_and_changes_the_key(pki: Path) -> None:
         certs.renew(pki, ["n7"], now=NOW)
 
 
-def test_the_commands(tmp_path: Path) -> None:
+def test_certs_and_token_commands_report_status_without_leaking_secrets(tmp_path: Path) -> None:
     def run(*arguments: object) -> Any:
         return CliRunner().invoke(cli, [str(argument) for argument in arguments])
 
@@ -190,7 +190,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_files_that_cannot_be_used_are_refused_by_name_and_the_old_ones_stay(pki: Path, what: str) -> None:
+def test_unusable_files_are_reported_and_previous_certificates_stay_in_use(pki: Path, what: str) -> None:
     tls = NodeTls(files(pki), "n1")
     secret = (pki / "n1.key").read_text().splitlines()[1]
     breaks, says = BROKEN[what]
@@ -209,7 +209,7 @@ def test_the_certificate_of_another_node_is_refused_at_start(pki: Path) -> None:
         NodeTls(files(pki, "n2"), "n1")
 
 
-def test_a_host_that_is_called_like_a_node_does_not_speak_for_it(tmp_path: Path) -> None:
+def test_dns_name_does_not_override_node_uri(tmp_path: Path) -> None:
     certs.make(tmp_path, {"n3": ("n1",)}, now=NOW)
     with pytest.raises(TlsError, match="it was issued for n3, but this node is n1"):
         NodeTls(files(tmp_path, "n3"), "n1")
@@ -220,7 +220,7 @@ def test_a_host_that_is_called_like_a_node_does_not_speak_for_it(tmp_path: Path)
 # ---------------------------------------------------------------- connecting
 
 
-def test_without_a_certificate_of_the_authority_no_handshake_ends_well(pki: Path, tmp_path: Path) -> None:
+def test_peer_handshake_requires_a_certificate_from_the_cluster_ca(pki: Path, tmp_path: Path) -> None:
     certs.make(tmp_path / "other", {"n2": ()}, now=NOW)
     contexts = NodeTls(files(pki), "n1")
     stranger = NodeTls(files(tmp_path / "other", "n2"), "n2").between_client
@@ -248,7 +248,7 @@ def test_older_protocols_are_refused(pki: Path, side: str, version: ssl.TLSVersi
         shake(getattr(contexts, side), client)
 
 
-def test_a_reload_counts_for_new_connections_and_forgets_the_old_authority(pki: Path) -> None:
+def test_reload_drops_old_ca_only_for_new_connections(pki: Path) -> None:
     tls = NodeTls(files(pki), "n1")
     old_peer = NodeTls(files(pki, "n2"), "n2").between_client
     open_before = shake(tls.between_server, old_peer)
@@ -266,7 +266,7 @@ def test_a_reload_counts_for_new_connections_and_forgets_the_old_authority(pki: 
     assert here.read(99) == b"still here"
 
 
-def test_files_are_looked_at_and_a_half_written_one_is_waited_for(pki: Path, tmp_path: Path) -> None:
+def test_changed_files_are_reloaded_once_they_are_stable(pki: Path, tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
     tokens.write_text("admin " + "a" * 64 + " one\n")
     names = files(pki)
@@ -276,26 +276,26 @@ def test_files_are_looked_at_and_a_half_written_one_is_waited_for(pki: Path, tmp
     security, metrics, told = NodeSecurity(config), Metrics(), []
     security.on_tokens = told.append
 
-    def look() -> tuple[int, int]:
+    def poll() -> tuple[int, int]:
         for what, watched in security._watched.items():
-            security._tell(what, watched, watched.look(), metrics)
+            security._report_reload(what, watched, watched.poll(), metrics)
         return metrics.counters["security_reloads"], metrics.counters["security_reloads_refused"]
 
-    assert look() == (0, 0)
+    assert poll() == (0, 0)
     tokens.write_text("admin " + "b" * 64 + " two\nread " + "c" * 30)  # somebody is writing
-    assert look() == (0, 0)
+    assert poll() == (0, 0)
     tokens.write_text("admin " + "b" * 64 + " two\nread " + "c" * 64 + " three\n")
-    assert look() == (0, 0) and look() == (1, 0) and look() == (1, 0)
+    assert poll() == (0, 0) and poll() == (1, 0) and poll() == (1, 0)
     assert [len(table) for table in told] == [2]
     tokens.write_text("nonsense\n")
-    look()
-    assert look() == (1, 1) and look() == (1, 1) and len(security.tokens or ()) == 2
+    poll()
+    assert poll() == (1, 1) and poll() == (1, 1) and len(security.tokens or ()) == 2
     tokens.unlink()
-    look()
-    assert look() == (1, 2) and len(security.tokens or ()) == 2
+    poll()
+    assert poll() == (1, 2) and len(security.tokens or ()) == 2
     certs.renew(pki, days=5, now=NOW)
-    look()
-    assert look() == (2, 2)
+    poll()
+    assert poll() == (2, 2)
     security.sample(metrics)
     assert metrics.gauges["tls_certificate_expires_seconds"] == (NOW + timedelta(days=5)).timestamp()
 
@@ -305,7 +305,7 @@ def test_refused_files_are_retried_without_a_change_and_reported_once(pki: Path,
     security = NodeSecurity(NodeConfig(id="n1", data="/d", tls_cert=names.cert, tls_key=names.key, tls_ca=names.ca))
 
     def outcomes() -> list[bool]:
-        results = [security._watched["certificates"].look() for _ in range(3 * RETRY_LOOKS)]
+        results = [security._watched["certificates"].poll() for _ in range(3 * POLLS_PER_RETRY)]
         return [result for result in results if result is not None]
 
     def deny(*args, **options) -> None:

@@ -1,4 +1,4 @@
-"""Connections that say nothing are bounded before their TLS handshake is over, and keep nobody out."""
+"""TLS connections that stall during the handshake or shutdown are limited and do not block other clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lastgood_server.cluster.api import connections
 from lastgood_server.cluster.api.connections import ConnectionLimits, ConnectionServer
 from lastgood_server.cluster.api.http import ApiOptions
 from lastgood_server.cluster.security import tls as node_tls
-from lastgood_server.cluster.security.tls import contexts
+from lastgood_server.cluster.security.tls import create_peer_contexts
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools import certs
 from tests.contract.api.scripted import running
@@ -26,7 +26,7 @@ MOST = 16
 def tls(tmp_path):
     certs.make(tmp_path / "pki", {"n1": ()}, now=certs.utc_now())
     at = tmp_path / "pki"
-    return contexts(cert=f"{at}/n1.pem", key=f"{at}/n1.key", ca=f"{at}/ca.pem")
+    return create_peer_contexts(cert=f"{at}/n1.pem", key=f"{at}/n1.key", ca=f"{at}/ca.pem")
 
 
 def options():
@@ -48,9 +48,9 @@ def closed(sock):
         return True
 
 
-async def test_those_who_say_nothing_are_bounded_and_make_room(tls, monkeypatch):
+async def test_stalled_handshakes_are_evicted_for_new_clients(tls, monkeypatch):
     """1,500 of them took all descriptors of a node that may have 1,024, and it ended at the next checkpoint."""
-    monkeypatch.setattr(node_tls, "GREETING_LEAST_S", 0.05)
+    monkeypatch.setattr(node_tls, "HANDSHAKE_GRACE_S", 0.05)
     server, client = tls
     async with running(options(), tls=server) as door:
         with ExitStack() as held:
@@ -64,9 +64,9 @@ async def test_those_who_say_nothing_are_bounded_and_make_room(tls, monkeypatch)
             assert (await door.ask("GET", "/livez", ssl=client))[0] == 200
 
 
-async def test_those_who_never_say_goodbye_are_hung_up_on(tls, monkeypatch):
-    monkeypatch.setattr(connections, "IDLE_LEAST_S", 0.0)
-    monkeypatch.setattr(connections, "GOODBYE_S", 0.001)  # before their kernels acknowledge the last bytes
+async def test_client_that_ignores_tls_shutdown_is_disconnected(tls, monkeypatch):
+    monkeypatch.setattr(connections, "EVICTION_IDLE_S_MIN", 0.0)
+    monkeypatch.setattr(connections, "CLOSE_GRACE_S", 0.001)  # before their kernels acknowledge the last bytes
     server, client = tls
     async with running(options(), tls=server) as door:
 
@@ -81,10 +81,10 @@ async def test_those_who_never_say_goodbye_are_hung_up_on(tls, monkeypatch):
                     await asyncio.sleep(0.01)
 
 
-async def test_who_is_refused_right_before_a_drain_is_hung_up_on_without_a_failure(tls, monkeypatch):
+async def test_drain_after_refused_connection_raises_no_error(tls, monkeypatch):
     """His connection is closed twice then, and left a traceback in the log."""
-    monkeypatch.setattr(connections, "GOODBYE_S", 0.05)
-    monkeypatch.setattr(connections, "IDLE_LEAST_S", 60.0)  # nobody makes room
+    monkeypatch.setattr(connections, "CLOSE_GRACE_S", 0.05)
+    monkeypatch.setattr(connections, "EVICTION_IDLE_S_MIN", 60.0)  # nobody makes room
     server, client = tls
     failures = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: failures.append(context))
@@ -100,18 +100,20 @@ async def test_who_is_refused_right_before_a_drain_is_hung_up_on_without_a_failu
     assert failures == []
 
 
-@pytest.mark.parametrize(("greeting", "most"), [(False, 200), (True, 100)])
-async def test_connections_under_the_handshake_have_descriptors_too(monkeypatch, greeting, most):
-    monkeypatch.setattr(connections.resource, "getrlimit", lambda what: (connections.FDS_KEPT + 200, 10_000))
-    served = ConnectionServer(None, Metrics(), ConnectionLimits(), greeting=greeting)
-    assert served.most == most
+@pytest.mark.parametrize(("uses_tls", "connections_max"), [(False, 200), (True, 100)])
+async def test_tls_reserves_half_of_descriptors_for_handshakes(monkeypatch, uses_tls, connections_max):
+    monkeypatch.setattr(
+        connections.resource, "getrlimit", lambda what: (connections.RESERVED_DESCRIPTORS + 200, 10_000)
+    )
+    served = ConnectionServer(None, Metrics(), ConnectionLimits(), uses_tls=uses_tls)
+    assert served.connections_max == connections_max
     await served.close(0.1)
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_slow_client_gets_his_whole_answer_from_a_node_that_drains(tls, monkeypatch, new_loop):
+def test_slow_client_receives_complete_response_during_drain(tls, monkeypatch, new_loop):
     """What was encrypted and did not fit into the socket yet was thrown away a second after the goodbye."""
-    monkeypatch.setattr(connections, "GOODBYE_S", 0.05)
+    monkeypatch.setattr(connections, "CLOSE_GRACE_S", 0.05)
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(drain_beside_a_slow_client(*tls))
 
@@ -140,7 +142,7 @@ async def drain_beside_a_slow_client(server, client):
             answered.put_nowait(True)
         return response
 
-    served = ConnectionServer(answer, Metrics(), ConnectionLimits(), greeting=True)
+    served = ConnectionServer(answer, Metrics(), ConnectionLimits(), uses_tls=True)
     listener = await node_tls.listen_on(served, "127.0.0.1", 0, tls=server, handshake_s=5, greeting_max=16)
 
     def ask():

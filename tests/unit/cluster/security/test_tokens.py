@@ -1,4 +1,4 @@
-"""The token file: what counts, what is refused by its line, and that nothing of a line is ever repeated."""
+"""Parsing of the token file, lookup of tokens, and authentication of forwarding nodes."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from lastgood_server.cluster.security.tokens import (
     headers,
     is_token_table,
     load_tokens,
+    membership_proof,
     new_token,
     parse_tokens,
-    prove,
     token_line,
 )
 
@@ -29,7 +29,7 @@ def sha(token: str) -> str:
 GOOD = f"# who may what\n\n  read {sha('r')} grafana\nwrite\t{sha('w').upper()} game-servers\nadmin {sha('a')} ops@x\n"
 
 
-def test_every_token_has_its_role_and_nobody_else_one() -> None:
+def test_only_listed_tokens_have_a_role() -> None:
     table = parse_tokens(GOOD, "f")
     assert {token: table.find(token).role for token in "rwa"} == {"r": Role.READ, "w": Role.WRITE, "a": Role.ADMIN}  # type: ignore[union-attr]
     for stranger in ("", "x", "R", sha("r"), "r ", "\udcff"):
@@ -37,7 +37,7 @@ def test_every_token_has_its_role_and_nobody_else_one() -> None:
     assert Role.NOBODY < Role.READ < Role.WRITE < Role.ADMIN
 
 
-def test_names_may_repeat_while_a_token_is_exchanged() -> None:
+def test_two_tokens_may_share_a_name() -> None:
     table = parse_tokens(f"write {sha('old')} game\nwrite {sha('new')} game\n", "f")
     assert table.find("old") and table.find("new")
 
@@ -57,7 +57,7 @@ def test_names_may_repeat_while_a_token_is_exchanged() -> None:
         (f"admin {sha('r')} again", "line 3"),
     ],
 )
-def test_what_is_refused_names_the_line_and_never_what_is_in_it(line: str, says: str) -> None:
+def test_error_reports_line_number_but_no_content(line: str, says: str) -> None:
     text = GOOD + line + "\n"
     with pytest.raises(TokenFileError) as refused:
         parse_tokens(text, "/etc/tokens")
@@ -67,7 +67,7 @@ def test_what_is_refused_names_the_line_and_never_what_is_in_it(line: str, says:
         assert len(word) < 2 or word not in told
 
 
-def test_an_empty_file_a_missing_one_and_one_too_many_are_refused(tmp_path: Path) -> None:
+def test_empty_missing_binary_and_oversized_files_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(TokenFileError, match="holds no token"):
         parse_tokens("# nothing\n", "f")
     with pytest.raises(TokenFileError, match="No such file"):
@@ -80,7 +80,7 @@ def test_an_empty_file_a_missing_one_and_one_too_many_are_refused(tmp_path: Path
         parse_tokens(lines, "f")
 
 
-def test_made_tokens_fit_the_file_and_show_nowhere(tmp_path: Path) -> None:
+def test_generated_token_round_trips_and_is_absent_from_repr(tmp_path: Path) -> None:
     token = new_token()
     assert token != new_token() and len(token) > 40
     path = tmp_path / "tokens"
@@ -99,7 +99,7 @@ def test_made_tokens_fit_the_file_and_show_nowhere(tmp_path: Path) -> None:
         token_line(token, "read", "two words")
 
 
-def test_every_entry_is_compared_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_compares_every_entry_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
     import hmac
 
     seen = []
@@ -112,20 +112,20 @@ def test_every_entry_is_compared_in_full(monkeypatch: pytest.MonkeyPatch) -> Non
         assert len(seen) == 3 and all(len(a) == len(b) == 32 for a, b in seen)
 
 
-def test_only_who_knows_the_secret_of_the_receiver_is_a_node() -> None:
+def test_node_proof_requires_receiver_secret_and_matching_ids() -> None:
     here = NodePass("n1", "secret of n1")
     good = headers("secret of n1", sender="n2", receiver="n1")
-    assert good["X-Lastgood-Forwarded"] == "n2" and here.admits("n2", good["Authorization"])
-    assert not here.admits("n3", good["Authorization"])  # shown by somebody else
-    assert not NodePass("n3", "secret of n1").admits("n2", good["Authorization"])  # shown to somebody else
-    assert not NodePass("n1", "secret after a restart").admits("n2", good["Authorization"])
-    proof = prove("secret of n1", sender="n2", receiver="n1")
+    assert good["X-Lastgood-Forwarded"] == "n2" and here.is_member("n2", good["Authorization"])
+    assert not here.is_member("n3", good["Authorization"])  # shown by somebody else
+    assert not NodePass("n3", "secret of n1").is_member("n2", good["Authorization"])  # shown to somebody else
+    assert not NodePass("n1", "secret after a restart").is_member("n2", good["Authorization"])
+    proof = membership_proof("secret of n1", sender="n2", receiver="n1")
     for wrong in ("", "Node", "Node ", proof, f"Bearer {proof}", f"Node {proof[:-1]}", "Node \udcff"):
-        assert not here.admits("n2", wrong)
+        assert not here.is_member("n2", wrong)
     assert "secret" not in good["Authorization"]
 
 
-def test_limits_are_words_behind_the_name_and_count_in_the_digest():
+def test_prefixes_are_parsed_and_change_the_table_digest():
     lines = [token_line("t", "write", "game", words) for words in ([], ["spaces=a,b"], ["spaces=a,b", "keys=k/"])]
     tables = [parse_tokens(line, "tokens") for line in lines]
     assert [table.find("t").prefixes for table in tables] == [None, (("a", "b"), ()), (("a", "b"), ("k/",))]
@@ -139,11 +139,11 @@ def test_limits_are_words_behind_the_name_and_count_in_the_digest():
     [f"spaces={listed}" for listed in ("", "a,", ".r", "a*", "a spaces=b", "a space=b", "a keys")]
     + [f"keys={listed}" for listed in ("", "f", "fleet/x", "/a", "a #")],
 )
-def test_limits_that_could_mean_more_than_they_say_are_refused(limits):
+def test_ambiguous_or_invalid_prefixes_are_rejected(limits):
     with pytest.raises(TokenFileError, match="line 1"):
         parse_tokens(f"write {sha('t')} game {limits}", "tokens")
 
 
-def test_an_admin_has_no_limits():
+def test_admin_token_cannot_be_limited():
     with pytest.raises(ValueError, match="admin"):
         token_line("t", "admin", "ops", ["spaces=a"])

@@ -1,4 +1,4 @@
-"""Logs: one JSON object a line, facts, levels, no secrets, and never a reason to stop."""
+"""Structured logs: format, levels, redaction, and tolerance of a failing destination."""
 
 import io
 import json
@@ -23,7 +23,7 @@ def lines():
     logging.getLogger().setLevel(before[1])
 
 
-def test_a_line_is_an_event_with_facts(lines):
+def test_line_contains_event_and_fields(lines):
     get_log("cluster.transfer").info("transfer.resumed", peer="n2", done_bytes=7)
     assert lines() == [
         {
@@ -38,7 +38,7 @@ def test_a_line_is_an_event_with_facts(lines):
     ]
 
 
-def test_levels(lines):
+def test_lines_below_minimum_level_are_omitted(lines):
     log = get_log("x")
     log.debug("a")
     log.info("b")
@@ -50,13 +50,13 @@ def test_levels(lines):
 
 
 @pytest.mark.parametrize("name", ["token", "Authorization", "tls_private_key", "db_password", "session_cookie"])
-def test_secrets_do_not_appear(lines, name):
+def test_secrets_are_redacted(lines, name):
     get_log("x").info("e", **{name: "hunter2"}, nested={name: "hunter2", "rest": 1})
     assert "hunter2" not in json.dumps(lines())
     assert lines()[0]["nested"]["rest"] == 1
 
 
-def test_whatever_a_fact_is_the_line_is_json(lines):
+def test_any_field_value_produces_valid_json(lines):
     error = ValueError("bad")
     get_log("x").info(
         "e",
@@ -76,7 +76,7 @@ def test_whatever_a_fact_is_the_line_is_json(lines):
     assert len(line["long"]) == 8192
 
 
-def test_libraries_that_log_come_through(lines):
+def test_stdlib_logging_is_redirected(lines):
     logging.getLogger("aiohttp.server").error("broke %s", 7)
     (line,) = lines()
     assert (line["log"], line["event"], line["text"], line["level"]) == (
@@ -87,7 +87,7 @@ def test_libraries_that_log_come_through(lines):
     )
 
 
-def test_a_broken_stream_does_not_stop_anybody(lines):
+def test_write_error_does_not_raise(lines):
     class Full(io.StringIO):
         def write(self, text):
             raise OSError(28, "no space")

@@ -1,4 +1,4 @@
-"""Metrics: names, windows, histograms, and that a typo is noticed."""
+"""Metric names, sliding windows, histograms and memory measurements."""
 
 import mmap
 import os
@@ -48,7 +48,7 @@ def metrics(clock):
     return Metrics(env="prod", cluster="c", clock_s=clock, memory_bytes=lambda: 42)
 
 
-def test_names_of_the_contract_are_there_from_the_start(metrics):
+def test_all_metrics_exist_from_startup(metrics):
     found = values(metrics)
     for status in ("ok", "error"):
         for bound in [0.1 * 2**n for n in range(8)]:
@@ -63,7 +63,7 @@ def test_names_of_the_contract_are_there_from_the_start(metrics):
         assert found[(f"lastgood_{name}_total", ())] == 0
 
 
-def test_every_name_of_ours_has_the_prefix(metrics):
+def test_metric_names_have_a_known_prefix(metrics):
     golden = ("sync_", "raft_snap_save_failures", "snapshot_send_rate", "process_")
     for name, _ in values(metrics):
         assert name.startswith(("lastgood_", *golden)), name
@@ -72,7 +72,7 @@ def test_every_name_of_ours_has_the_prefix(metrics):
 @pytest.mark.parametrize(
     "place", ["docs/operations.md", "deploy/prometheus/alerts.yml", "deploy/grafana/dashboards/lastgood.json"]
 )
-def test_names_in_the_manual_alerts_and_dashboards_are_those_that_are_scraped(metrics, place):
+def test_metrics_in_manual_alerts_and_dashboards_exist(metrics, place):
     """An alert on a counter without its `_total` never fires."""
     text = (Path(__file__).parents[4] / place).read_text(encoding="utf-8")
     metrics.count_request("putData", 200, 0.003)  # a row for each operation that was asked for
@@ -82,7 +82,7 @@ def test_names_in_the_manual_alerts_and_dashboards_are_those_that_are_scraped(me
     assert named - scraped == set()
 
 
-def test_rollback_rate_is_of_the_last_five_minutes(metrics, clock):
+def test_rollback_rate_covers_last_five_minutes(metrics, clock):
     metrics.rollback_done(0.01, ok=True)
     metrics.rollback_done(0.01, ok=False)
     assert metrics.rollback_success_rate == 0.5
@@ -95,7 +95,7 @@ def test_rollback_rate_is_of_the_last_five_minutes(metrics, clock):
     assert metrics.rollback_success_rate == 1
 
 
-def test_what_transfers_count_is_fetched_when_asked(metrics):
+def test_transfer_metrics_are_sampled_on_scrape(metrics):
     def sample(asked):
         asked.snapshot_send_rate = 5_000_000.0
         asked.transfer_bytes["out"] = 50_000_000
@@ -132,7 +132,7 @@ def test_requests_are_counted_by_operation_and_status(metrics):
     assert found[("lastgood_requests_total", (("op", "putData"), ("status", "409")))] == 1
 
 
-def test_latency_is_told_by_operation_without_what_was_refused_at_the_door(metrics):
+def test_latency_excludes_requests_refused_before_dispatch(metrics):
     metrics.count_request("putData", 200, 0.003)
     metrics.count_request("putData", 200, 0.3)
     metrics.count_request("putData", 403)
@@ -142,7 +142,7 @@ def test_latency_is_told_by_operation_without_what_was_refused_at_the_door(metri
     assert found[(f"{name}_bucket", (("le", "0.004"), op))] == 1
 
 
-def test_names_keep_the_rules_of_promtool(metrics):
+def test_names_follow_promtool_rules(metrics):
     """`promtool check metrics`: help for all, base units in full, `_total` for counters only."""
     metrics.count_request("putData", 200, 0.003)
     short = re.compile(r"_(s|ms|us|ns|sec|b|kb|mb|gb|m|h|d)(_|$)")
@@ -161,14 +161,14 @@ def test_samplers_run_before_each_collection(metrics):
     assert values(metrics)[("lastgood_applied_index", ())] == 8
 
 
-def test_a_typo_is_noticed(metrics):
+def test_unknown_metric_name_raises_key_error(metrics):
     with pytest.raises(KeyError):
         metrics.set("aplied_index", 1)
     with pytest.raises(KeyError):
         metrics.add("elektions")
 
 
-def test_pages_of_files_are_not_private(tmp_path):
+def test_private_memory_excludes_file_backed_pages(tmp_path):
     size = 32 << 20
     with open(tmp_path / "file", "wb+") as file:
         file.write(bytes(size))

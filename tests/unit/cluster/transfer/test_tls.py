@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from lastgood_server.cluster.security.tls import contexts
+from lastgood_server.cluster.security.tls import create_peer_contexts
 from lastgood_server.cluster.transfer.client import TransferClient, TransferStopped
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.server import HANDSHAKES_MAX
@@ -37,7 +37,7 @@ def pki(tmp_path):
 
 def tls_of(pki, node_id, folder="pki"):
     at = pki / folder
-    return contexts(cert=f"{at}/{node_id}.pem", key=f"{at}/{node_id}.key", ca=f"{pki}/pki/ca.pem")
+    return create_peer_contexts(cert=f"{at}/{node_id}.pem", key=f"{at}/{node_id}.key", ca=f"{pki}/pki/ca.pem")
 
 
 def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
