@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from lastgood_server.cluster.api.http import ApiRunner, serve
+from lastgood_server.cluster.api.server import ApiRunner, serve
 from lastgood_server.cluster.service.peers.forward import DialStream
 from lastgood_server.cluster.service.peers.reachability import Knock, knock
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox

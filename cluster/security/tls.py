@@ -7,9 +7,6 @@ new files, and open connections are unaffected.
 
 from __future__ import annotations
 
-import asyncio
-import os
-import socket
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -122,7 +119,8 @@ def _reporting_ssl_object(on_failure: Callable[[ssl.SSLError], None]) -> type[ss
 def create_peer_contexts(*, cert: str, key: str, ca: str) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Creates the server and client contexts for connections between nodes from PEM files. Raises TlsError."""
     files = TlsFiles(cert, key, ca)
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -169,7 +167,8 @@ def _load_ca(context: ssl.SSLContext, files: TlsFiles) -> None:
 
 def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) -> Mapping[str, Any]:
     """Runs a handshake in memory, and returns this node's certificate as its peers would see it. Raises TlsError."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     server_side = server.wrap_bio(to_server, to_client, server_side=True)
     client_side = client.wrap_bio(to_client, to_server)
     unfinished_sides = [client_side, server_side]
@@ -188,130 +187,3 @@ def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
         if not unfinished_sides:
             return server_side.getpeercert() or {}
     raise TlsError(f"tls_cert {files.cert}: the self-test handshake did not complete")
-
-
-# ------------------------------------------------------------------
-# Listens for TLS, with a limit for connections in the handshake, which asyncio's own listeners lack.
-#
-# No other part knows of a connection before its handshake is over. Without a limit, any client could open many and send
-# nothing, until the node has no descriptors for its files and exits.
-
-HANDSHAKE_GRACE_S: Final = 1.0  # A younger handshake is never evicted.
-ACCEPT_RETRY_S: Final = 0.1
-ACCEPTS_PER_TICK: Final = 16
-
-
-class TlsListener:
-    """Accepts TLS connections like `asyncio.Server`, but limits the number of concurrent handshakes.
-
-    At the limit, it closes the oldest handshake, or the new connection if all handshakes are recent.
-    """
-
-    def __init__(
-        self,
-        server: asyncio.Server,
-        make_protocol: Callable[[], asyncio.Protocol],
-        tls: ssl.SSLContext,
-        *,
-        handshake_s: float,
-        handshakes_max: int,
-        backlog: int,
-    ) -> None:
-        """`server` must be bound, but must not be accepting connections itself."""
-        self._server, self.sockets = server, server.sockets
-        self._make_protocol, self._tls = make_protocol, tls
-        self._handshake_s, self._handshakes_max = handshake_s, handshakes_max
-        self._loop = asyncio.get_running_loop()
-        self._handshakes: dict[asyncio.Task[None], float] = {}  # the start time of each, oldest first
-        self._accept_tasks = [self._start_accepting(bound_socket.fileno(), backlog) for bound_socket in self.sockets]
-
-    def close(self) -> None:
-        """Stops accepting connections and cancels all handshakes. Established connections stay open."""
-        for task in [*self._accept_tasks, *self._handshakes]:
-            task.cancel()
-        self._server.close()
-
-    async def wait_closed(self) -> None:
-        await asyncio.gather(*self._accept_tasks, *self._handshakes, return_exceptions=True)
-
-    def _start_accepting(self, descriptor: int, backlog: int) -> asyncio.Task[None]:
-        server_socket = socket.socket(fileno=os.dup(descriptor))
-        server_socket.setblocking(False)
-        server_socket.listen(backlog)
-        task = self._loop.create_task(self._accept(server_socket))
-        task.add_done_callback(lambda _: server_socket.close())
-        return task
-
-    async def _accept(self, server_socket: socket.socket) -> None:
-        while True:
-            try:
-                for _ in range(ACCEPTS_PER_TICK):
-                    self._start_handshake((await self._loop.sock_accept(server_socket))[0])
-                await asyncio.sleep(0)
-            except OSError:  # No descriptor is free, or the client has already disconnected.
-                await asyncio.sleep(ACCEPT_RETRY_S)
-
-    def _start_handshake(self, client_socket: socket.socket) -> None:
-        if len(self._handshakes) >= self._handshakes_max and not self._evict_oldest_handshake():
-            client_socket.close()
-            return
-        task = self._loop.create_task(self._run_handshake(client_socket))
-        self._handshakes[task] = self._loop.time()
-        task.add_done_callback(lambda task: self._handshakes.pop(task, None))
-
-    def _evict_oldest_handshake(self) -> bool:
-        oldest, started_s = next(iter(self._handshakes.items()))
-        if self._loop.time() - started_s < HANDSHAKE_GRACE_S:
-            return False
-        del self._handshakes[oldest]
-        oldest.cancel()
-        return True
-
-    async def _run_handshake(self, client_socket: socket.socket) -> None:
-        try:
-            await self._loop.connect_accepted_socket(
-                self._make_protocol, client_socket, ssl=self._tls, ssl_handshake_timeout=self._handshake_s
-            )
-        except OSError:  # This includes TLS errors, which `NodeTls.on_handshake_failed` has already reported.
-            client_socket.close()
-
-
-Listener = asyncio.Server | TlsListener
-
-
-def listening(address: tuple[str, int], *, backlog: int) -> socket.socket:
-    """Creates a listening socket. `::` means all addresses, including IPv4. Raises OSError."""
-    host, port = address
-    if host == "::":
-        is_dual_stack = socket.has_dualstack_ipv6()  # False if the kernel has no IPv6
-        family, host = (socket.AF_INET6, host) if is_dual_stack else (socket.AF_INET, "0.0.0.0")
-        return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)
-    family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
-    return socket.create_server((host, port), family=family, backlog=backlog)
-
-
-async def listen_on(
-    make_protocol: Callable[[], asyncio.Protocol],
-    host: str | None,
-    port: int,
-    *,
-    tls: ssl.SSLContext | None,
-    handshake_s: float,
-    greeting_max: int,
-    backlog: int = 100,
-) -> Listener:
-    """Starts a listener, with TLS unless `tls` is None. Raises OSError if the address cannot be bound.
-
-    `greeting_max` limits the number of concurrent TLS handshakes, and `handshake_s` the duration of each.
-    """
-    loop = asyncio.get_running_loop()
-    if host == "::":
-        bind_options: dict[str, Any] = {"sock": listening((host, port), backlog=backlog)}
-    else:
-        bind_options = {"host": host, "port": port, "reuse_address": True}
-    if tls is None:
-        return await loop.create_server(make_protocol, backlog=backlog, **bind_options)
-    server = await loop.create_server(make_protocol, start_serving=False, **bind_options)
-    return TlsListener(
-        server, make_protocol, tls, handshake_s=handshake_s, handshakes_max=greeting_max, backlog=backlog
-    )

@@ -169,7 +169,12 @@ class _StdlibHandler(logging.Handler):
         fields: dict[str, Any] = {"text": record.getMessage()}
         if record.exc_info and record.exc_info[1] is not None:
             fields["error"] = record.exc_info[1]
-        level = "error" if record.levelno >= 40 else "warning" if record.levelno >= 30 else "info"
+        if record.levelno >= logging.ERROR:
+            level = "error"
+        elif record.levelno >= logging.WARNING:
+            level = "warning"
+        else:
+            level = "info"
         EventLog(record.name).write(level, "library.message", **fields)
 
 

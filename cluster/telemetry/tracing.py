@@ -34,7 +34,8 @@ RECENT_SYNCS_MAX: Final = 16  # enough to cover the time that a batch is in flig
 SPANS_MAX: Final = 20_000  # Spans are dropped while this many are waiting to be exported.
 EXPORT_INTERVAL_S: Final = 1.0
 EXPORT_TIMEOUT_S: Final = 2.0  # a collector that hangs must not delay the stop of a node
-SPAN_KIND_SERVER, SPAN_KIND_INTERNAL = 2, 1
+SPAN_KIND_SERVER = 2
+SPAN_KIND_INTERNAL = 1
 ERROR_STATUS: Final = {"code": 2}
 
 log = get_log("cluster.tracing")
@@ -80,11 +81,19 @@ class Tracer:
         Returns a reply callback that also ends the span, or `reply` itself if the request is not sampled.
         """
         self.passing = None
-        known = TRACEPARENT_PATTERN.fullmatch(traceparent) if traceparent is not None else None
-        if not (int(known[3], 16) & 1 if known is not None else random() < self._sample_ratio):
+        match = TRACEPARENT_PATTERN.fullmatch(traceparent) if traceparent is not None else None
+        if match is not None:
+            trace_id, parent_id, flags = match.groups()
+            is_sampled = int(flags, 16) & 1
+            if not is_sampled:
+                return reply
+        elif random() < self._sample_ratio:
+            trace_id = f"{getrandbits(128):032x}"
+            parent_id = ""
+        else:
             return reply
-        trace_id, parent_id = (known[1], known[2]) if known is not None else (f"{getrandbits(128):032x}", "")
-        span_id, start_ns = _new_span_id(), time.time_ns()
+        span_id = _new_span_id()
+        start_ns = time.time_ns()
         self.passing = f"00-{trace_id}-{span_id}-01"
 
         def end_span_and_reply(answer: Answer) -> None:
@@ -110,7 +119,8 @@ class Tracer:
 
     def _add_write_spans(self, trace_id: str, request_span_id: str, start_ns: int) -> None:
         """Adds a child span for each stage of a write."""
-        batch, commit_span_id = self._last_batch, _new_span_id()
+        batch = self._last_batch
+        commit_span_id = _new_span_id()
         self._add_span(trace_id, _new_span_id(), request_span_id, "queue", Interval(start_ns, batch.start_ns))
         self._add_span(trace_id, commit_span_id, request_span_id, "commit", batch)
         sync = next((sync for sync in self._recent_syncs if sync.start_ns >= batch.start_ns), None)

@@ -17,7 +17,8 @@ from time import monotonic
 from typing import Any, Final
 
 from lastgood_server.cluster.consensus.network import Address
-from lastgood_server.cluster.security.tls import listening, node_names
+from lastgood_server.cluster.security.listeners import listening
+from lastgood_server.cluster.security.tls import node_names
 from lastgood_server.cluster.transfer.frames import HEADER, Header, check_body, decode_header
 from lastgood_server.cluster.transfer.tcp import rtt_ms
 

@@ -15,7 +15,7 @@ import jsonschema
 import msgspec
 
 from lastgood.api import OPERATIONS
-from lastgood_server.cluster.api.requests import Router
+from lastgood_server.cluster.api.routing import Router
 from tests.waiting import until
 
 PROBLEM = {"type", "title", "status", "detail", "code", "retryable"}

@@ -7,7 +7,7 @@ import pytest
 
 from lastgood_server.cluster.answer import problem
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.api.render import KEEPALIVE_COMMENT, STOPPING_COMMENT, TOO_SLOW_COMMENT
+from lastgood_server.cluster.api.sse import KEEPALIVE_COMMENT, STOPPING_COMMENT, TOO_SLOW_COMMENT
 from tests.contract.api.scripted import running
 
 SSE = {"Accept": "text/event-stream"}

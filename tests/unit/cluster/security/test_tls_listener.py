@@ -13,7 +13,7 @@ from aiohttp import web
 from lastgood_server.cluster.api import connections
 from lastgood_server.cluster.api.connections import ConnectionLimits, ConnectionServer
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.security import tls as node_tls
+from lastgood_server.cluster.security import listeners
 from lastgood_server.cluster.security.tls import create_peer_contexts
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools import certs
@@ -50,7 +50,7 @@ def closed(sock):
 
 async def test_stalled_handshakes_are_evicted_for_new_clients(tls, monkeypatch):
     """1,500 of them took all descriptors of a node that may have 1,024, and it ended at the next checkpoint."""
-    monkeypatch.setattr(node_tls, "HANDSHAKE_GRACE_S", 0.05)
+    monkeypatch.setattr(listeners, "HANDSHAKE_GRACE_S", 0.05)
     server, client = tls
     async with running(options(), tls=server) as door:
         with ExitStack() as held:
@@ -143,7 +143,7 @@ async def drain_beside_a_slow_client(server, client):
         return response
 
     served = ConnectionServer(answer, Metrics(), ConnectionLimits(), uses_tls=True)
-    listener = await node_tls.listen_on(served, "127.0.0.1", 0, tls=server, handshake_s=5, greeting_max=16)
+    listener = await listeners.listen_on(served, "127.0.0.1", 0, tls=server, handshake_s=5, greeting_max=16)
 
     def ask():
         plain = socket.socket()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.cluster.api.access import NodePass
+from lastgood_server.cluster.api.node_auth import NodePass
 from lastgood_server.cluster.security.tokens import (
     TOKENS_MAX,
     Role,

@@ -1,0 +1,114 @@
+"""Maps the method and path of an HTTP request to an operation and its path arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from difflib import get_close_matches
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from lastgood.api.operation import REST, Operation
+from lastgood_server.cluster.answer import ProblemError
+
+
+class Route(NamedTuple):
+    operation: Operation
+    path_args: dict[str, str]
+
+
+class _PathNode:
+    """A node in the tree of path segments."""
+
+    __slots__ = ("captures_rest", "literal_children", "methods", "parameter_child")
+
+    def __init__(self) -> None:
+        self.literal_children: dict[str, _PathNode] = {}
+        self.parameter_child: _PathNode | None = None  # matches any non-empty segment
+        self.captures_rest = False  # whether the rest of the path is a single parameter
+        self.methods: dict[str, tuple[Operation, tuple[str, ...]]] = {}  # the operation and its path parameters
+
+
+# Maps final path segments that users know from other stores to their equivalents here.
+_SYNONYMS: Final = {
+    "status": "cluster",
+    "nodes": "cluster",
+    "members": "cluster",
+    "health": "readyz",
+    "rooms": "spaces",
+}
+
+
+class Router:
+    """Finds the operation for a method and path. Literal segments take precedence, and HEAD is routed like GET."""
+
+    def __init__(self, operations: Iterable[Operation]) -> None:
+        self._root = _PathNode()
+        self._by_last_segment: dict[str, list[Operation]] = {}
+        for operation in operations:
+            self._by_last_segment.setdefault(operation.path.rpartition("/")[2], []).append(operation)
+            self._add(operation)
+
+    def _add(self, operation: Operation) -> None:
+        node = self._root
+        names = []
+        for segment in operation.path.split("/")[1:]:
+            if segment == REST:
+                names.append(segment[1:-1])
+                node.captures_rest = True
+            elif segment.startswith("{"):
+                names.append(segment[1:-1])
+                node.parameter_child = node.parameter_child or _PathNode()
+                node = node.parameter_child
+            else:
+                node = node.literal_children.setdefault(segment, _PathNode())
+        node.methods[operation.method] = (operation, tuple(names))
+
+    def _suggestion(self, method: str, path: str) -> str:
+        """Returns a "Did you mean" hint for routes that end in a similar word, or an empty string."""
+        word = path.rstrip("/").rpartition("/")[2].lower()
+        similar = get_close_matches(word, [*_SYNONYMS, *self._by_last_segment], n=1, cutoff=0.8)
+        candidates = self._by_last_segment.get(_SYNONYMS.get(similar[0], similar[0]), []) if similar else []
+        routes = " or ".join(f"{method} {operation.path}" for operation in candidates if operation.method == method)
+        return f". Did you mean {routes}?" if routes else ""
+
+    def _not_found(self, method: str, path: str) -> ProblemError:
+        detail = f"there is no resource {path}; see /openapi.json for the API, or /ui/ for the console"
+        return ProblemError("not_found", detail + self._suggestion(method, path))
+
+    def route(self, method: str, raw_path: str) -> Route:
+        """Returns the operation and its path arguments.
+
+        Raises ProblemError if the path is unknown, does not support the method, or is not valid UTF-8.
+        """
+        node = self._root
+        values = []
+        segments = raw_path.split("/")[1:]
+        for position, segment in enumerate(segments):
+            if node.captures_rest:
+                values.append("/".join(segments[position:]))
+                break
+            child = node.literal_children.get(segment)
+            if child is None:
+                child = node.parameter_child
+                if child is None or not segment:
+                    raise self._not_found(method, raw_path[:200])
+                values.append(segment)
+            node = child
+        else:
+            if node.captures_rest:  # `/v1/kv` means `/v1/kv/`
+                values.append("")
+        if not node.methods:
+            raise self._not_found(method, raw_path[:200])
+        endpoint = node.methods.get("GET" if method == "HEAD" else method)
+        if endpoint is None:
+            allowed = sorted({*node.methods, *(("HEAD",) if "GET" in node.methods else ())})
+            detail = f"{method[:40]} {raw_path[:200]}: allowed methods are {', '.join(allowed)}"
+            detail += self._suggestion(method, raw_path[:200])
+            raise ProblemError("method_not_allowed", detail, headers={"Allow": ", ".join(allowed)})
+        operation, names = endpoint
+        try:
+            return Route(
+                operation, {name: unquote(value, errors="strict") for name, value in zip(names, values, strict=True)}
+            )
+        except UnicodeDecodeError as error:
+            raise ProblemError("bad_request", f"the path is not UTF-8: {error}") from error
