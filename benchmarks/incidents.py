@@ -1,5 +1,5 @@
 """A game whose rooms are saved without a pause, five incidents that can happen to it, and a model of what each room
-would hold without them. For `benchmarks/repair.py` and tests/system/test_incidents.py."""
+would hold without them. For `benchmarks/repair.py` and tests/system/repairs/test_incidents.py."""
 
 from __future__ import annotations
 

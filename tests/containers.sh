@@ -39,5 +39,5 @@ packages=$(apt-cache depends --recurse --no-{recommends,suggests,conflicts,break
 } | tar -C / --no-recursion --ignore-failed-read -cf - -T - 2>/dev/null | docker import - lastgood-base >/dev/null
 docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.8.0 .
 
-.venv/bin/python -m pytest -q tests/system/test_compose.py "$@"
+.venv/bin/python -m pytest -q tests/system/operations/test_compose.py "$@"
 make compose-partition

@@ -1,4 +1,4 @@
-"""Makes the stored data of the present feature level, as tests/compat/test_level.py opens it:
+"""Makes the stored data of the present feature level, as tests/compat/test_stored_levels.py opens it:
 
     python -m tests.compat.make_level
 

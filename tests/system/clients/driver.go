@@ -1,4 +1,4 @@
-// Runs the commands of tests/system/test_clients.py with the example client: one a line, and a line of answer for each.
+// Runs the commands of tests/system/sdk/test_clients.py with the example client: one a line, and a line of answer for each.
 // It must compile with the released clients too.
 package main
 

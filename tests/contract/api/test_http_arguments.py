@@ -1,6 +1,6 @@
 """HTTP requests reach the service as their operation, with all arguments, and the answer comes back.
 
-A row for each way in which an argument travels. Every operation is asked in tests/system/test_contract.py.
+A row for each way in which an argument travels. Every operation is asked in tests/system/api/test_contract.py.
 """
 
 import base64

@@ -27,7 +27,7 @@ from tests.system.filling import take_all
 from tests.system.forks import FROM_SCRATCH
 from tests.waiting import PATIENT, until
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SECONDS = {"m": 4, "h": 1, "d": 24}
 # They are about time that requests take, and a machine that runs tests may be slow for everybody.
 OF_TIME = {"LastgoodSnapshotsSlow", "LastgoodSyncsSlow", "LastgoodCommitsSlow"}

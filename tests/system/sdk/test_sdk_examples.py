@@ -40,7 +40,7 @@ CHECKER = doctest.OutputChecker()
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # Parts of the library that use each other, not for programs.
 NOT_CALLED = {
-    "TestCluster": {"start", "stop", "kill"},  # tests/system/test_embedding.py
+    "TestCluster": {"start", "stop", "kill"},  # tests/system/embedding/test_embedding.py
     "Space": {"digest_rows", "read_pages", "adopt"},
     "Store": {
         "stream",

@@ -13,7 +13,7 @@ import pytest
 import lastgood.sync
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-GUIDE = Path(__file__).parents[2] / "docs" / "bad-deploy.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "bad-deploy.md"
 
 
 def follow_recipe(heading, cluster, directory, since, until):

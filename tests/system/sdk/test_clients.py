@@ -29,8 +29,8 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
-DRIVERS = Path(__file__).parent / "clients"
-ROOT = Path(__file__).resolve().parents[2]
+DRIVERS = Path(__file__).parents[1] / "clients"
+ROOT = Path(__file__).resolve().parents[3]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
 COPIES = sorted(path for client in TODAY for path in ROOT.glob(f"tests/compat/*/clients/{client.name}"))

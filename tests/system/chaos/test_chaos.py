@@ -19,7 +19,7 @@ from tests.system.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-SLOW_DISK = Path(__file__).with_name("slow_disk")
+SLOW_DISK = Path(__file__).parents[1] / "slow_disk"
 
 
 def hurt(name, seconds, tmp_path, seed=3, plant=None, hear=lambda line: None, **env):

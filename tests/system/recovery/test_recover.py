@@ -31,7 +31,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 PATIENCE_S = 60
-STORED = Path(__file__).parents[1] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
+STORED = Path(__file__).parents[2] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
 KILLED = """
 import os, signal, sys
 from lastgood_server.cluster import identity

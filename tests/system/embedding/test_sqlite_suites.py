@@ -59,7 +59,7 @@ PYTHON: Final = {
 
 def test_those_of_python(running: LocalCluster, tmp_path: Path) -> None:
     pytest.importorskip("test.test_sqlite3", reason="this Python comes without its own tests")
-    found = run(Path(__file__).with_name("sqlite_python.py"), folder=tmp_path, SPACES=running.endpoints[0])
+    found = run(Path(__file__).parents[1] / "sqlite_python.py", folder=tmp_path, SPACES=running.endpoints[0])
     assert int(re.findall(r"^ran (\d+)", found, re.M)[0]) > 400, found
     assert unexplained(found, r"^FAILED (\S+)", PYTHON) == []
 
@@ -166,7 +166,7 @@ NEEDS: Final = ("click-default-group==1.2.4", "sqlite-fts4==1.0.3", "tabulate==0
 
 def on_spaces(folder: Path, running: LocalCluster, *, beside: str = "") -> str:
     """Its tests find our module where they import `sqlite3` (sqlite_spaces.py)."""
-    paths = os.pathsep.join([str(folder), str(Path(__file__).parent), beside])
+    paths = os.pathsep.join([str(folder), str(Path(__file__).parents[1]), beside])
     options = ("-q", "-p", "sqlite_spaces", "-p", "no:lastgood", "-p", "no:cacheprovider", "--tb=no")
     # CI: hypothesis then draws the same examples each time, and bounds no example's time.
     return run("-m", "pytest", "tests", *options, folder=folder, PYTHONPATH=paths, SPACES=running.endpoints[0], CI="1")
