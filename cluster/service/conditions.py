@@ -1,6 +1,6 @@
-"""Turns requests into operations of the log, with their conditions, and results of the log or the state into answers.
+"""Converts API requests to log operations, including their conditions, idempotency keys and moments.
 
-The API has already checked types, forms and rules between members. Few checks are left here.
+The API layer has already validated the types and formats of the fields and how they are combined, so few checks remain.
 """
 
 from __future__ import annotations
@@ -42,14 +42,17 @@ Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 RANGE_BYTES: Final = 16  # upper bound for what a range adds to a command besides its data
 CONDITION_BYTES: Final = 18  # the same for the expected version of a page
-_MARK: Final = b"\xc1" * 16  # in no text or number of msgpack
+_DATA_PLACEHOLDER: Final = b"\xc1" * 16  # in no text or number of msgpack
 # Apply sees an older state only as the hidden space that the leader wrote it to, or as a snapshot of that space.
 _OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
 
 
 def identity(args: requests.Seated) -> ops.Ident | None:
-    """Identifies a request in the idempotency table: a key with the request's digest, or a seq in a session. Returns
-    None if the request has neither; a retry is then executed again."""
+    """Returns the ID by which apply detects a retry of the request.
+
+    This is either a sequence number within a session, or an idempotency key with the request's digest. Returns None if
+    the request has neither, in which case a retry is executed again.
+    """
     if args.session is not None:
         return ops.Seat(args.session, args.seq or 0, args.ack or 0)
     if args.idempotency_key is not None:
@@ -65,78 +68,87 @@ def put_key(digest: bytes) -> ops.Key:
 
 
 def authored(args: requests.Seated) -> ops.RequestId | None:
-    """`identity` together with the author, as a log entry stores them. Below feature level CHANGE_AUTHORS the author is
-    only the name of the token."""
+    """Returns the request's ID together with its author, as a log entry stores them.
+
+    Below feature level CHANGE_AUTHORS, the author is only the name of the token.
+    """
     if args.author is not UNSET:
         return ops.Authored(args.author, identity(args))
-    by = getattr(args, "by", msgspec.UNSET)
-    return identity(args) if by is msgspec.UNSET else ops.WithCaller(by, identity(args))
+    token_name = getattr(args, "by", msgspec.UNSET)
+    return identity(args) if token_name is msgspec.UNSET else ops.WithCaller(token_name, identity(args))
 
 
 def fingerprint(args: requests.Seated) -> bytes:
-    """Digest of a request, 16 bytes, without its key and its author. Two requests with the same key must have equal
-    digests; otherwise they conflict.
+    """Computes the 16-byte digest of a request, excluding its idempotency key and its author.
 
-    It is stored in the replicated state, so every release must compute the same.
+    Two requests with the same key conflict unless their digests are equal. The digest is stored in the replicated
+    state, so every release must compute the same value.
     """
-    members = {**_plain_values(args), "idempotency_key": None}
+    fields = {**_plain_values(args), "idempotency_key": None}
     for name in ("by", "author"):
-        members.pop(name, None)
-    data = members.get("data", b"")
+        fields.pop(name, None)
+    data = fields.get("data", b"")
     if len(data) < 1 << 16:
-        return blake3(_encode((args.operation.id, members))).digest(16)
+        return blake3(_encode((args.operation.id, fields))).digest(16)
     # The same bytes, without a copy of the data, for which the encoder would hold the GIL.
     head = b"\xc6" + len(data).to_bytes(4, "big")
-    before, _, after = _encode((args.operation.id, members | {"data": msgspec.Raw(_MARK)})).partition(_MARK)
+    before, _, after = _encode((args.operation.id, fields | {"data": msgspec.Raw(_DATA_PLACEHOLDER)})).partition(
+        _DATA_PLACEHOLDER
+    )
     return blake3(before + head).update(data).update(after).digest(16)
 
 
 def _plain_values(value: Any) -> Any:
-    """Converts a request to plain values, with all members that have a default. A policy has only the members that the
-    client has set.
+    """Converts a request to dictionaries and lists, including the fields that have their default value.
 
-    A member that a later release adds is UNSET by default, so that the digests of older requests stay the same.
+    A policy is the exception: it contains only the fields that the client has set. A field that a later release adds
+    must default to UNSET, so that the digests of older requests do not change.
     """
     if isinstance(value, list):
-        return [_plain_values(one) for one in value]
+        return [_plain_values(element) for element in value]
     if not isinstance(value, msgspec.Struct) or isinstance(value, requests.Policy):
         return value
     names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
-    members = {shown: getattr(value, name) for shown, name in names}
-    return {shown: _plain_values(member) for shown, member in members.items() if member is not msgspec.UNSET}
+    fields = {wire_name: getattr(value, name) for wire_name, name in names}
+    return {wire_name: _plain_values(field) for wire_name, field in fields.items() if field is not msgspec.UNSET}
 
 
 def live_etag(
     args: requests.PutData | requests.PostTx | requests.DeleteSpace, versions: VersionReader
 ) -> tuple[int, int, int] | None:
-    """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
-    the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
-    text = args.if_match
-    if text is None or text is UNSET or text == ranges.ANY:
+    """Returns the If-Match condition as (uid, epoch, lvc), for apply to check.
+
+    If there are several ETags, that of the current version is preferred. Returns None if there is no condition, and for
+    `*`, because the space has to exist anyway.
+    """
+    header = args.if_match
+    if header is None or header is UNSET or header == ranges.ANY:
         return None
-    tags = ranges.parse_live(text)
-    if not tags:
-        raise ProblemError("precondition_failed", f"If-Match: {text!r} is not the ETag of a live state")
-    present = versions.present(args.space) if len(tags) > 1 else None
-    return present if present in tags else tags[0]
+    accepted_versions = ranges.parse_live(header)
+    if not accepted_versions:
+        raise ProblemError("precondition_failed", f"If-Match: {header!r} is not the ETag of a live state")
+    current_version = versions.present(args.space) if len(accepted_versions) > 1 else None
+    return current_version if current_version in accepted_versions else accepted_versions[0]
 
 
-def operation_of(kind: type[Made], args: requests.Seated, **rest: Any) -> Made:
-    """Makes the log's operation for a request: its author, all members with equal names, and `rest` for the others."""
-    rest["ident"] = authored(args)
-    for name in kind.__struct_fields__:
-        if name not in rest and name in args.__struct_fields__:
-            rest[name] = getattr(args, name)
-    return kind(**rest)
+def operation_of(op_type: type[Made], args: requests.Seated, **fields: Any) -> Made:
+    """Builds a log operation from the request's ID and author, its fields of the same names, and `fields`."""
+    fields["ident"] = authored(args)
+    for name in op_type.__struct_fields__:
+        if name not in fields and name in args.__struct_fields__:
+            fields[name] = getattr(args, name)
+    return op_type(**fields)
 
 
-def _owned(tx: ops.Tx, owner: int | UnsetType) -> ops.Tx:
+def _with_owner(tx: ops.Tx, owner: int | UnsetType) -> ops.Tx:
     return tx if owner is UNSET else ops.OwnedTx(**msgspec.structs.asdict(tx), owner=owner)
 
 
 def tx_of_put(args: requests.PutData, versions: VersionReader) -> ops.Tx:
     writes = [(args.offset, memoryview(args.data))]
-    return _owned(ops.Tx(args.space, writes, authored(args), args.epoch, None, live_etag(args, versions)), args.owner)
+    return _with_owner(
+        ops.Tx(args.space, writes, authored(args), args.epoch, None, live_etag(args, versions)), args.owner
+    )
 
 
 def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
@@ -151,7 +163,7 @@ def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
         return ops.CreatingTx(
             tx.space, writes, tx.ident, size=tx.size, tx_id=tx.tx_id, if_empty=bool(args.if_empty), if_note_crc=note_crc
         )
-    return _owned(tx, args.owner)
+    return _with_owner(tx, args.owner)
 
 
 def overhead_bytes(tx: ops.Tx) -> int:
@@ -164,10 +176,13 @@ def part_request(part: requests.TxPart) -> requests.PostTx:
 
 def check_joint_size(parts: list[requests.TxPart]) -> int:
     """Returns the number of bytes that the parts write. Raises ProblemError if they exceed the limit."""
-    total, limit = sum(len(write.data) for part in parts for write in part.writes), requests.ATOMIC_CHANGED_BYTES_MAX
-    if total > limit:
-        raise ProblemError("too_large", f"the atomic save changes {total} bytes (the limit is {limit})")
-    return total
+    total_bytes, limit = (
+        sum(len(write.data) for part in parts for write in part.writes),
+        requests.ATOMIC_CHANGED_BYTES_MAX,
+    )
+    if total_bytes > limit:
+        raise ProblemError("too_large", f"the atomic save changes {total_bytes} bytes (the limit is {limit})")
+    return total_bytes
 
 
 def policy_members(policy: requests.Policy) -> dict[str, float | int | None]:
@@ -176,7 +191,7 @@ def policy_members(policy: requests.Policy) -> dict[str, float | int | None]:
 
 
 def create_space(args: requests.PutSpace, source: dict[str, str] | None = None) -> ops.CreateSpaceOp:
-    """Makes the operation that creates a space. `source`: replaces the snapshot that the request names."""
+    """Builds the operation that creates a space. `source` overrides the snapshot that the request clones."""
     if args.from_ is not None and source is None:
         source = {"from_space": args.from_.space, "from_snapshot": snapshot_ref(args.from_.snapshot)}
     return operation_of(
@@ -198,17 +213,17 @@ def take_snapshots(args: requests.CreateSnapshot | requests.CreateSnapshots) -> 
 
 
 def rollback(args: requests.PostRollback, moment: str | None = None) -> ops.RollbackOp:
-    """Makes a rollback to a snapshot, or to before an update. `moment`: replaces the one that the request names."""
+    """Builds a rollback to a snapshot or to the start of an update. `moment` overrides the request's target."""
     if moment is None:
         moment = f"{UPDATE}{args.update}" if args.to is None else snapshot_ref(args.to)
     return rollback_op(ops.RollbackOp, args, snapshot=moment)
 
 
-def rollback_op(kind: type[Made], args: requests.PostRollback | requests.PostAdopt, **target: Any) -> Made:
-    """Makes the operation that turns a space into `target`, with the request's conditions."""
+def rollback_op(op_type: type[Made], args: requests.PostRollback | requests.PostAdopt, **target: Any) -> Made:
+    """Builds an operation that replaces a space's content with `target`, under the request's conditions."""
     condition = args.if_ or requests.RollbackIf()
     epoch = args.epoch if condition.epoch is None else condition.epoch
-    return operation_of(kind, args, **target, epoch=epoch, if_lvc=condition.lvc)
+    return operation_of(op_type, args, **target, epoch=epoch, if_lvc=condition.lvc)
 
 
 def adopt_op(args: requests.PostRollback | requests.PostAdopt, owner: int | UnsetType, **source: Any) -> ops.AdoptOp:
@@ -221,31 +236,33 @@ def adopt_op(args: requests.PostRollback | requests.PostAdopt, owner: int | Unse
 
 
 def open_update(args: requests.OpenUpdate | requests.OpenUpdates, *, with_holder: bool) -> ops.OpenUpdateOp:
-    """Makes the operation that opens an update. `with_holder`: all members support holders; if not, the update has only
-    its deadline."""
-    rest: dict[str, Any] = {
+    """Builds the operation that opens an update.
+
+    `with_holder` says whether all members support holders. If they do not, the update has only its deadline.
+    """
+    fields: dict[str, Any] = {
         "spaces": [args.space] if isinstance(args, requests.OpenUpdate) else args.spaces,
         "deadline_ms": round(args.deadline_s * 1000),
     }
     holder = None if args.holder is msgspec.UNSET else args.holder
     keys = getattr(args, "keys", msgspec.UNSET) or None
     if not with_holder or (holder is None and keys is None):
-        return operation_of(ops.OpenUpdateOp, args, **rest)
-    record = None if holder is None else ops.HolderRecord(holder.id, round(holder.lost_s * 1000))
-    return operation_of(ops.OpenHeldUpdateOp, args, holder=record, keys=keys, **rest)
+        return operation_of(ops.OpenUpdateOp, args, **fields)
+    holder_record = None if holder is None else ops.HolderRecord(holder.id, round(holder.lost_s * 1000))
+    return operation_of(ops.OpenHeldUpdateOp, args, holder=holder_record, keys=keys, **fields)
 
 
-def steps(asked: list[requests.KeyStep]) -> list[ops.KvStep]:
-    """Converts changes of keys. Raises ProblemError for invalid values of routes."""
-    check_routes(asked)
-    return [ops.KvStep(step.verb, step.key, step.value, step.flags, step.index) for step in asked]
+def steps(key_steps: list[requests.KeyStep]) -> list[ops.KvStep]:
+    """Converts the steps of a key transaction. Raises ProblemError if one writes an invalid value to a route."""
+    check_routes(key_steps)
+    return [ops.KvStep(step.verb, step.key, step.value, step.flags, step.index) for step in key_steps]
 
 
 class Moment(NamedTuple):
-    """A moment of a space as a user names it: a snapshot (id, `@label` or `update:LABEL`), an LVC, or a time. Without
-    any of them: now.
+    """A point in the history of a space: a snapshot (ID, `@label` or `update:LABEL`), an LVC, or a time.
 
-    With both a label and a time, the time counts if the space never had a snapshot with that label.
+    If no field is set, it means the current state. If both a label and a time are set, the time is used only if the
+    space never had a snapshot with that label.
     """
 
     snapshot: str | None = None
@@ -259,43 +276,45 @@ _TIME: Final = re.compile(
 
 
 def moment_of(text: str | None) -> Moment:
-    """Parses `live`, `17`, `@good`, `lvc:1042`, `update:v2` or `2026-12-21T14:05:00+01:00`; or `LABEL=TIME`, which
-    means the label if there is one, else the time. Raises ProblemError."""
+    """Parses `live`, `17`, `@good`, `lvc:1042`, `update:v2` or `2026-12-21T14:05:00+01:00`. Raises ProblemError.
+
+    `LABEL=TIME` means the label if it exists, and the time otherwise.
+    """
     if text is None or text == "live":
         return Moment()
     if re.fullmatch(r"lvc:[0-9]{1,19}", text):
         return Moment(lvc=int(text[4:]))
     if text.startswith(UPDATE) and len(text) > len(UPDATE):
         return Moment(snapshot=text)
-    label, named, time = text.rpartition("=")
-    at_ms = _wall_ms(time)
-    if at_ms is not None and (not named or is_label(label)):
-        return Moment(snapshot=f"@{label}" if named else None, at_ms=at_ms)
+    label, separator, time = text.rpartition("=")
+    at_ms = _parse_time_ms(time)
+    if at_ms is not None and (not separator or is_label(label)):
+        return Moment(snapshot=f"@{label}" if separator else None, at_ms=at_ms)
     try:
         return Moment(snapshot=snapshot_ref(text))
     except ProblemError:
-        known = "a time with its zone (2026-12-21T14:05:00Z), a snapshot ID, @label, lvc:N or update:LABEL"
-        raise ProblemError("bad_request", f"{text!r} is not a valid moment; use {known}") from None
+        valid_forms = "a time with its zone (2026-12-21T14:05:00Z), a snapshot ID, @label, lvc:N or update:LABEL"
+        raise ProblemError("bad_request", f"{text!r} is not a valid moment; use {valid_forms}") from None
 
 
 def is_snapshot(text: str) -> bool:
-    """True if the text names a snapshot by its id or `@label`. Raises ProblemError if it names no moment."""
+    """Returns whether the text is a snapshot ID or `@label`. Raises ProblemError if it is not a valid moment."""
     return ago_of(text) is None and moment_of(text).snapshot == text and not text.startswith(UPDATE)
 
 
-def _wall_ms(text: str) -> int | None:
+def _parse_time_ms(text: str) -> int | None:
     """Parses a time (RFC 3339, or as `date` and logs write it). In a query string its `+` may have become a space."""
     if not _TIME.fullmatch(text):
         return None
     try:
-        at = datetime.fromisoformat(text[:11] + text[11:].replace(" ", "+").upper()).astimezone(UTC)
-        return round(at.timestamp() * 1000)
+        utc_time = datetime.fromisoformat(text[:11] + text[11:].replace(" ", "+").upper()).astimezone(UTC)
+        return round(utc_time.timestamp() * 1000)
     except (ValueError, OverflowError):  # the first and last hours of the calendar don't exist in some time zones
         return None
 
 
 def snapshot_ref(ref: int | str) -> str:
-    """Checks the name of a snapshot: an id from 1, or `@label`. Raises ProblemError for anything else."""
+    """Returns a positive snapshot ID or `@label` as text. Raises ProblemError for anything else."""
     text = str(ref)
     if re.fullmatch(r"[1-9][0-9]{0,18}", text):
         return text
@@ -307,7 +326,7 @@ def snapshot_ref(ref: int | str) -> str:
 # ------------------------------------------------------------------
 # Answers: refusals become problems, and records become answers with members of the same names.
 
-ROOTS_A_TICK: Final = 256  # digests of snapshots to ask for in one tick of the loop
+ROOTS_PER_TICK: Final = 256  # digests of snapshots to ask for in one tick of the loop
 
 A = TypeVar("A", bound=msgspec.Struct)
 Found = TypeVar("Found")
@@ -319,28 +338,29 @@ def refusal(refused: Refusal) -> Answer:
     return problem(code, _OLDER_STATE.sub("an older state", refused.detail), **extra)
 
 
-def joint_answer(done: JointDone) -> Answer:
-    saved = [
+def joint_answer(outcome: JointDone) -> Answer:
+    """Builds the response to a successful atomic save."""
+    save_results = [
         answers.SaveResult(name, etag=ranges.live_etag(uid, epoch, lvc), lvc=lvc, epoch=epoch)
-        for name, uid, epoch, lvc in done.versions
+        for name, uid, epoch, lvc in outcome.versions
     ]
-    return Answer(200, answers.StatesSaved(tx_id=done.tx_id, saved=saved))
+    return Answer(200, answers.StatesSaved(tx_id=outcome.tx_id, saved=save_results))
 
 
-def unwrap(found: Found | Refusal) -> Found:
-    """Returns `found`. Raises ProblemError if it is a refusal."""
-    if isinstance(found, Refusal):
-        raise ProblemError.of(refusal(found))
-    return found
+def unwrap(outcome: Found | Refusal) -> Found:
+    """Returns `outcome`, or raises it as a ProblemError if it is a refusal."""
+    if isinstance(outcome, Refusal):
+        raise ProblemError.of(refusal(outcome))
+    return outcome
 
 
 def about_of(machine: StateMachine, version: Any) -> About:
-    """Version of a space for the answer's headers. `version`: anything with `lvc` and `epoch`."""
+    """Returns the version information for a response's headers. `version` is any object with `lvc` and `epoch`."""
     return About(version.lvc, version.epoch, machine.applied_index)
 
 
 def about_space(machine: StateMachine, name: str | None) -> About | None:
-    """Present version of a space; None if no name is given, or it was just deleted."""
+    """Returns the current version of a space for a response's headers, or None if there is no such space."""
     info = None if name is None else machine.space(name)
     return None if info is None or isinstance(info, Refusal) else about_of(machine, info)
 
@@ -351,7 +371,7 @@ def answer_of(kind: type[A], record: msgspec.Struct, **rest: Any) -> A:
 
     `rest`: values that the record does not have, or has in another form.
     """
-    values_of, places, times, missing = _plan(kind, type(record))
+    values_of, places, times, missing = _plan_conversion(kind, type(record))
     values = list(values_of(record))
     for at in times:
         values[at] = rfc3339(values[at])
@@ -363,7 +383,7 @@ def answer_of(kind: type[A], record: msgspec.Struct, **rest: Any) -> A:
 
 
 @cache
-def _plan(kind: type[msgspec.Struct], record: type[msgspec.Struct]) -> tuple[Any, ...]:
+def _plan_conversion(kind: type[msgspec.Struct], record: type[msgspec.Struct]) -> tuple[Any, ...]:
     """Plans the conversion of a record into an answer. Returns a getter for the values, the place of each member, the
     places of times, and the members that the record lacks with their defaults.
 
@@ -395,15 +415,17 @@ def space_answer(
     )
 
 
-def listed_answer(one: Glance) -> answers.ListedSpace:
+def listed_answer(space: Glance) -> answers.ListedSpace:
     return answer_of(
-        answers.ListedSpace, one.record, changed=None if one.changed_ms is None else rfc3339(one.changed_ms)
+        answers.ListedSpace, space.record, changed=None if space.changed_ms is None else rfc3339(space.changed_ms)
     )
 
 
-def deleted_answer(one: DeletedRecord) -> answers.DeletedSpace:
-    deleted, until = rfc3339(one.deleted_ms) or "", rfc3339(one.until_ms) or ""
-    return answers.DeletedSpace(one.name, one.uid, one.size, deleted, until, one.update, one.covered_by, one.undo)
+def deleted_answer(space: DeletedRecord) -> answers.DeletedSpace:
+    deleted_at, retained_until = rfc3339(space.deleted_ms) or "", rfc3339(space.until_ms) or ""
+    return answers.DeletedSpace(
+        space.name, space.uid, space.size, deleted_at, retained_until, space.update, space.covered_by, space.undo
+    )
 
 
 def part_answer(part: UpdatePartRecord) -> answers.UpdatePart:
@@ -412,19 +434,19 @@ def part_answer(part: UpdatePartRecord) -> answers.UpdatePart:
 
 
 def update_answer(info: UpdateInfo, space: str | None) -> answers.Update:
-    """Makes the answer about an update. `space`: the one that was asked for; None if the whole update was."""
+    """Describes an update. `space` is the space that the request names, or None for the whole update."""
     parts = [part_answer(part) for part in info.parts]
-    shown = [part for part in parts if space in (None, part.space)]
-    only = shown[0] if len(shown) == 1 else None
+    requested_parts = [part for part in parts if space in (None, part.space)]
+    single_part = requested_parts[0] if len(requested_parts) == 1 else None
     holder = info.holder
     return answer_of(
         answers.Update,
         info,
         spaces=parts,
         count=info.spaces,
-        space=only and only.space,
-        snapshot=only and only.snapshot,
-        rollback=only and only.rollback,
+        space=single_part and single_part.space,
+        snapshot=single_part and single_part.snapshot,
+        rollback=single_part and single_part.rollback,
         holder=None if isinstance(holder, UnsetType) else answers.UpdateHolder(holder.id, holder.lost_ms / 1000),
         keys=None if isinstance(info.keys, UnsetType) else info.keys.prefix,
     )
@@ -433,27 +455,31 @@ def update_answer(info: UpdateInfo, space: str | None) -> answers.Update:
 def with_roots(
     machine: StateMachine, infos: list[SnapshotInfo], done: Callable[[list[answers.Snapshot]], None]
 ) -> None:
-    """Calls `done(snapshots)`, maybe at once, when this node knows the root (digest) of each. The root of a snapshot
-    that was deleted meanwhile is None."""
-    found: dict[int, answers.Snapshot] = {}
-    missing = len(infos) + 1  # one more until all roots were asked for
+    """Calls `done` with the response bodies of the snapshots once their roots are known, possibly immediately.
 
-    def known(place: int | None, root: bytes | None) -> None:
-        nonlocal missing
-        if place is not None:
-            found[place] = answer_of(answers.Snapshot, infos[place], root=None if root is None else root.hex())
-        missing -= 1
-        if missing == 0:
-            done([found[place] for place in range(len(infos))])
+    The root of a snapshot that has been deleted in the meantime is None.
+    """
+    snapshots: dict[int, answers.Snapshot] = {}
+    pending_count = len(infos) + 1  # one more until all roots were asked for
 
-    def ask(start: int) -> None:
-        """Asks for some roots in each tick of the loop, because there may be thousands."""
-        for place, info in enumerate(infos[start : start + ROOTS_A_TICK], start):
-            if not machine.on_root(info.uid, info.id, partial(known, place)):
-                known(place, None)
-        if start + ROOTS_A_TICK < len(infos):
-            asyncio.get_running_loop().call_soon(ask, start + ROOTS_A_TICK)
+    def on_root(position: int | None, root: bytes | None) -> None:
+        nonlocal pending_count
+        if position is not None:
+            snapshots[position] = answer_of(
+                answers.Snapshot, infos[position], root=None if root is None else root.hex()
+            )
+        pending_count -= 1
+        if pending_count == 0:
+            done([snapshots[position] for position in range(len(infos))])
+
+    def request_roots(start: int) -> None:
+        """Spreads the requests over several iterations of the event loop, because there may be thousands."""
+        for position, info in enumerate(infos[start : start + ROOTS_PER_TICK], start):
+            if not machine.on_root(info.uid, info.id, partial(on_root, position)):
+                on_root(position, None)
+        if start + ROOTS_PER_TICK < len(infos):
+            asyncio.get_running_loop().call_soon(request_roots, start + ROOTS_PER_TICK)
         else:
-            known(None, None)
+            on_root(None, None)
 
-    ask(0)
+    request_roots(0)

@@ -1,7 +1,8 @@
-"""Limits the share of the event loop and of memory that many requests take at once.
+"""Limits how much event loop time and memory concurrent requests can use.
 
-Without limits, one tick of the loop would decode all that thousands of connections have sent, and heartbeats would come
-too late. Then the followers would replace an overloaded leader, which does not help.
+A *tick* is one iteration of the event loop. Without limits, a single tick would decode everything that thousands of
+connections have sent, and delay the Raft heartbeats. The followers would then replace the overloaded leader, which
+would not help.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ TICK_S: Final = 0.005  # time for new requests in each tick of the loop; one req
 
 
 class LoopBudget:
-    """Admits requests while the present tick of the loop has time for them. One for each listener; loop thread only."""
+    """Admits requests for as long as the current tick has time left. Each listener has its own. Event loop only."""
 
     def __init__(
         self,
@@ -27,40 +28,42 @@ class LoopBudget:
         clock_s: Callable[[], float] = time.perf_counter,
         processor_s: Callable[[], float] | None = None,
     ) -> None:
-        """`processor_s` measures the second half of a tick in processor time; on a busy machine, the tick could
-        otherwise be over before it has begun. Reading that clock takes longer than a typical request, so short ticks
-        don't use it."""
+        """If the CPU clock `processor_s` is given, the second half of each tick is measured with it.
+
+        On a busy machine, the tick could otherwise expire before any work is done. Reading the CPU clock takes longer
+        than a typical request, so the first half avoids it.
+        """
         self._tick_s = tick_s if processor_s is None else tick_s / 2
         self._clock_s = clock_s
-        self._processor_s = processor_s
+        self._cpu_time_s = processor_s
         self._loop = asyncio.get_running_loop()
-        self._open = False
-        self._until_s = 0.0  # the tick is not over before this
-        self._processor_until_s: float | None = None
+        self._is_tick_started = False
+        self._deadline_s = 0.0  # the tick is not over before this
+        self._cpu_deadline_s: float | None = None
 
     def spent(self) -> bool:
-        """True if this tick has no time left. The caller tries again in the next one."""
+        """Returns whether the current tick has no time left, in which case the caller retries in the next one."""
         now_s = self._clock_s()
-        if not self._open:
-            self._open = True
-            self._until_s = now_s + self._tick_s
-            self._processor_until_s = None
-            self._loop.call_soon(self._end)
-        if now_s < self._until_s:
+        if not self._is_tick_started:
+            self._is_tick_started = True
+            self._deadline_s = now_s + self._tick_s
+            self._cpu_deadline_s = None
+            self._loop.call_soon(self._end_tick)
+        if now_s < self._deadline_s:
             return False
-        if self._processor_s is None:
+        if self._cpu_time_s is None:
             return True
-        used_s = self._processor_s()
-        if self._processor_until_s is None:
-            self._processor_until_s = used_s + self._tick_s
-        self._until_s = now_s + self._processor_until_s - used_s
-        return used_s >= self._processor_until_s
+        cpu_time_s = self._cpu_time_s()
+        if self._cpu_deadline_s is None:
+            self._cpu_deadline_s = cpu_time_s + self._tick_s
+        self._deadline_s = now_s + self._cpu_deadline_s - cpu_time_s
+        return cpu_time_s >= self._cpu_deadline_s
 
-    def _end(self) -> None:
-        self._open = False
+    def _end_tick(self) -> None:
+        self._is_tick_started = False
 
     async def wait(self) -> float:
-        """Waits until a tick has time, first come first served. Returns the seconds that it took."""
+        """Waits, in order of arrival, for a tick that has time left. Returns the waiting time in seconds."""
         if not self.spent():
             return 0.0
         started_s = self._loop.time()
@@ -71,58 +74,62 @@ class LoopBudget:
 
 
 class Outbox:
-    """Connections with answers to send. All send in the loop's next tick; or, after `defer`, as soon as `empty` is
-    called."""
+    """Collects the connections that have responses to send, so that they all send together.
+
+    They normally send in the next tick. After `defer`, they send only when the caller flushes the outbox.
+    """
 
     def __init__(self) -> None:
-        self._waiting: list[Callable[[], None]] = []
+        self._pending_sends: list[Callable[[], None]] = []
         self._deferred = False
 
     def defer(self) -> None:
-        """Delays sending, because more answers will come in this tick. The caller calls `empty` after the last one."""
+        """Delays sending, because more responses will follow in this tick. The caller must flush after the last one."""
         self._deferred = True
 
     def add(self, send: Callable[[], None]) -> None:
-        if not self._waiting and not self._deferred:
+        if not self._pending_sends and not self._deferred:
             asyncio.get_running_loop().call_soon(self.empty)
-        self._waiting.append(send)
+        self._pending_sends.append(send)
 
     def empty(self) -> None:
-        waiting, self._waiting, self._deferred = self._waiting, [], False
-        for send in waiting:
+        sends, self._pending_sends, self._deferred = self._pending_sends, [], False
+        for send in sends:
             send()
 
 
 class ByteBudget:
+    """Limits the total number of bytes that concurrent requests reserve. It never waits."""
+
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.held = 0
 
-    def take(self, count: int) -> bool:
-        """Takes `count` bytes of the budget. Returns False, and takes nothing, if that is too much."""
-        if self.held + count > self.bytes_max:
+    def take(self, nbytes: int) -> bool:
+        """Reserves `nbytes`. Returns False, and reserves nothing, if that would exceed the limit."""
+        if self.held + nbytes > self.bytes_max:
             return False
-        self.held += count
+        self.held += nbytes
         return True
 
-    def give_back(self, count: int) -> None:
-        self.held -= count
+    def give_back(self, nbytes: int) -> None:
+        self.held -= nbytes
 
 
 class Places:
-    """Limits how many requests run at once: `with places:` raises ProblemError rate_limited if there are too many."""
+    """A context manager that limits concurrent requests. At the limit, it raises ProblemError (rate_limited)."""
 
-    def __init__(self, most: int, taken_by: str) -> None:
-        """`taken_by`: rest of the error message, after the number."""
+    def __init__(self, limit: int, error_suffix: str) -> None:
+        """The error message consists of the number of running requests, followed by `error_suffix`."""
         self.taken = 0
-        self._most, self._taken_by = most, taken_by
+        self._limit, self._error_suffix = limit, error_suffix
 
     def __enter__(self) -> None:
-        if self.taken >= self._most:
-            raise ProblemError("rate_limited", f"{self.taken} {self._taken_by}")
+        if self.taken >= self._limit:
+            raise ProblemError("rate_limited", f"{self.taken} {self._error_suffix}")
         self.taken += 1
 
-    def __exit__(self, *raised: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.taken -= 1
 
 

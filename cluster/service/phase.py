@@ -1,4 +1,4 @@
-"""Phase of a node between its start and its stop."""
+"""The life cycle of a node, from startup to shutdown."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass
 class Phase:
-    """Set by the runtime."""
+    """Tells the service whether the node is starting or stopping. The runtime sets both flags."""
 
     caught_up: bool = False  # this node has applied everything that was committed when it started
     draining: bool = False  # the node was told to stop

@@ -1,4 +1,4 @@
-"""Interface of the service to the repair of damaged data (cluster/integrity)."""
+"""The interfaces through which the service reports corrupt data to cluster/integrity and waits for its repair."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lastgood_server.wal.checks import Corrupt
 
 class PageRepairs(Protocol):
     def when_settled(self, damage: Repairable, timeout_s: float, done: Callable[[str | None], None]) -> None:
-        """Calls `done(None)` when the read may try again, or `done(why)` after `timeout_s`."""
+        """Calls `done(None)` when the read can be retried, or `done(reason)` after `timeout_s`."""
 
 
 class Repairs(Protocol):
@@ -25,6 +25,6 @@ class Repairs(Protocol):
     def on_damage(self, damage: Corrupt | LocalCorruption) -> None: ...
 
     def verify(self) -> None:
-        """Starts a check of all stored data, unless one runs."""
+        """Starts a verification of all stored data, unless one is already running."""
 
     def report(self) -> StorageReport: ...

@@ -71,7 +71,7 @@ def unknown_refused(patches: Patches) -> None:
 @planted("service", LEADERS, sizes=BUSY)
 def sent_again(patches: Patches) -> None:
     """A passed-on write of unknown outcome is sent again without a key."""
-    change = NodeService._change
+    change = NodeService._run_on_leader
 
     def stubborn(
         self: NodeService, op: str, handler: Any, args: Any, reply: Callable[[Answer], None], forwarded: bool
@@ -84,4 +84,4 @@ def sent_again(patches: Patches) -> None:
 
         change(self, op, handler, args, maybe_again, forwarded)
 
-    patches.set(NodeService, "_change", stubborn)
+    patches.set(NodeService, "_run_on_leader", stubborn)

@@ -1,6 +1,7 @@
-"""Long reads on the loop, a few milliseconds at a time: states in the undo window, dry runs, differences.
+"""Runs long reads, such as diffs, dry runs and reads of the undo window, a few milliseconds at a time.
 
-Between two slices the loop does other work: requests, applying entries, heartbeats. See node/reads/long_reads.py.
+Between two slices, the event loop serves other requests, applies entries and sends heartbeats. See
+node/reads/long_reads.py.
 """
 
 from __future__ import annotations
@@ -17,13 +18,15 @@ from lastgood_server.cluster.threads import drained
 RUNNING_MAX: Final = 2  # long reads at a time
 OPEN_MAX: Final = 64  # running and waiting ones; each running one pins a version of its space
 
-Begin = Callable[[], Iterator[Any]]
-Finish = Callable[[Any, Reply], None]
+MakeSlices = Callable[[], Iterator[Any]]
+OnResult = Callable[[Any, Reply], None]
 
 
 class Slicer:
-    """Runs long reads in slices: iterators that yield None after each few milliseconds, and the result at the end. Loop
-    thread only."""
+    """Schedules long reads. Each is an iterator that yields None after every slice, and finally its result.
+
+    Event loop only.
+    """
 
     def __init__(
         self, barrier: Barrier, spawn: Callable[[Coroutine[Any, Any, None]], object], *, replica: Replica
@@ -31,46 +34,50 @@ class Slicer:
         self._replica = replica
         self._barrier = barrier
         self._spawn = spawn
-        self._open = 0
-        self._places = asyncio.Semaphore(RUNNING_MAX)
+        self._open_count = 0
+        self._running_slots = asyncio.Semaphore(RUNNING_MAX)
 
-    def run(self, begin: Begin, finish: Finish, reply: Reply) -> None:
-        """Runs the slices that `begin` makes, and calls `finish` with their result. Calls `begin` again if the read
-        found rotten bytes that were then repaired. Replies 429 if too many long reads are open."""
-        if self._open >= OPEN_MAX:
-            reply(problem("rate_limited", f"{self._open} long reads are open on this node, which is the limit"))
+    def run(self, make_slices: MakeSlices, on_result: OnResult, reply: Reply) -> None:
+        """Runs a long read and passes its result to `on_result`. Replies with 429 if too many are open.
+
+        If the read encounters a corrupt page, `make_slices` is called again after the page has been repaired.
+        """
+        if self._open_count >= OPEN_MAX:
+            reply(problem("rate_limited", f"{self._open_count} long reads are open on this node, which is the limit"))
             return
-        self._open += 1
+        self._open_count += 1
 
-        def end(answer: Answer) -> None:
-            self._open -= 1
-            reply(answer)
+        def release_and_reply(response: Answer) -> None:
+            self._open_count -= 1
+            reply(response)
 
-        self._spawn(self._drain(begin, finish, end))
+        self._spawn(self._run_slices(make_slices, on_result, release_and_reply))
 
-    async def _drain(self, begin: Begin, finish: Finish, end: Reply) -> None:
-        """Makes no cycle of references: that would keep the result, maybe megabytes, until the collector runs."""
+    async def _run_slices(self, make_slices: MakeSlices, on_result: OnResult, reply: Reply) -> None:
+        """Avoids reference cycles, which would keep a result of megabytes alive until the next garbage collection."""
         try:
-            async with self._places:
-                found = await drained(begin(), self._replica.now, self._until_applied, self._running)
+            async with self._running_slots:
+                outcome = await drained(
+                    make_slices(), self._replica.now, self._wait_until_entry_applied, self._running_count
+                )
         except Exception as error:
-            failure = [error]
+            unhandled_errors = [error]
 
-            def attempt() -> None:
-                if failure:
-                    raise failure.pop()  # the barrier handles it
-                self._spawn(self._drain(begin, finish, end))
+            def raise_once_then_retry() -> None:
+                if unhandled_errors:
+                    raise unhandled_errors.pop()  # the barrier handles it
+                self._spawn(self._run_slices(make_slices, on_result, reply))
 
-            self._barrier.guard(attempt, end)
+            self._barrier.guard(raise_once_then_retry, reply)
         else:
             if self._replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
-                end(self._barrier.unreadable())
+                reply(self._barrier.unreadable())
             else:
-                self._barrier.guard(lambda: finish(found, end), end)
+                self._barrier.guard(lambda: on_result(outcome, reply), reply)
 
-    def _running(self) -> int:
-        return min(self._open, RUNNING_MAX) or 1
+    def _running_count(self) -> int:
+        return min(self._open_count, RUNNING_MAX) or 1
 
-    async def _until_applied(self) -> None:
+    async def _wait_until_entry_applied(self) -> None:
         while self._replica.job_running:
             await asyncio.sleep(JOB_POLL_S)

@@ -21,10 +21,10 @@ from lastgood_server.cluster.service.reading.reads import result_of
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.machine import StateMachine
 
-PAGE_S: Final = 1.0
+PAGE_TIME_LIMIT_S: Final = 1.0
 PAGE_CHUNKS_MAX: Final = 256
 # One chunk is read without yielding to the event loop.
-CHUNK_S: Final = 0.002
+CHUNK_TIME_LIMIT_S: Final = 0.002
 CHUNK_SPACES_MAX: Final = 128
 CHUNK_SNAPSHOTS_MAX: Final = 32
 
@@ -35,6 +35,8 @@ class ListedSnapshot(NamedTuple):
 
 
 class SnapshotListings:
+    """Handles the requests that list snapshots across spaces."""
+
     def __init__(
         self, barrier: Barrier, queue: ListingQueue, now: Callable[[], float], *, machine: StateMachine
     ) -> None:
@@ -45,13 +47,13 @@ class SnapshotListings:
 
     async def list_all_snapshots(self, args: ListAllSnapshots, reply: Reply) -> None:
         async with self._queue.turn():
-            page = await self._page(args)
+            page = await self._read_page(args)
         reply(Answer(200, page))
 
-    async def _page(self, args: ListAllSnapshots) -> SnapshotPage:
+    async def _read_page(self, args: ListAllSnapshots) -> SnapshotPage:
         page = SnapshotPage([], args.after)
         consistency = args.consistency
-        deadline_s = self._now() + PAGE_S
+        deadline_s = self._now() + PAGE_TIME_LIMIT_S
         for _ in range(PAGE_CHUNKS_MAX):
             chunk = await self._next_chunk(args, page, consistency)
             page = SnapshotPage(page.snapshots + chunk.snapshots, chunk.next)
@@ -76,7 +78,7 @@ class SnapshotListings:
         """Returns the next matching snapshots and the new cursor, which is None at the end. It always advances."""
         reader = self._machine.of_snapshots
         position = cursor_position(cursor or "")
-        deadline_s = self._now() + CHUNK_S
+        deadline_s = self._now() + CHUNK_TIME_LIMIT_S
         names = reader.names_from(position[0], args.prefix, CHUNK_SPACES_MAX + 1)
         rows: list[ListedSnapshot] = []
         for name in names[:CHUNK_SPACES_MAX]:
@@ -99,6 +101,6 @@ def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info:
 
 
 def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:
-    """Converts rows to responses. `hashed` contains those of the rows that had no root, in the same order."""
+    """Converts the rows to response bodies. `hashed` has the bodies of the rows without a root, in the same order."""
     remaining = iter(hashed)
     return [answer_of(Snapshot, row.info, root=row.root.hex()) if row.root else next(remaining) for row in rows]

@@ -1,7 +1,9 @@
-"""Long polls: clients ask for keys or spaces, and are answered when one of them changes. Clients with the same question
-share one answer.
+"""Implements long polls, in which a client waits until one of the keys or spaces that it watches changes.
 
-Apply reports the names that changed. Clients that wait for one of them are answered a few in each tick of the loop,
+A poll first passes the read barrier, and completes immediately if its target has already changed. Otherwise it waits
+until apply reports a matching name, the poll times out, or the node stops. Each poll gets at most one response.
+
+Clients with the same target share one response. Only a few responses are sent in each iteration of the event loop,
 because consensus needs the loop too. Changes are not queued: a slow client gets the newest state.
 """
 
@@ -18,148 +20,156 @@ from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wa
 from lastgood_server.cluster.service.reading.barrier import Barrier
 
 WAITS_MAX: Final = 10_000
-NAMES_LOOKED_AT: Final = 1_000  # of one change; if it has more, all clients are answered
-ANSWERS_A_TICK: Final = 64  # each answer takes about 0.1 ms
-UNKNOWN: Final = -1  # an index before all others
+MATCHED_NAMES_MAX: Final = 1_000  # of one change; if it has more, all clients are answered
+RESPONSES_PER_TICK: Final = 64  # each answer takes about 0.1 ms
+UNKNOWN_INDEX: Final = -1  # an index before all others
 
 Waiter = asyncio.Future[Answer]
 
 
-class Question(NamedTuple):
-    """Subject of a long poll: the name `text` if `exact`, else all names that begin with `text`."""
+class WatchTarget(NamedTuple):
+    """What a long poll watches: the name `text` if `exact` is set, and otherwise all names with the prefix `text`."""
 
     text: str
     exact: bool
     with_values: bool = True  # of keys, which a client may not need
 
 
-class Waits:
-    """Clients that wait for changes of `what`, for example "keys". `has_changed(question, index)`: whether any of these
-    names has changed since `index`. `answer(question, index)` makes the answer. `newest()`: the highest index that this
-    cluster has given out, if a higher one must count as unknown."""
+class LongPolls:
+    """Manages the long polls for one `subject`, which is "keys" or "spaces".
+
+    `has_changed` and `build_response` receive the target and the index that the client last saw. `newest_index` returns
+    the highest index that this cluster has issued, and a higher index from a client is treated as unknown.
+    """
 
     def __init__(
         self,
         barrier: Barrier,
-        what: str,
-        has_changed: Callable[[Question, int], bool],
-        answer: Callable[[Question, int], Answer],
-        newest: Callable[[], float] = lambda: inf,
+        subject: str,
+        has_changed: Callable[[WatchTarget, int], bool],
+        build_response: Callable[[WatchTarget, int], Answer],
+        newest_index: Callable[[], float] = lambda: inf,
     ) -> None:
         self._barrier = barrier
-        self._what = what
+        self._subject = subject
         self._has_changed = has_changed
-        self._answer = answer
-        self._newest = newest
-        self._waiting: dict[Question, dict[Waiter, int]] = {}  # question -> client -> the index that it knows
-        self._lengths: Counter[int] = Counter()  # lengths of the prefixes in use
-        self._changed: dict[Question, None] = {}  # to be answered in the next tick
-        self._answers: deque[tuple[Waiter, Answer]] = deque()  # to be sent, a few in each tick
-        self._open = 0  # waiting clients
-        self._ended = False
+        self._build_response = build_response
+        self._newest_index = newest_index
+        self._waiters: dict[WatchTarget, dict[Waiter, int]] = {}  # question -> client -> the index that it knows
+        self._prefix_lengths: Counter[int] = Counter()  # lengths of the prefixes in use
+        self._changed_targets: dict[WatchTarget, None] = {}  # to be answered in the next tick
+        self._unsent_responses: deque[tuple[Waiter, Answer]] = deque()  # to be sent, a few in each tick
+        self._open_count = 0  # waiting clients
+        self._is_stopping = False
 
-    def wait(self, question: Question, index: int, wait: str, consistency: str, reply: Reply) -> Waiter | None:
-        """Replies after a change that is newer than entry `index`, or after `wait` with the present state. To cancel
-        the wait, cancel the future. Returns None if it was refused. Uses no task, because thousands may wait."""
-        if self._open >= WAITS_MAX:
+    def wait(self, target: WatchTarget, index: int, timeout: str, consistency: str, reply: Reply) -> Waiter | None:
+        """Replies with the current state as soon as the target has changed after `index`, or when `timeout` expires.
+
+        Returns a future with which the caller can cancel the poll, or None if there are too many polls. No task is
+        created, because thousands of clients may be waiting.
+        """
+        if self._open_count >= WAITS_MAX:
             reply(
                 problem(
-                    "rate_limited", f"{self._open} requests are waiting for {self._what}, which is this node's limit"
+                    "rate_limited",
+                    f"{self._open_count} requests are waiting for {self._subject}, which is this node's limit",
                 )
             )
             return None
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()
-        answer_once = partial(_answer_once, waiter)
+        respond_once = partial(_respond_once, waiter)
 
         def check(*, last: bool = False) -> None:
             if (
-                consistency != "stale" and index > self._newest()
+                consistency != "stale" and index > self._newest_index()
             ):  # of another history; for a stale read, of a later one
-                answer_once(self._answer(question, UNKNOWN))
-            elif last or self._ended or self._has_changed(question, index):
-                answer_once(self._answer(question, index))
+                respond_once(self._build_response(target, UNKNOWN_INDEX))
+            elif last or self._is_stopping or self._has_changed(target, index):
+                respond_once(self._build_response(target, index))
             elif not waiter.done():
-                self._join(question, waiter, index)
+                self._add_waiter(target, waiter, index)
 
-        def done(answered: Waiter) -> None:
-            end.cancel()
-            self._open -= 1
-            self._leave(question, waiter)
-            if not answered.cancelled():
-                reply(answered.result())
+        def on_done(completed_waiter: Waiter) -> None:
+            timer.cancel()
+            self._open_count -= 1
+            self._remove_waiter(target, waiter)
+            if not completed_waiter.cancelled():
+                reply(completed_waiter.result())
 
-        self._open += 1
-        end = loop.call_later(
-            parse_wait_ms(wait) / 1000, self._barrier.run, "stale", partial(check, last=True), answer_once
+        self._open_count += 1
+        timer = loop.call_later(
+            parse_wait_ms(timeout) / 1000, self._barrier.run, "stale", partial(check, last=True), respond_once
         )
-        waiter.add_done_callback(done)
-        self._barrier.run(consistency, check, answer_once)
+        waiter.add_done_callback(on_done)
+        self._barrier.run(consistency, check, respond_once)
         return waiter
 
-    def _join(self, question: Question, waiter: Waiter, index: int) -> None:
-        if question not in self._waiting:
-            self._waiting[question] = {}
-            if not question.exact:
-                self._lengths[len(question.text)] += 1
-        self._waiting[question][waiter] = index
+    def _add_waiter(self, target: WatchTarget, waiter: Waiter, index: int) -> None:
+        if target not in self._waiters:
+            self._waiters[target] = {}
+            if not target.exact:
+                self._prefix_lengths[len(target.text)] += 1
+        self._waiters[target][waiter] = index
 
-    def _leave(self, question: Question, waiter: Waiter) -> None:
-        same = self._waiting.get(question)
-        if same is not None:
-            same.pop(waiter, None)
-            if not same:
-                self._forget(question)
+    def _remove_waiter(self, target: WatchTarget, waiter: Waiter) -> None:
+        target_waiters = self._waiters.get(target)
+        if target_waiters is not None:
+            target_waiters.pop(waiter, None)
+            if not target_waiters:
+                self._remove_target(target)
 
-    def _forget(self, question: Question) -> dict[Waiter, int]:
-        if not question.exact:
-            self._lengths[len(question.text)] -= 1
-            self._lengths += Counter()  # removes those that are 0
-        return self._waiting.pop(question)
+    def _remove_target(self, target: WatchTarget) -> dict[Waiter, int]:
+        if not target.exact:
+            self._prefix_lengths[len(target.text)] -= 1
+            self._prefix_lengths += Counter()  # removes those that are 0
+        return self._waiters.pop(target)
 
     def changed(self, names: Collection[str] | None) -> None:
-        """Answers clients that wait for these names, in the next tick. None: anything may have changed."""
-        if not self._waiting:
+        """Schedules responses to the clients that watch these names. None means that anything may have changed."""
+        if not self._waiters:
             return
-        if not self._changed:
-            asyncio.get_running_loop().call_soon(self._barrier.run, "stale", self._answer_changed, lambda refused: None)
-        if names is None or len(names) > NAMES_LOOKED_AT:
-            self._changed.update(dict.fromkeys(self._waiting))
+        if not self._changed_targets:
+            asyncio.get_running_loop().call_soon(
+                self._barrier.run, "stale", self._respond_to_changes, lambda error: None
+            )
+        if names is None or len(names) > MATCHED_NAMES_MAX:
+            self._changed_targets.update(dict.fromkeys(self._waiters))
             return
         for name in names:
-            texts = [(name, True), *((name[:length], False) for length in self._lengths if length <= len(name))]
+            texts = [(name, True), *((name[:length], False) for length in self._prefix_lengths if length <= len(name))]
             for text, exact in texts:
                 for with_values in (True, False):
-                    question = Question(text, exact, with_values)
-                    if question in self._waiting:
-                        self._changed[question] = None
+                    target = WatchTarget(text, exact, with_values)
+                    if target in self._waiters:
+                        self._changed_targets[target] = None
 
-    def _answer_changed(self) -> None:
-        due, self._changed = self._changed, {}
-        for question in due:
-            if question in self._waiting:
-                waiters = self._forget(question)
+    def _respond_to_changes(self) -> None:
+        changed_targets, self._changed_targets = self._changed_targets, {}
+        for target in changed_targets:
+            if target in self._waiters:
+                waiters = self._remove_target(target)
                 try:
-                    answer = self._answer(question, min(waiters.values()))
-                except ProblemError as refused:
-                    answer = refused.answer
-                self._answers.extend((waiter, answer) for waiter in waiters)
-        self._send()
+                    response = self._build_response(target, min(waiters.values()))
+                except ProblemError as error:
+                    response = error.answer
+                self._unsent_responses.extend((waiter, response) for waiter in waiters)
+        self._send_responses()
 
-    def _send(self) -> None:
-        """Sends answers, a few in each tick."""
-        for _ in range(min(ANSWERS_A_TICK, len(self._answers))):
-            waiter, answer = self._answers.popleft()
-            _answer_once(waiter, answer)
-        if self._answers:
-            asyncio.get_running_loop().call_soon(self._send)
+    def _send_responses(self) -> None:
+        """Sends a few responses, and leaves the rest for the next iteration of the event loop."""
+        for _ in range(min(RESPONSES_PER_TICK, len(self._unsent_responses))):
+            waiter, response = self._unsent_responses.popleft()
+            _respond_once(waiter, response)
+        if self._unsent_responses:
+            asyncio.get_running_loop().call_soon(self._send_responses)
 
     def end(self) -> None:
-        """Answers all waiting clients with the present state, because the node stops."""
-        self._ended = True
+        """Responds to all waiting clients with the current state, because the node is stopping."""
+        self._is_stopping = True
         self.changed(None)
 
 
-def _answer_once(waiter: Waiter, answer: Answer) -> None:
+def _respond_once(waiter: Waiter, response: Answer) -> None:
     if not waiter.done():
-        waiter.set_result(answer)
+        waiter.set_result(response)

@@ -1,4 +1,4 @@
-"""Decodes saved states in sandboxed processes, within one budget of memory. Short tasks never wait for long ones."""
+"""Decodes saved states in sandboxed processes, within a memory budget. Short tasks never wait for long ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Answered, Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import Many, Task
 
-SHORT_BYTES_MAX: Final = 256 << 10  # of the states of one short task
+SHORT_TASK_BYTES_MAX: Final = 256 << 10  # of the states of one short task
 # Bytes of states that are loaded at once. On the way to a process and back, a state takes about four times its size.
 SHORT_SHARE_BYTES: Final = 16 << 20
 LONG_SHARE_BYTES: Final = 32 << 20
@@ -23,11 +23,11 @@ WAITING_MAX: Final = 1_024  # for each share
 WAIT_S_MAX: Final = 20.0
 BATCH_BYTES_MAX: Final = 512 << 10
 
-_answers: Final = msgspec.msgpack.Decoder(list[Answered]).decode
+_decode_results: Final = msgspec.msgpack.Decoder(list[Answered]).decode
 
 
 class Share:
-    """Admits requests by their bytes, first come first served. One that is larger than the share runs alone."""
+    """A semaphore that counts bytes and admits requests in order. A request that exceeds the limit runs alone."""
 
     def __init__(self, bytes_max: int, wait_s_max: float | None = None) -> None:
         self.held = 0
@@ -36,8 +36,10 @@ class Share:
 
     @asynccontextmanager
     async def hold(self, nbytes: int) -> AsyncIterator[None]:
-        """Waits until states of `nbytes` may be loaded, and keeps the room during the block. Blocks must not be nested.
-        Raises ProblemError rate_limited if too many requests wait, or for too long."""
+        """Waits until `nbytes` are available, and reserves them during the block. Blocks must not be nested.
+
+        Raises ProblemError (rate_limited) if too many requests are waiting, or if the wait times out.
+        """
         await self.take(nbytes)
         try:
             yield
@@ -75,65 +77,70 @@ class Share:
 
 
 class MemoryBudget:
-    """Memory for the states that requests decode. Short tasks have a share of their own."""
+    """Limits the memory for the states that requests decode, with separate shares for short and long tasks."""
 
     def __init__(self, *, wait_s_max: float = WAIT_S_MAX) -> None:
-        self._short, self._long = Share(SHORT_SHARE_BYTES, wait_s_max), Share(LONG_SHARE_BYTES, wait_s_max)
+        self._short_task_processes, self._long_task_process = (
+            Share(SHORT_SHARE_BYTES, wait_s_max),
+            Share(LONG_SHARE_BYTES, wait_s_max),
+        )
 
     def hold(self, nbytes: int) -> AbstractAsyncContextManager[None]:
         """See `Share.hold`."""
-        return (self._short if nbytes <= SHORT_BYTES_MAX else self._long).hold(nbytes)
+        return (self._short_task_processes if nbytes <= SHORT_TASK_BYTES_MAX else self._long_task_process).hold(nbytes)
 
 
 class Decoders:
-    """One process for long tasks, and two for short ones. These get many waiting tasks in one message: one by one they
-    would take three times as long, and their writes would share no log entry. The second one joins only when a full
-    batch waits."""
+    """Runs decoding tasks in one process for long tasks and two processes for short tasks.
+
+    Short tasks are sent in batches. Individually they would take three times as long, and the resulting writes would
+    not share a log entry. The second process for short tasks is used only when a full batch is waiting.
+    """
 
     def __init__(self) -> None:
-        self._long = Sandbox()
-        self._short = Sandbox(), Sandbox()
-        self._senders: dict[Sandbox, asyncio.Task[None]] = {}
+        self._long_task_process = Sandbox()
+        self._short_task_processes = Sandbox(), Sandbox()
+        self._sender_tasks: dict[Sandbox, asyncio.Task[None]] = {}
         self._waiting: deque[tuple[Task, int, asyncio.Future[Answered]]] = deque()
         self._waiting_bytes = 0
 
     def close(self) -> None:
-        for sender in self._senders.values():
+        for sender in self._sender_tasks.values():
             sender.cancel()
-        for process in (*self._short, self._long):
+        for process in (*self._short_task_processes, self._long_task_process):
             process.close()
 
     async def do(self, task: Task, nbytes: int) -> bytes:
-        """Executes a task on states of `nbytes`. Raises StateRefusal."""
-        if nbytes > SHORT_BYTES_MAX:
-            return await self._long.do(task)
-        done: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
-        self._waiting.append((task, nbytes, done))
+        """Executes a task whose states total `nbytes`. Raises StateRefusal."""
+        if nbytes > SHORT_TASK_BYTES_MAX:
+            return await self._long_task_process.do(task)
+        future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
+        self._waiting.append((task, nbytes, future))
         self._waiting_bytes += nbytes
-        for process in self._short[: 1 + self._waiting_bytes // BATCH_BYTES_MAX]:
-            if process not in self._senders or self._senders[process].done():
-                self._senders[process] = asyncio.create_task(self._send_all(process))
-        return (await done).result()
+        for process in self._short_task_processes[: 1 + self._waiting_bytes // BATCH_BYTES_MAX]:
+            if process not in self._sender_tasks or self._sender_tasks[process].done():
+                self._sender_tasks[process] = asyncio.create_task(self._send_all(process))
+        return (await future).result()
 
     async def _send_all(self, process: Sandbox) -> None:
         while self._waiting:
-            tasks, futures, total = [], [], 0
-            while self._waiting and total < BATCH_BYTES_MAX:
-                task, nbytes, done = self._waiting.popleft()
+            tasks, futures, batch_bytes = [], [], 0
+            while self._waiting and batch_bytes < BATCH_BYTES_MAX:
+                task, nbytes, future = self._waiting.popleft()
                 tasks.append(task)
-                futures.append(done)
-                total += nbytes
-            self._waiting_bytes -= total
-            for done, answered in zip(futures, await _send(process, tasks), strict=True):
-                if not done.cancelled():
-                    done.set_result(answered)
+                futures.append(future)
+                batch_bytes += nbytes
+            self._waiting_bytes -= batch_bytes
+            for future, task_result in zip(futures, await _send_batch(process, tasks), strict=True):
+                if not future.cancelled():
+                    future.set_result(task_result)
 
 
-async def _send(process: Sandbox, tasks: list[Task]) -> list[Answered]:
+async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[Answered]:
     try:
-        return _answers(await process.do(Many(tasks)))
+        return _decode_results(await process.do(Many(tasks)))
     except StateRefusal as refusal:
         if len(tasks) == 1 or refusal.code == UNAVAILABLE:
             return [Answered(refusal.code, str(refusal).encode())] * len(tasks)
-    # One task has ended the process, and the others must not be refused with it.
-    return [(await _send(process, [task]))[0] for task in tasks]
+    # One task terminated the process. Each is retried alone, so that the others do not fail with it.
+    return [(await _send_batch(process, [task]))[0] for task in tasks]

@@ -21,7 +21,7 @@ Start: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
 
 
 class Runner:
-    """Drives one generator from `resume(None)` on, and replies with its result or its error."""
+    """Drives one generator, and replies with its result or its error. `resume(None)` starts it."""
 
     __slots__ = ("_error_response", "_reply", "_steps")
 

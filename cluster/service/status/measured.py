@@ -1,4 +1,4 @@
-"""Counts each rollback and snapshot that a client has asked for in the metrics, wherever it ends."""
+"""Records the latency and outcome of each requested snapshot and rollback in the metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 
 SNAPSHOTS: Final = frozenset({"createSnapshot", "createSnapshots"})
 ROLLBACKS: Final = frozenset({"postRollback", "postRollbacks", "postAdopt", "postKeysRollback"})
-# An abort that succeeds is counted with its event, like one that no client asked for: see `NodeRuntime`.
+# Only failed aborts are counted here. `NodeRuntime` counts successful ones from their events, as it does automatic ones.
 ABORTS: Final = frozenset({"abortUpdate", "abortSpaceUpdate"})
 MEASURED: Final = SNAPSHOTS | ROLLBACKS | ABORTS
 

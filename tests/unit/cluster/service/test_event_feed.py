@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from lastgood_server.cluster.service.status.feed import WOKEN_A_TICK, EventFeed, EventLines
+from lastgood_server.cluster.service.status.feed import READERS_PER_TICK, EventFeed, EventLines
 from lastgood_server.node.log.results import EventRecord
 
-READERS = 3 * WOKEN_A_TICK + 1
+READERS = 3 * READERS_PER_TICK + 1
 
 
 async def test_signal_wakes_all_readers_a_few_per_tick() -> None:
@@ -25,7 +25,7 @@ async def test_signal_wakes_all_readers_a_few_per_tick() -> None:
         feed.signal()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert len(woken) == WOKEN_A_TICK
+        assert len(woken) == READERS_PER_TICK
     assert woken == list(range(READERS))
 
 

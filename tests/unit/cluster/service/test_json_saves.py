@@ -13,7 +13,7 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
-from lastgood_server.cluster.service.saved.repeats import Repeats
+from lastgood_server.cluster.service.saved.repeats import RetryDetector
 from lastgood_server.cluster.service.saved.saving import Saves
 
 pytestmark = pytest.mark.promise(of="retries")
@@ -95,13 +95,13 @@ def test_rollback_during_the_search_for_a_retry_is_not_reported_as_a_conflict(wo
     original, responses = {"state": 1, "tx_id": TX_ID, "if_match": '"1-1-0"'}, []
     save(world, **original)
     world.nodes["n1"].call("putState", save_arguments(**original), responses.append)
-    by_tx_id = Repeats.by_tx_id
+    by_tx_id = RetryDetector.by_tx_id
 
     async def delayed(*arguments):
         await asyncio.sleep(2)
         return await by_tx_id(*arguments)
 
-    with patch.object(Repeats, "by_tx_id", delayed):
+    with patch.object(RetryDetector, "by_tx_id", delayed):
         world.run(0.5)
     epoch = request(world, "postRollback", space="room", lvc=0).body["epoch"]
     world.run(3)

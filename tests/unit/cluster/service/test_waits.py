@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.reading.waits import ANSWERS_A_TICK, Question, Waits
+from lastgood_server.cluster.service.reading.waits import RESPONSES_PER_TICK, LongPolls, WatchTarget
 
 
 class Book:
@@ -16,19 +16,19 @@ class Book:
         self.changes: dict[str, int] = {}
         self.made = 0
         barrier = SimpleNamespace(run=lambda consistency, work, reply: work())
-        self.waits = Waits(barrier, "names", self.has_changed, self.answer)
+        self.waits = LongPolls(barrier, "names", self.has_changed, self.answer)
 
-    def below(self, question: Question) -> dict[str, int]:
+    def below(self, question: WatchTarget) -> dict[str, int]:
         return {
             name: index
             for name, index in self.changes.items()
             if (name == question.text if question.exact else name.startswith(question.text))
         }
 
-    def has_changed(self, question: Question, index: int) -> bool:
+    def has_changed(self, question: WatchTarget, index: int) -> bool:
         return any(changed > index for changed in self.below(question).values())
 
-    def answer(self, question: Question, index: int) -> Answer:
+    def answer(self, question: WatchTarget, index: int) -> Answer:
         self.made += 1
         return Answer(200, sorted(name for name, changed in self.below(question).items() if changed > index))
 
@@ -38,7 +38,7 @@ class Book:
 
     def ask(self, text: str, *, exact: bool = False, index: int = 0, wait: str = "1m") -> asyncio.Future[Answer]:
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self.waits.wait(Question(text, exact), index, wait, "stale", answered.set_result)
+        self.waits.wait(WatchTarget(text, exact), index, wait, "stale", answered.set_result)
         return answered
 
 
@@ -65,7 +65,7 @@ async def test_waiter_is_woken_only_by_a_matching_change() -> None:
 
 async def test_identical_waiters_share_one_response_sent_over_several_ticks() -> None:
     book = Book()
-    asked = [book.ask("a") for _ in range(3 * ANSWERS_A_TICK + 1)]
+    asked = [book.ask("a") for _ in range(3 * RESPONSES_PER_TICK + 1)]
     others = [book.ask(f"b{number}", exact=True) for number in range(3_000)]
     book.change("a")
     await asyncio.sleep(0)
