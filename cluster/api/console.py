@@ -16,7 +16,7 @@ from aiohttp import web
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.render import COMMON_HEADERS
-from lastgood_server.cluster.service.reading.ranges import if_none_match_holds
+from lastgood_server.cluster.service.reading.etags import if_none_match_holds
 
 UI_DIRECTORY: Final = Path(__file__).parent.parent / "ui"
 URL_PREFIX: Final = "/ui"

@@ -5,46 +5,29 @@ The API layer has already validated the types and formats of the fields and how 
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import cache, partial
-from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
 
-from lastgood import answers, requests
+from lastgood import requests
 from lastgood.names import ago_of, is_label
-from lastgood_server.cluster.answer import About, Answer, ProblemError, problem, rfc3339
-from lastgood_server.cluster.service.reading import ranges
-from lastgood_server.cluster.service.reading.keys import check_routes
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.service.key_checks import check_routes
+from lastgood_server.cluster.service.reading import etags
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.commands import RESTORED, UPDATE
-from lastgood_server.node.log.results import (
-    LABELLED_DEFAULT,
-    JointDone,
-    Refusal,
-    SnapshotInfo,
-    SpaceRecord,
-    UpdateInfo,
-    UpdatePartRecord,
-)
-from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.reads.space_lists import DeletedRecord, Glance
+from lastgood_server.node.log.commands import UPDATE
 from lastgood_server.node.reads.versions import VersionReader
 
-Made = TypeVar("Made", bound=msgspec.Struct)
+LogOp = TypeVar("LogOp", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
-RANGE_BYTES: Final = 16  # upper bound for what a range adds to a command besides its data
-CONDITION_BYTES: Final = 18  # the same for the expected version of a page
-_DATA_PLACEHOLDER: Final = b"\xc1" * 16  # in no text or number of msgpack
-# Apply sees an older state only as the hidden space that the leader wrote it to, or as a snapshot of that space.
-_OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
+RANGE_BYTES: Final = 16  # upper bound for the encoded size of a written range, excluding its data
+CONDITION_BYTES: Final = 18  # upper bound for the encoded size of a condition on the version of one page
+_DATA_PLACEHOLDER: Final = b"\xc1" * 16  # cannot occur in a msgpack string or number
+_MSGPACK_BIN32: Final = b"\xc6"  # the type byte of binary data of 64 KiB or more
 
 
 def identity(args: requests.Seated) -> ops.Ident | None:
@@ -90,12 +73,11 @@ def fingerprint(args: requests.Seated) -> bytes:
     data = fields.get("data", b"")
     if len(data) < 1 << 16:
         return blake3(_encode((args.operation.id, fields))).digest(16)
-    # The same bytes, without a copy of the data, for which the encoder would hold the GIL.
-    head = b"\xc6" + len(data).to_bytes(4, "big")
-    before, _, after = _encode((args.operation.id, fields | {"data": msgspec.Raw(_DATA_PLACEHOLDER)})).partition(
-        _DATA_PLACEHOLDER
-    )
-    return blake3(before + head).update(data).update(after).digest(16)
+    # This hashes the same bytes, but does not let the encoder copy the data, during which it would hold the GIL.
+    data_header = _MSGPACK_BIN32 + len(data).to_bytes(4, "big")
+    encoded = _encode((args.operation.id, fields | {"data": msgspec.Raw(_DATA_PLACEHOLDER)}))
+    before_data, _, after_data = encoded.partition(_DATA_PLACEHOLDER)
+    return blake3(before_data + data_header).update(data).update(after_data).digest(16)
 
 
 def _plain_values(value: Any) -> Any:
@@ -122,16 +104,16 @@ def live_etag(
     `*`, because the space has to exist anyway.
     """
     header = args.if_match
-    if header is None or header is UNSET or header == ranges.ANY:
+    if header is None or header is UNSET or header == etags.ANY:
         return None
-    accepted_versions = ranges.parse_live(header)
+    accepted_versions = etags.parse_live(header)
     if not accepted_versions:
         raise ProblemError("precondition_failed", f"If-Match: {header!r} is not the ETag of a live state")
     current_version = versions.present(args.space) if len(accepted_versions) > 1 else None
     return current_version if current_version in accepted_versions else accepted_versions[0]
 
 
-def operation_of(op_type: type[Made], args: requests.Seated, **fields: Any) -> Made:
+def operation_of(op_type: type[LogOp], args: requests.Seated, **fields: Any) -> LogOp:
     """Builds a log operation from the request's ID and author, its fields of the same names, and `fields`."""
     fields["ident"] = authored(args)
     for name in op_type.__struct_fields__:
@@ -176,18 +158,17 @@ def part_request(part: requests.TxPart) -> requests.PostTx:
 
 def check_joint_size(parts: list[requests.TxPart]) -> int:
     """Returns the number of bytes that the parts write. Raises ProblemError if they exceed the limit."""
-    total_bytes, limit = (
-        sum(len(write.data) for part in parts for write in part.writes),
-        requests.ATOMIC_CHANGED_BYTES_MAX,
-    )
+    total_bytes = sum(len(write.data) for part in parts for write in part.writes)
+    limit = requests.ATOMIC_CHANGED_BYTES_MAX
     if total_bytes > limit:
         raise ProblemError("too_large", f"the atomic save changes {total_bytes} bytes (the limit is {limit})")
     return total_bytes
 
 
 def policy_members(policy: requests.Policy) -> dict[str, float | int | None]:
-    """Returns the settings that a request names, as the log has them: all are numbers."""
-    return {name: int(one) if isinstance(one, bool) else one for name, one in msgspec.to_builtins(policy).items()}
+    """Returns the settings that the request specifies. Booleans become numbers, as the log requires."""
+    settings = msgspec.to_builtins(policy)
+    return {name: int(value) if isinstance(value, bool) else value for name, value in settings.items()}
 
 
 def create_space(args: requests.PutSpace, source: dict[str, str] | None = None) -> ops.CreateSpaceOp:
@@ -219,7 +200,7 @@ def rollback(args: requests.PostRollback, moment: str | None = None) -> ops.Roll
     return rollback_op(ops.RollbackOp, args, snapshot=moment)
 
 
-def rollback_op(op_type: type[Made], args: requests.PostRollback | requests.PostAdopt, **target: Any) -> Made:
+def rollback_op(op_type: type[LogOp], args: requests.PostRollback | requests.PostAdopt, **target: Any) -> LogOp:
     """Builds an operation that replaces a space's content with `target`, under the request's conditions."""
     condition = args.if_ or requests.RollbackIf()
     epoch = args.epoch if condition.epoch is None else condition.epoch
@@ -227,12 +208,10 @@ def rollback_op(op_type: type[Made], args: requests.PostRollback | requests.Post
 
 
 def adopt_op(args: requests.PostRollback | requests.PostAdopt, owner: int | UnsetType, **source: Any) -> ops.AdoptOp:
-    """Makes the operation that gives a space the content of another one."""
-    return (
-        rollback_op(ops.AdoptOp, args, **source)
-        if owner is UNSET
-        else rollback_op(ops.OwnedAdoptOp, args, **source, owner=owner)
-    )
+    """Builds the operation that gives a space the content of another space."""
+    if owner is UNSET:
+        return rollback_op(ops.AdoptOp, args, **source)
+    return rollback_op(ops.OwnedAdoptOp, args, **source, owner=owner)
 
 
 def open_update(args: requests.OpenUpdate | requests.OpenUpdates, *, with_holder: bool) -> ops.OpenUpdateOp:
@@ -321,165 +300,3 @@ def snapshot_ref(ref: int | str) -> str:
     if text.startswith("@") and is_label(text[1:]):
         return text
     raise ProblemError("bad_request", f"{text!r} is neither a snapshot ID nor @label")
-
-
-# ------------------------------------------------------------------
-# Answers: refusals become problems, and records become answers with members of the same names.
-
-ROOTS_PER_TICK: Final = 256  # digests of snapshots to ask for in one tick of the loop
-
-A = TypeVar("A", bound=msgspec.Struct)
-Found = TypeVar("Found")
-
-
-def refusal(refused: Refusal) -> Answer:
-    extra = refused.extra or {}
-    code = "skipped" if "skipped" in extra else refused.code  # stored under a code that older releases know
-    return problem(code, _OLDER_STATE.sub("an older state", refused.detail), **extra)
-
-
-def joint_answer(outcome: JointDone) -> Answer:
-    """Builds the response to a successful atomic save."""
-    save_results = [
-        answers.SaveResult(name, etag=ranges.live_etag(uid, epoch, lvc), lvc=lvc, epoch=epoch)
-        for name, uid, epoch, lvc in outcome.versions
-    ]
-    return Answer(200, answers.StatesSaved(tx_id=outcome.tx_id, saved=save_results))
-
-
-def unwrap(outcome: Found | Refusal) -> Found:
-    """Returns `outcome`, or raises it as a ProblemError if it is a refusal."""
-    if isinstance(outcome, Refusal):
-        raise ProblemError.of(refusal(outcome))
-    return outcome
-
-
-def about_of(machine: StateMachine, version: Any) -> About:
-    """Returns the version information for a response's headers. `version` is any object with `lvc` and `epoch`."""
-    return About(version.lvc, version.epoch, machine.applied_index)
-
-
-def about_space(machine: StateMachine, name: str | None) -> About | None:
-    """Returns the current version of a space for a response's headers, or None if there is no such space."""
-    info = None if name is None else machine.space(name)
-    return None if info is None or isinstance(info, Refusal) else about_of(machine, info)
-
-
-def answer_of(kind: type[A], record: msgspec.Struct, **rest: Any) -> A:
-    """Makes an answer from a record: members with equal names get equal values, and times become text (`created_ms`
-    gives `created`).
-
-    `rest`: values that the record does not have, or has in another form.
-    """
-    values_of, places, times, missing = _plan_conversion(kind, type(record))
-    values = list(values_of(record))
-    for at in times:
-        values[at] = rfc3339(values[at])
-    for at, default in missing:
-        values[at] = default
-    for name, value in rest.items():
-        values[places[name]] = value
-    return kind(*values)
-
-
-@cache
-def _plan_conversion(kind: type[msgspec.Struct], record: type[msgspec.Struct]) -> tuple[Any, ...]:
-    """Plans the conversion of a record into an answer. Returns a getter for the values, the place of each member, the
-    places of times, and the members that the record lacks with their defaults.
-
-    Computed once, because some answers have a thousand rows.
-    """
-    names, wanted = record.__struct_fields__, msgspec.structs.fields(kind)
-    sources = [next((name for name in (one.name, f"{one.name}_ms") if name in names), None) for one in wanted]
-    return (
-        attrgetter(*(source or names[0] for source in sources)),
-        {one.name: at for at, one in enumerate(wanted)},
-        [at for at, one in enumerate(wanted) if sources[at] == f"{one.name}_ms"],
-        [(at, one.default) for at, one in enumerate(wanted) if sources[at] is None],
-    )
-
-
-def space_answer(
-    record: SpaceRecord, notice: str | UnsetType = UNSET, *, next_snapshot: answers.NextSnapshot | UnsetType = UNSET
-) -> answers.SpaceInfo:
-    policy = record.policy
-    if policy.labelled is UNSET:  # in the first moments of a new cluster, or beside a node of an older release
-        policy = replace(policy, labelled=LABELLED_DEFAULT)
-    return answer_of(
-        answers.SpaceInfo,
-        record,
-        policy=answer_of(answers.PolicyState, policy, conditional=bool(policy.conditional)),
-        notice=notice,
-        owner=record.owner or None,
-        next_snapshot=next_snapshot,
-    )
-
-
-def listed_answer(space: Glance) -> answers.ListedSpace:
-    return answer_of(
-        answers.ListedSpace, space.record, changed=None if space.changed_ms is None else rfc3339(space.changed_ms)
-    )
-
-
-def deleted_answer(space: DeletedRecord) -> answers.DeletedSpace:
-    deleted_at, retained_until = rfc3339(space.deleted_ms) or "", rfc3339(space.until_ms) or ""
-    return answers.DeletedSpace(
-        space.name, space.uid, space.size, deleted_at, retained_until, space.update, space.covered_by, space.undo
-    )
-
-
-def part_answer(part: UpdatePartRecord) -> answers.UpdatePart:
-    back = part.rollback
-    return answer_of(answers.UpdatePart, part, rollback=None if back is None else answer_of(answers.RolledBack, back))
-
-
-def update_answer(info: UpdateInfo, space: str | None) -> answers.Update:
-    """Describes an update. `space` is the space that the request names, or None for the whole update."""
-    parts = [part_answer(part) for part in info.parts]
-    requested_parts = [part for part in parts if space in (None, part.space)]
-    single_part = requested_parts[0] if len(requested_parts) == 1 else None
-    holder = info.holder
-    return answer_of(
-        answers.Update,
-        info,
-        spaces=parts,
-        count=info.spaces,
-        space=single_part and single_part.space,
-        snapshot=single_part and single_part.snapshot,
-        rollback=single_part and single_part.rollback,
-        holder=None if isinstance(holder, UnsetType) else answers.UpdateHolder(holder.id, holder.lost_ms / 1000),
-        keys=None if isinstance(info.keys, UnsetType) else info.keys.prefix,
-    )
-
-
-def with_roots(
-    machine: StateMachine, infos: list[SnapshotInfo], done: Callable[[list[answers.Snapshot]], None]
-) -> None:
-    """Calls `done` with the response bodies of the snapshots once their roots are known, possibly immediately.
-
-    The root of a snapshot that has been deleted in the meantime is None.
-    """
-    snapshots: dict[int, answers.Snapshot] = {}
-    pending_count = len(infos) + 1  # one more until all roots were asked for
-
-    def on_root(position: int | None, root: bytes | None) -> None:
-        nonlocal pending_count
-        if position is not None:
-            snapshots[position] = answer_of(
-                answers.Snapshot, infos[position], root=None if root is None else root.hex()
-            )
-        pending_count -= 1
-        if pending_count == 0:
-            done([snapshots[position] for position in range(len(infos))])
-
-    def request_roots(start: int) -> None:
-        """Spreads the requests over several iterations of the event loop, because there may be thousands."""
-        for position, info in enumerate(infos[start : start + ROOTS_PER_TICK], start):
-            if not machine.on_root(info.uid, info.id, partial(on_root, position)):
-                on_root(position, None)
-        if start + ROOTS_PER_TICK < len(infos):
-            asyncio.get_running_loop().call_soon(request_roots, start + ROOTS_PER_TICK)
-        else:
-            on_root(None, None)
-
-    request_roots(0)

@@ -38,7 +38,7 @@ class LoopBudget:
         self._cpu_time_s = processor_s
         self._loop = asyncio.get_running_loop()
         self._is_tick_started = False
-        self._deadline_s = 0.0  # the tick is not over before this
+        self._deadline_s = 0.0  # the earliest time at which the tick can expire
         self._cpu_deadline_s: float | None = None
 
     def spent(self) -> bool:
@@ -93,7 +93,9 @@ class Outbox:
         self._pending_sends.append(send)
 
     def empty(self) -> None:
-        sends, self._pending_sends, self._deferred = self._pending_sends, [], False
+        sends = self._pending_sends
+        self._pending_sends = []
+        self._deferred = False
         for send in sends:
             send()
 
@@ -122,7 +124,8 @@ class Places:
     def __init__(self, limit: int, error_suffix: str) -> None:
         """The error message consists of the number of running requests, followed by `error_suffix`."""
         self.taken = 0
-        self._limit, self._error_suffix = limit, error_suffix
+        self._limit = limit
+        self._error_suffix = error_suffix
 
     def __enter__(self) -> None:
         if self.taken >= self._limit:

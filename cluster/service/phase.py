@@ -10,4 +10,4 @@ class Phase:
     """Tells the service whether the node is starting or stopping. The runtime sets both flags."""
 
     caught_up: bool = False  # this node has applied everything that was committed when it started
-    draining: bool = False  # the node was told to stop
+    draining: bool = False  # a graceful shutdown has begun

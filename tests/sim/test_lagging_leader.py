@@ -11,7 +11,7 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.answer import rfc3339
-from lastgood_server.cluster.service.reading.ranges import live_etag
+from lastgood_server.cluster.service.reading.etags import live_etag
 
 
 class SlowReplay(Watch):

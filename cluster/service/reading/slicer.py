@@ -15,8 +15,8 @@ from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S, Barrier
 from lastgood_server.cluster.threads import drained
 
-RUNNING_MAX: Final = 2  # long reads at a time
-OPEN_MAX: Final = 64  # running and waiting ones; each running one pins a version of its space
+RUNNING_MAX: Final = 2  # concurrent long reads, each of which pins a version of its space
+OPEN_MAX: Final = 64  # running and waiting long reads
 
 MakeSlices = Callable[[], Iterator[Any]]
 OnResult = Callable[[Any, Reply], None]
@@ -65,7 +65,7 @@ class Slicer:
 
             def raise_once_then_retry() -> None:
                 if unhandled_errors:
-                    raise unhandled_errors.pop()  # the barrier handles it
+                    raise unhandled_errors.pop()  # the barrier replies with the error, or calls again after a repair
                 self._spawn(self._run_slices(make_slices, on_result, reply))
 
             self._barrier.guard(raise_once_then_retry, reply)

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 from lastgood.answers import Snapshot, SnapshotPage
 from lastgood.api.snapshots import ListAllSnapshots, cursor_position
 from lastgood_server.cluster.answer import Answer, Reply
-from lastgood_server.cluster.service.conditions import answer_of, with_roots
 from lastgood_server.cluster.service.pace import ListingQueue
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import result_of
+from lastgood_server.cluster.service.responses import answer_of, with_roots
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.machine import StateMachine
 
@@ -79,7 +79,8 @@ class SnapshotListings:
         reader = self._machine.of_snapshots
         position = cursor_position(cursor or "")
         deadline_s = self._now() + CHUNK_TIME_LIMIT_S
-        names = reader.names_from(position[0], args.prefix, CHUNK_SPACES_MAX + 1)
+        start_name, _ = position
+        names = reader.names_from(start_name, args.prefix, CHUNK_SPACES_MAX + 1)
         rows: list[ListedSnapshot] = []
         for name in names[:CHUNK_SPACES_MAX]:
             if cursor_position(name) == position:
@@ -92,12 +93,14 @@ class SnapshotListings:
             cursor = name
             if name != names[-1] and self._now() >= deadline_s:
                 return rows, cursor
-        return rows, cursor if len(names) > CHUNK_SPACES_MAX else None
+        has_more = len(names) > CHUNK_SPACES_MAX
+        return rows, cursor if has_more else None
 
 
 def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
     has_label = args.label is None or args.label.removeprefix("@") == info.label
-    return has_label and args.kind in (None, info.kind) and (name, -info.id) > position
+    is_after_cursor = (name, -info.id) > position  # the snapshots of a space are listed newest first
+    return has_label and args.kind in (None, info.kind) and is_after_cursor
 
 
 def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:

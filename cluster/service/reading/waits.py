@@ -20,9 +20,9 @@ from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wa
 from lastgood_server.cluster.service.reading.barrier import Barrier
 
 WAITS_MAX: Final = 10_000
-MATCHED_NAMES_MAX: Final = 1_000  # of one change; if it has more, all clients are answered
-RESPONSES_PER_TICK: Final = 64  # each answer takes about 0.1 ms
-UNKNOWN_INDEX: Final = -1  # an index before all others
+MATCHED_NAMES_MAX: Final = 1_000  # if one change affects more names, all clients get a response
+RESPONSES_PER_TICK: Final = 64  # each response takes about 0.1 ms
+UNKNOWN_INDEX: Final = -1  # precedes every real index
 
 Waiter = asyncio.Future[Answer]
 
@@ -32,7 +32,7 @@ class WatchTarget(NamedTuple):
 
     text: str
     exact: bool
-    with_values: bool = True  # of keys, which a client may not need
+    with_values: bool = True  # whether the response includes the values of keys
 
 
 class LongPolls:
@@ -55,11 +55,11 @@ class LongPolls:
         self._has_changed = has_changed
         self._build_response = build_response
         self._newest_index = newest_index
-        self._waiters: dict[WatchTarget, dict[Waiter, int]] = {}  # question -> client -> the index that it knows
-        self._prefix_lengths: Counter[int] = Counter()  # lengths of the prefixes in use
-        self._changed_targets: dict[WatchTarget, None] = {}  # to be answered in the next tick
-        self._unsent_responses: deque[tuple[Waiter, Answer]] = deque()  # to be sent, a few in each tick
-        self._open_count = 0  # waiting clients
+        self._waiters: dict[WatchTarget, dict[Waiter, int]] = {}  # each with the index that its client last saw
+        self._prefix_lengths: Counter[int] = Counter()  # the number of watched prefixes of each length
+        self._changed_targets: dict[WatchTarget, None] = {}  # an ordered set, handled in the next iteration of the loop
+        self._unsent_responses: deque[tuple[Waiter, Answer]] = deque()
+        self._open_count = 0
         self._is_stopping = False
 
     def wait(self, target: WatchTarget, index: int, timeout: str, consistency: str, reply: Reply) -> Waiter | None:
@@ -80,12 +80,12 @@ class LongPolls:
         waiter: Waiter = loop.create_future()
         respond_once = partial(_respond_once, waiter)
 
-        def check(*, last: bool = False) -> None:
-            if (
-                consistency != "stale" and index > self._newest_index()
-            ):  # of another history; for a stale read, of a later one
+        def check(*, timed_out: bool = False) -> None:
+            # In a stale read, a higher index may only mean that this node is lagging.
+            is_from_other_history = consistency != "stale" and index > self._newest_index()
+            if is_from_other_history:
                 respond_once(self._build_response(target, UNKNOWN_INDEX))
-            elif last or self._is_stopping or self._has_changed(target, index):
+            elif timed_out or self._is_stopping or self._has_changed(target, index):
                 respond_once(self._build_response(target, index))
             elif not waiter.done():
                 self._add_waiter(target, waiter, index)
@@ -98,9 +98,8 @@ class LongPolls:
                 reply(completed_waiter.result())
 
         self._open_count += 1
-        timer = loop.call_later(
-            parse_wait_ms(timeout) / 1000, self._barrier.run, "stale", partial(check, last=True), respond_once
-        )
+        timeout_s = parse_wait_ms(timeout) / 1000
+        timer = loop.call_later(timeout_s, self._barrier.run, "stale", partial(check, timed_out=True), respond_once)
         waiter.add_done_callback(on_done)
         self._barrier.run(consistency, check, respond_once)
         return waiter
@@ -122,7 +121,7 @@ class LongPolls:
     def _remove_target(self, target: WatchTarget) -> dict[Waiter, int]:
         if not target.exact:
             self._prefix_lengths[len(target.text)] -= 1
-            self._prefix_lengths += Counter()  # removes those that are 0
+            self._prefix_lengths += Counter()  # removes the entries whose count is zero
         return self._waiters.pop(target)
 
     def changed(self, names: Collection[str] | None) -> None:
@@ -137,15 +136,16 @@ class LongPolls:
             self._changed_targets.update(dict.fromkeys(self._waiters))
             return
         for name in names:
-            texts = [(name, True), *((name[:length], False) for length in self._prefix_lengths if length <= len(name))]
-            for text, exact in texts:
+            prefixes = [(name[:length], False) for length in self._prefix_lengths if length <= len(name)]
+            for text, exact in [(name, True), *prefixes]:
                 for with_values in (True, False):
                     target = WatchTarget(text, exact, with_values)
                     if target in self._waiters:
                         self._changed_targets[target] = None
 
     def _respond_to_changes(self) -> None:
-        changed_targets, self._changed_targets = self._changed_targets, {}
+        changed_targets = self._changed_targets
+        self._changed_targets = {}
         for target in changed_targets:
             if target in self._waiters:
                 waiters = self._remove_target(target)

@@ -14,12 +14,13 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Answered, Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import Many, Task
 
-SHORT_TASK_BYTES_MAX: Final = 256 << 10  # of the states of one short task
-# Bytes of states that are loaded at once. On the way to a process and back, a state takes about four times its size.
+SHORT_TASK_BYTES_MAX: Final = 256 << 10  # a task is short if its states total at most this size
+# Each share limits the total size of the states that are loaded concurrently. While a state is sent to a process and
+# back, it occupies about four times its size.
 SHORT_SHARE_BYTES: Final = 16 << 20
 LONG_SHARE_BYTES: Final = 32 << 20
-SEARCH_SHARE_BYTES: Final = 8 << 20  # for each search. A slow one must not hold up loads, or another search
-WAITING_MAX: Final = 1_024  # for each share
+SEARCH_SHARE_BYTES: Final = 8 << 20  # per search, so that a slow search delays neither loads nor other searches
+WAITING_MAX: Final = 1_024  # requests that may wait for each share
 WAIT_S_MAX: Final = 20.0
 BATCH_BYTES_MAX: Final = 512 << 10
 
@@ -31,7 +32,8 @@ class Share:
 
     def __init__(self, bytes_max: int, wait_s_max: float | None = None) -> None:
         self.held = 0
-        self._bytes_max, self._wait_s_max = bytes_max, wait_s_max
+        self._bytes_max = bytes_max
+        self._wait_s_max = wait_s_max
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     @asynccontextmanager
@@ -67,9 +69,12 @@ class Share:
 
     def give_back(self, nbytes: int) -> None:
         self.held -= nbytes
-        while self._waiting and self._fits(self._waiting[0][0]):
-            nbytes, admitted = self._waiting.popleft()
-            self.held += nbytes
+        while self._waiting:
+            requested_bytes, admitted = self._waiting[0]
+            if not self._fits(requested_bytes):
+                break
+            self._waiting.popleft()
+            self.held += requested_bytes
             admitted.set_result(None)
 
     def _fits(self, nbytes: int) -> bool:
@@ -80,14 +85,13 @@ class MemoryBudget:
     """Limits the memory for the states that requests decode, with separate shares for short and long tasks."""
 
     def __init__(self, *, wait_s_max: float = WAIT_S_MAX) -> None:
-        self._short_task_processes, self._long_task_process = (
-            Share(SHORT_SHARE_BYTES, wait_s_max),
-            Share(LONG_SHARE_BYTES, wait_s_max),
-        )
+        self._short_share = Share(SHORT_SHARE_BYTES, wait_s_max)
+        self._long_share = Share(LONG_SHARE_BYTES, wait_s_max)
 
     def hold(self, nbytes: int) -> AbstractAsyncContextManager[None]:
-        """See `Share.hold`."""
-        return (self._short_task_processes if nbytes <= SHORT_TASK_BYTES_MAX else self._long_task_process).hold(nbytes)
+        """Reserves `nbytes` during an `async with` block, which must not be nested. Raises ProblemError."""
+        share = self._short_share if nbytes <= SHORT_TASK_BYTES_MAX else self._long_share
+        return share.hold(nbytes)
 
 
 class Decoders:
@@ -117,14 +121,17 @@ class Decoders:
         future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
         self._waiting.append((task, nbytes, future))
         self._waiting_bytes += nbytes
-        for process in self._short_task_processes[: 1 + self._waiting_bytes // BATCH_BYTES_MAX]:
+        processes_needed = 1 + self._waiting_bytes // BATCH_BYTES_MAX
+        for process in self._short_task_processes[:processes_needed]:
             if process not in self._sender_tasks or self._sender_tasks[process].done():
                 self._sender_tasks[process] = asyncio.create_task(self._send_all(process))
         return (await future).result()
 
     async def _send_all(self, process: Sandbox) -> None:
         while self._waiting:
-            tasks, futures, batch_bytes = [], [], 0
+            tasks = []
+            futures = []
+            batch_bytes = 0
             while self._waiting and batch_bytes < BATCH_BYTES_MAX:
                 task, nbytes, future = self._waiting.popleft()
                 tasks.append(task)

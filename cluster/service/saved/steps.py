@@ -17,7 +17,7 @@ Wait: TypeAlias = Callable[[Callable[[Any], None], Reply], object]
 `resume(value)` makes the `yield` return the value, and `fail(response)` makes it raise ProblemError."""
 Steps: TypeAlias = Generator[Wait, Any, T]
 Start: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
-"""Runs the work of an operation in a task, and replies with its error."""
+"""Runs the coroutine of an operation in a task, and replies with the error if it raises one."""
 
 
 class Runner:
@@ -26,7 +26,9 @@ class Runner:
     __slots__ = ("_error_response", "_reply", "_steps")
 
     def __init__(self, steps: Steps[Answer], reply: Reply, error_response: Callable[[Exception], Answer]) -> None:
-        self._steps, self._reply, self._error_response = steps, reply, error_response
+        self._steps = steps
+        self._reply = reply
+        self._error_response = error_response
 
     def resume(self, value: Any, error: ProblemError | None = None) -> None:
         try:

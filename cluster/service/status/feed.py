@@ -15,12 +15,12 @@ from typing import Any, Final
 from lastgood_server.cluster.answer import format_event, rfc3339
 from lastgood_server.node.log.results import EventRecord
 
-LOCAL_EVENTS_MAX: Final = 1000  # this node's own events
-READERS_PER_TICK: Final = 32  # readers; each takes about 0.1 ms to format and write
-WAKE_PAUSE_S: Final = 0.003  # pause before the next readers, so that half of the loop's time is left for others
-CACHED_LINES_MAX: Final = 1000  # formatted events
+LOCAL_EVENTS_MAX: Final = 1000
+READERS_PER_TICK: Final = 32  # each reader needs about 0.1 ms to format and write its events
+WAKE_PAUSE_S: Final = 0.003  # between groups of readers, which leaves half of the event loop's time for other work
+CACHED_LINES_MAX: Final = 1000
 
-AnyEvent = EventRecord | dict[str, Any]  # a replicated event, or one of this node's own
+AnyEvent = EventRecord | dict[str, Any]  # a replicated or a local event
 
 
 def event_body(event: AnyEvent) -> dict[str, Any]:
@@ -46,12 +46,14 @@ class EventLines:
         self._lines: OrderedDict[int, tuple[AnyEvent, bytes]] = OrderedDict()
 
     def line(self, event: AnyEvent) -> bytes:
-        kept = self._lines.get(id(event))
-        if kept is None:
-            kept = self._lines[id(event)] = event, format_event(event_body(event))
+        entry = self._lines.get(id(event))
+        if entry is None:
+            entry = event, format_event(event_body(event))
+            self._lines[id(event)] = entry
             if len(self._lines) > CACHED_LINES_MAX:
                 self._lines.popitem(last=False)
-        return kept[1]
+        _, text = entry
+        return text
 
 
 class EventFeed:
@@ -61,10 +63,10 @@ class EventFeed:
         self._node_id = node_id
         self.wall_ms = wall_ms
         self._waiting_readers: dict[asyncio.Future[None], None] = {}
-        self._readers_to_wake: OrderedDict[asyncio.Future[None], None] = OrderedDict()  # readers to wake, in this order
+        self._readers_to_wake: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self._wake_timer: asyncio.TimerHandle | None = None
         self._local_events: deque[tuple[int, dict[str, Any]]] = deque(maxlen=LOCAL_EVENTS_MAX)
-        self.local_event_count = 0  # own events since the start; the number of the last one
+        self.local_event_count = 0  # since startup, so this is also the number of the newest local event
         self.closed = False
 
     def add_own(self, event_type: str, space: str | None = None, index: int | None = None, **fields: Any) -> None:
@@ -81,9 +83,9 @@ class EventFeed:
         self._local_events.append((self.local_event_count, event))
         self.signal()
 
-    def local_events_after(self, number: int) -> list[tuple[int, dict[str, Any]]]:
-        """Own events after that number, oldest first, with their numbers."""
-        return [item for item in self._local_events if item[0] > number]
+    def local_events_after(self, after_number: int) -> list[tuple[int, dict[str, Any]]]:
+        """Returns the later local events with their numbers, oldest first."""
+        return [(number, event) for number, event in self._local_events if number > after_number]
 
     def signal(self) -> None:
         """Wakes all waiting readers, a few at a time, because there may be new events."""
@@ -94,12 +96,12 @@ class EventFeed:
 
     def _wake_next_readers(self) -> None:
         for _ in range(min(READERS_PER_TICK, len(self._readers_to_wake))):
-            _wake_reader(self._readers_to_wake.popitem(last=False)[0])
-        self._wake_timer = (
-            asyncio.get_running_loop().call_later(WAKE_PAUSE_S, self._wake_next_readers)
-            if self._readers_to_wake
-            else None
-        )
+            reader, _ = self._readers_to_wake.popitem(last=False)
+            _wake_reader(reader)
+        if self._readers_to_wake:
+            self._wake_timer = asyncio.get_running_loop().call_later(WAKE_PAUSE_S, self._wake_next_readers)
+        else:
+            self._wake_timer = None
 
     def close(self) -> None:
         self.closed = True

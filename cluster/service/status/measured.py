@@ -10,22 +10,24 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 
 SNAPSHOTS: Final = frozenset({"createSnapshot", "createSnapshots"})
 ROLLBACKS: Final = frozenset({"postRollback", "postRollbacks", "postAdopt", "postKeysRollback"})
-# Only failed aborts are counted here. `NodeRuntime` counts successful ones from their events, as it does automatic ones.
+# Only failed aborts are counted here. `NodeRuntime` counts the others, including automatic ones, from their events.
 ABORTS: Final = frozenset({"abortUpdate", "abortSpaceUpdate"})
 MEASURED: Final = SNAPSHOTS | ROLLBACKS | ABORTS
 
 
 def measured(metrics: Metrics, op: str, reply: Reply, *, leads: bool) -> Reply:
-    """Returns a reply that counts the outcome first. Another node than the leader counts only failures."""
-    started = perf_counter()
+    """Wraps `reply` so that it records the outcome. Unless this node `leads`, only server errors are recorded."""
+    started_s = perf_counter()
 
-    def counted(answer: Answer) -> None:
-        seconds, ok = perf_counter() - started, answer.status < 400
-        if not answer.replayed and (leads or answer.status >= 500):
+    def record_and_reply(response: Answer) -> None:
+        seconds = perf_counter() - started_s
+        ok = response.status < 400
+        is_server_error = response.status >= 500
+        if not response.replayed and (leads or is_server_error):
             if op in SNAPSHOTS:
                 metrics.snapshot_done(seconds, ok=ok)
-            elif answer.status >= 500 or (ok and op in ROLLBACKS):  # a mistyped label is no rollback that failed
+            elif is_server_error or (ok and op in ROLLBACKS):  # a mistyped label does not count as a failed rollback
                 metrics.rollback_done(seconds, ok=ok)
-        reply(answer)
+        reply(response)
 
-    return counted
+    return record_and_reply

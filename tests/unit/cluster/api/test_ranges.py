@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.answer import Answer, parse_wait_ms, rfc3339
-from lastgood_server.cluster.service.reading import ranges
+from lastgood_server.cluster.service.reading import etags
 from lastgood_server.cluster.service.reading.ranges import BadRange, Span, parse_range, select
 
 
@@ -73,8 +73,8 @@ def test_arbitrary_text_does_not_crash_parsers(text):
         parse_range(text)
     except BadRange:
         pass
-    ranges.parse_live(text)
-    assert ranges.if_match_holds(text, '"1-2-3"') in (True, False)
+    etags.parse_live(text)
+    assert etags.if_match_holds(text, '"1-2-3"') in (True, False)
     try:
         parse_wait_ms(text)
     except ValueError:
@@ -82,15 +82,15 @@ def test_arbitrary_text_does_not_crash_parsers(text):
 
 
 def test_live_etag_is_parsed_even_if_a_proxy_modified_it():
-    tag = ranges.live_etag(7, 9, 12)
+    tag = etags.live_etag(7, 9, 12)
     assert tag == '"7-9-12"'
-    assert ranges.parse_live(tag) == [(7, 9, 12)]
-    assert ranges.parse_live('"7-9-11", W/"7-9-10" ,"a","7-9-12"') == [(7, 9, 11), (7, 9, 10), (7, 9, 12)]
+    assert etags.parse_live(tag) == [(7, 9, 12)]
+    assert etags.parse_live('"7-9-11", W/"7-9-10" ,"a","7-9-12"') == [(7, 9, 11), (7, 9, 10), (7, 9, 12)]
     for compressed in ('W/"7-9-12"', '"7-9-12-gzip"', '"7-9-12--gzip"', 'W/"7-9-12-zstd"', '"7-9-12-br"'):
-        assert ranges.parse_live(compressed) == [(7, 9, 12)], compressed
-        assert not ranges.if_none_match_holds(compressed, tag) and not ranges.if_match_holds(compressed, tag)
+        assert etags.parse_live(compressed) == [(7, 9, 12)], compressed
+        assert not etags.if_none_match_holds(compressed, tag) and not etags.if_match_holds(compressed, tag)
     for other in ("7-9-12", '"7-9-12-13"', '"7-9"', '"abc"', "*"):
-        assert ranges.parse_live(other) == [], other
+        assert etags.parse_live(other) == [], other
 
 
 @pytest.mark.parametrize(
@@ -110,12 +110,12 @@ def test_live_etag_is_parsed_even_if_a_proxy_modified_it():
     ],
 )
 def test_tag_list_syntax_is_validated(header, good):
-    assert ranges.is_tag_list(header) is good
+    assert etags.is_tag_list(header) is good
 
 
 def test_missing_resource_fails_if_match_and_passes_if_none_match():
-    assert not ranges.if_match_holds("*", None)
-    assert ranges.if_none_match_holds("*", None)
+    assert not etags.if_match_holds("*", None)
+    assert etags.if_none_match_holds("*", None)
 
 
 @pytest.mark.parametrize(("text", "ms"), [("0s", 0), ("500ms", 500), ("10s", 10_000), ("10m", 600_000)])

@@ -16,6 +16,8 @@ from lastgood_server.cluster.history.filling import Filler
 from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.history.serving import HistoryServer
 from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.data import DataReads
+from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.telemetry.metrics import Metrics
@@ -53,7 +55,10 @@ class Member(World):
             feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), bucket=TokenBucket(0, self.now),
             peers=self.peer_history, is_caught_up=lambda: True, wall_ms=lambda: self.wall_ms,
         )  # fmt: skip
-        self.reads = built(Reads, parts, built(Barrier, parts), None, asyncio.ensure_future)
+        barrier = built(Barrier, parts)
+        self.reads = built(Reads, parts, barrier, asyncio.ensure_future)
+        self.data_reads = built(DataReads, parts, barrier, self.reads)
+        self.metadata_reads = built(MetadataReads, parts, barrier, self.reads, None)
         self.states = built(States, parts, None, self.reads, None, None)
         self.server, self.filler = built(HistoryServer, parts, self.reads), built(Filler, parts)
 
@@ -196,11 +201,10 @@ class Members:
             reply(self.tamper(args, Answer(answer.status, msgspec.msgpack.decode(msgspec.msgpack.encode(answer.body)))))
 
         async def serve() -> None:
-            reads = member.reads
             handlers = {
                 "readHistory": member.server.read_history,
-                "getMoment": reads.get_moment,
-                "getData": reads.get_data,
+                "getMoment": member.metadata_reads.get_moment,
+                "getData": member.data_reads.get_data,
                 "logState": member.states.log_state,
             }
             try:

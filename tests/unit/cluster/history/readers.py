@@ -28,7 +28,7 @@ async def list_versions(member, consistency="linearizable"):
     answers, lvcs = [], []
     while not answers or answers[-1].next:
         request = ListVersions(space="room", before=min(lvcs, default=None), consistency=consistency)
-        await member.reads.list_versions(request, answers.append)
+        await member.metadata_reads.list_versions(request, answers.append)
         lvcs += [row.lvc for row in answers[-1].body]
     return lvcs
 

@@ -25,7 +25,7 @@ from tests.unit.cluster.history.members import (
 
 async def listed_versions(member, name, before=None):
     answers = []
-    await member.reads.list_versions(ListVersions(space=name, before=before), answers.append)
+    await member.metadata_reads.list_versions(ListVersions(space=name, before=before), answers.append)
     return [row.lvc for row in answers[0].body], answers[0].next
 
 

@@ -331,7 +331,7 @@ async def test_repair_is_refused_only_if_a_gap_can_hide_a_rollback(cluster_of, i
         lagging.return_by_transfer()
     await members.play(2)
     info = lagging.rig.machine.space("room")
-    store = SimpleNamespace(ask=partial(body_of, lagging.reads.list_versions))
+    store = SimpleNamespace(ask=partial(body_of, lagging.metadata_reads.list_versions))
     space = MagicMock(uid=info.uid, epoch=info.epoch, info=AsyncMock(return_value=info), store=store)
     space.name, space.snapshots().__aiter__.return_value = "room", []  # the rollback's snapshot was pruned
     assert await find_rollback_targets(space, 3) == [1]

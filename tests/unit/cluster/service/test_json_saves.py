@@ -57,7 +57,7 @@ def load(world):
 def test_concurrent_saves_are_not_mixed(world, monkeypatch, path, epoch):
     """A save writes only the bytes that differ, so it must start again if another save changes its base."""
     if path == "sandbox":
-        monkeypatch.setattr(Saves, "_on_loop", lambda *_: None)
+        monkeypatch.setattr(Saves, "_ranges_on_loop", lambda *_: None)
     base = {"gold": 1, "map": "x" * 600, "wood": 1}
     save(world, base)
     first_state, second_state, responses = base | {"wood": 2}, base | {"gold": 2}, []

@@ -24,6 +24,8 @@ import pytest
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
 from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.data import DataReads
+from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.sampling import GAP_MS
@@ -97,7 +99,10 @@ class Node:
             config=SimpleNamespace(request_timeout_ms=1e6, repair_wait_ms=0),
             feed=SimpleNamespace(wall_ms=lambda: service.wall_ms), peer_history=PeerHistory(replica, lambda: service),
         )  # fmt: skip
-        self.reads = built(Reads, host, built(Barrier, host), None, asyncio.ensure_future)
+        barrier = built(Barrier, host)
+        self.reads = built(Reads, host, barrier, asyncio.ensure_future)
+        self.data_reads = built(DataReads, host, barrier, self.reads)
+        self.metadata_reads = built(MetadataReads, host, barrier, self.reads, None)
 
     def crash(self) -> None:
         """What SQLite has not committed is lost, and what waited in memory."""
@@ -152,8 +157,9 @@ class Service:
         if op == "readHistory":  # as from a member of 0.6.0
             reply(Answer(404, None))
             return
-        reads = next(node.reads for node in self.nodes if node.name == peer)
-        asked = {"getMoment": reads.get_moment, "getData": reads.get_data}[op](args, lambda answer: reply(sent(answer)))
+        member = next(node for node in self.nodes if node.name == peer)
+        handlers = {"getMoment": member.metadata_reads.get_moment, "getData": member.data_reads.get_data}
+        asked = handlers[op](args, lambda answer: reply(sent(answer)))
 
         async def answer() -> None:
             try:
