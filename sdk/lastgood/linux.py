@@ -1,8 +1,8 @@
-"""Constants and functions of Linux that a build of Python may lack.
+"""Linux constants and functions that a build of Python may lack.
 
-Python has only the names that were in the headers where it was built. Builds that run on every Linux, such as those of
-conda-forge, are made with old headers. All other code takes only names of POSIX and BSD from `socket`, `os`, `mmap` and
-`fcntl` (tests/tidy/test_portable.py). The numbers are those of x86-64 and aarch64.
+Python exposes only the names that were in the C headers when it was built, and portable builds, such as conda-forge's,
+use old headers. All other code therefore takes only POSIX and BSD names from `socket`, `os`, `mmap` and `fcntl`, which
+tests/tidy/test_portable.py enforces. The values are those of x86-64 and aarch64.
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ MADV_NOHUGEPAGE: Final = 15
 M_TRIM_THRESHOLD: Final = -1
 M_MMAP_THRESHOLD: Final = -3
 
-# These two differ on some other architectures, so Python's value comes first.
+# These two differ on some other architectures, so Python's value takes precedence.
 SO_PEERCRED: Final[int] = getattr(socket, "SO_PEERCRED", 17)
 MAP_NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000)
 
 
 def memfd_create(name: str, flags: int) -> int:
     """Creates a file in memory, and returns its descriptor. Raises OSError."""
-    return _call("memfd_create", os.fsencode(name), flags)
+    return _call_libc("memfd_create", os.fsencode(name), flags)
 
 
 def eventfd() -> int:
-    """Creates a counter that does not block, and returns its descriptor. Raises OSError."""
-    return _call("eventfd", 0, os.O_NONBLOCK | os.O_CLOEXEC)
+    """Creates a non-blocking event counter, and returns its descriptor. Raises OSError."""
+    return _call_libc("eventfd", 0, os.O_NONBLOCK | os.O_CLOEXEC)
 
 
-def _call(name: str, *arguments: bytes | int) -> int:
+def _call_libc(name: str, *arguments: bytes | int) -> int:
     function = getattr(_libc(), name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}")
@@ -74,8 +74,10 @@ def _libc() -> ctypes.CDLL:
 
 
 def widen_pipe(descriptor: int) -> None:
-    """Lets a pipe hold 1 MiB, where the system allows it. With the usual 64 KiB, writer and reader of a long message
-    wait for each other dozens of times."""
+    """Enlarges a pipe's buffer to 1 MiB, if the system allows it.
+
+    With the default of 64 KiB, the writer and the reader of a long message wait for each other dozens of times.
+    """
     with suppress(OSError):
         if sys.platform == "linux":
             import fcntl  # not available on Windows
@@ -84,15 +86,18 @@ def widen_pipe(descriptor: int) -> None:
 
 
 def start_write_back(descriptor: int, offset: int, nbytes: int) -> None:
-    """Starts to write a range of a file to the disk, where the system allows it. Dirty pages stay in the cache."""
+    """Starts flushing a range of a file to disk, if the system allows it. Dirty pages remain in the page cache."""
     with suppress(OSError):
         if sys.platform == "linux":
             os.posix_fadvise(descriptor, offset, nbytes, POSIX_FADV_DONTNEED)
 
 
 def reuse_buffers() -> None:
-    """Has glibc keep 16 MiB of freed memory. Otherwise it returns buffers of a megabyte to the system at once, and the
-    next ones cost a fault for each page. This holds for the whole process, so it is for commands only."""
+    """Makes glibc retain up to 16 MiB of freed memory.
+
+    By default it immediately returns large buffers to the system, so each new one costs a page fault per page. The
+    setting affects the whole process, so only command-line tools may use it.
+    """
     with suppress(OSError):
-        _call("mallopt", M_MMAP_THRESHOLD, 4 << 20)
-        _call("mallopt", M_TRIM_THRESHOLD, 16 << 20)
+        _call_libc("mallopt", M_MMAP_THRESHOLD, 4 << 20)
+        _call_libc("mallopt", M_TRIM_THRESHOLD, 16 << 20)

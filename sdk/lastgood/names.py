@@ -18,13 +18,13 @@ _SIMPLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
 LABEL_CHARS_MAX: Final = 128
 
 
-def several(given: Any) -> list[Any]:
-    """Returns `given` as a list. Users may pass a single name, number or handle where a list is expected."""
-    return [given] if isinstance(given, str) or not isinstance(given, Iterable) else list(given)
+def several(values: Any) -> list[Any]:
+    """Returns `values` as a list. Users may pass a single name, number or handle where a list is expected."""
+    return [values] if isinstance(values, str) or not isinstance(values, Iterable) else list(values)
 
 
 def snapshot_text(target: int | str) -> str:
-    """Returns a snapshot's id, or "@label". A text that is not all digits is a label, with or without the "@"."""
+    """Formats a snapshot as its ID or as "@label". Any string that is not all digits is a label."""
     if isinstance(target, int):
         return str(target)
     if not isinstance(target, str):
@@ -33,10 +33,13 @@ def snapshot_text(target: int | str) -> str:
 
 
 def in_ascii(name: str, chars_max: int) -> str:
-    """Returns the name of a program as changes store it: with other characters than printable ASCII as in a URL, and a
-    digest in place of an end that is too long. Different names stay different."""
-    text = re.sub(r"[^ -~]+", lambda found: quote(found[0], errors="surrogateescape"), name)
-    return text if len(text) <= chars_max else f"{text[: chars_max - 9]}~{crc32(text.encode()):08x}"
+    """Converts a program's name to the form that is stored with its changes.
+
+    Characters other than printable ASCII are percent-encoded. A name that is too long is truncated and ends in a
+    checksum, so that different names remain different.
+    """
+    encoded = re.sub(r"[^ -~]+", lambda match: quote(match[0], errors="surrogateescape"), name)
+    return encoded if len(encoded) <= chars_max else f"{encoded[: chars_max - 9]}~{crc32(encoded.encode()):08x}"
 
 
 def pointer(path: str) -> str:
@@ -44,10 +47,9 @@ def pointer(path: str) -> str:
     return path if path in ("", "/") or path.startswith("/") else f"/{path}"
 
 
-def check_seconds(**given: float) -> None:
-    """Checks that arguments are numbers of seconds. Raises TypeError, which names the argument, for a text or a
-    timedelta."""
-    for name, value in given.items():
+def check_seconds(**arguments: float) -> None:
+    """Raises TypeError, with the argument's name, for any value that is not a number, such as a string or timedelta."""
+    for name, value in arguments.items():
         if not isinstance(value, int | float):
             raise TypeError(f"{name} must be a number of seconds, got {value!r:.80}")
 
@@ -103,35 +105,35 @@ def is_label(label: str) -> bool:
 # Nodes need times with a zone. A text that could be a time or a label is sent with the time that it means; the node
 # takes it for a label if the space has, or ever had, a snapshot with that label.
 
-_LENGTH: Final = r"([0-9]{1,9}) ?(s|m|h|d|w|seconds?|min|minutes?|hours?|days?|weeks?)"
-_AGO: Final = re.compile(rf"(?:{_LENGTH} ?)*{_LENGTH} ago")
-_CLOCK: Final = re.compile(
+_DURATION: Final = r"([0-9]{1,9}) ?(s|m|h|d|w|seconds?|min|minutes?|hours?|days?|weeks?)"
+_RELATIVE_TIME: Final = re.compile(rf"(?:{_DURATION} ?)*{_DURATION} ago")
+_TIME_OF_DAY: Final = re.compile(
     r"(?:(today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:\.([0-9]{1,6}))?)?"
 )
-_SECOND: Final = re.compile(r":[0-9]{2}:[0-9]{2}(?![0-9.,])")
-_UNIT: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+_WHOLE_SECONDS: Final = re.compile(r":[0-9]{2}:[0-9]{2}(?![0-9.,])")
+_UNITS_BY_INITIAL: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
 def ago_of(text: str) -> timedelta | None:
-    """Parses a text such as `1h30m ago`. Returns None for other texts.
+    """Parses a relative time such as `1h30m ago`. Returns None for any other string.
 
     >>> ago_of("1h30m ago"), ago_of("14:05")
     (datetime.timedelta(seconds=5400), None)
     """
-    if not _AGO.fullmatch(text):
+    if not _RELATIVE_TIME.fullmatch(text):
         return None
     try:
-        parts = re.findall(_LENGTH, text)
-        return sum((timedelta(**{_UNIT[unit[0]]: int(many)}) for many, unit in parts), timedelta())
+        parts = re.findall(_DURATION, text)
+        return sum((timedelta(**{_UNITS_BY_INITIAL[unit[0]]: int(amount)}) for amount, unit in parts), timedelta())
     except OverflowError:
         return None
 
 
 def time_of(text: str, now: datetime) -> datetime | None:
-    """Parses a text that means a time. Returns None for other texts. `now` has a zone, used if the text names none.
+    """Parses a time, or returns None for any other string. The time zone of `now` is the default.
 
-    A time that occurred twice, because clocks were put back, means the latest that has passed. Raises BadRequest for a
-    time that never occurred, because clocks were put forward.
+    If a time occurred twice because the clocks were put back, the latest past occurrence is used. Raises BadRequest
+    for a time that was skipped because the clocks were put forward.
 
     >>> noon = datetime(2026, 12, 21, 12, tzinfo=UTC)
     >>> [f"{time_of(text, noon):%d %H:%M}" for text in ("9:30", "14:05", "yesterday", "yesterday 18:00", "1h30m ago")]
@@ -141,8 +143,8 @@ def time_of(text: str, now: datetime) -> datetime | None:
         if (ago := ago_of(text)) is not None:
             return now - ago
         if text == "yesterday":  # at this time of day, as in Git
-            return _here(now - timedelta(days=1), now)
-        if clock := _CLOCK.fullmatch(text):
+            return _localize(now - timedelta(days=1), now)
+        if clock := _TIME_OF_DAY.fullmatch(text):
             day, hour, minute, second, fraction = clock.groups()
             microsecond = int((fraction or "").ljust(6, "0"))
             found = now.replace(hour=int(hour), minute=int(minute), second=int(second or 0), microsecond=microsecond)
@@ -151,44 +153,44 @@ def time_of(text: str, now: datetime) -> datetime | None:
             elif day not in (None, "today"):
                 year, month, of_month = map(int, day.split("-"))
                 found = found.replace(year=year, month=month, day=of_month)
-            there = _here(found, now)
+            there = _localize(found, now)
             if day is None and there > now:  # the latest day on which it was that time
-                there = _here(found - timedelta(days=1), now)
-            return _to_its_end(text, there, now)
+                there = _localize(found - timedelta(days=1), now)
+            return _extend_to_end_of_second(text, there, now)
         if re.match(r"[0-9]{4}-[0-9]{2}-[0-9]{2}", text):
             found = datetime.fromisoformat(text)
-            return _to_its_end(text, found if found.tzinfo else _here(found, now), now)
+            return _extend_to_end_of_second(text, found if found.tzinfo else _localize(found, now), now)
     except (ValueError, OverflowError):
         pass
     return None
 
 
-def _to_its_end(text: str, found: datetime, now: datetime) -> datetime:
+def _extend_to_end_of_second(text: str, time: datetime, now: datetime) -> datetime:
     """Extends a time given to the second to the end of that second.
 
     A time copied from a log that omits milliseconds then includes the change that its line reports.
     """
-    return min(found.replace(microsecond=999_999), max(found, now)) if _SECOND.search(text) else found
+    return min(time.replace(microsecond=999_999), max(time, now)) if _WHOLE_SECONDS.search(text) else time
 
 
-def _here(shown: datetime, now: datetime) -> datetime:
-    """Returns the time at which clocks in this machine's zone showed `shown`. If `now` is in UTC, that is the zone."""
+def _localize(wall_time: datetime, now: datetime) -> datetime:
+    """Interprets a wall-clock time in this machine's time zone, or in UTC if `now` is in UTC."""
     if now.tzinfo is UTC:
-        return shown.replace(tzinfo=UTC)
-    shown = shown.replace(tzinfo=None)
-    later, earlier = (shown.replace(fold=fold).astimezone() for fold in (1, 0))
-    if datetime.fromtimestamp(later.timestamp()) != shown:
+        return wall_time.replace(tzinfo=UTC)
+    wall_time = wall_time.replace(tzinfo=None)
+    later, earlier = (wall_time.replace(fold=fold).astimezone() for fold in (1, 0))
+    if datetime.fromtimestamp(later.timestamp()) != wall_time:
         raise BadRequest(
-            f"{shown:%Y-%m-%d %H:%M} does not exist in the local time zone, because the clocks were put forward"
+            f"{wall_time:%Y-%m-%d %H:%M} does not exist in the local time zone, because the clocks were put forward"
         )
     return later if later <= now else earlier
 
 
 def moment_text(moment: int | str | datetime | timedelta, now: datetime | None = None) -> str:
-    """Returns the text that names a moment to a node: an id, `@label`, `lvc:N`, `update:LABEL`, or a time.
+    """Formats a moment for a request: a snapshot ID, `@label`, `lvc:N`, `update:LABEL`, or a time.
 
-    `now`: present time by the clock of the cluster, see `Store.moment_text`. By default that of this machine, which is
-    enough to tell times from labels. Raises BadRequest, see `time_of`.
+    `now` is the current time on the cluster's clock; see `Store.moment_text`. It defaults to the local time, which is
+    sufficient to distinguish times from labels. Raises BadRequest as `time_of` does.
     """
     now = now or datetime.now().astimezone()
     if isinstance(moment, timedelta):
@@ -200,17 +202,17 @@ def moment_text(moment: int | str | datetime | timedelta, now: datetime | None =
     if moment.startswith("update:") or re.fullmatch(r"lvc:[0-9]{1,19}", moment):
         return moment
     label, _, time = moment.rpartition("=")
-    if time_of(label, now) is not None and time_of(time, now) is not None:  # as this function has returned it
+    if time_of(label, now) is not None and time_of(time, now) is not None:  # it has already been formatted
         return moment
-    found = time_of(moment, now)
-    return snapshot_text(moment) if found is None else f"{moment}={time_text(found)}"
+    parsed_time = time_of(moment, now)
+    return snapshot_text(moment) if parsed_time is None else f"{moment}={time_text(parsed_time)}"
 
 
 def is_snapshot_text(text: str) -> bool:
-    """Tells whether the text that names a moment to a node is a snapshot's id or label."""
+    """Returns whether a result of `moment_text` is a snapshot's ID or label."""
     return text.isdigit() or text.startswith("@")
 
 
 def time_text(moment: datetime) -> str:
-    """Formats a time for a node."""
+    """Formats a time for a request, in UTC and with milliseconds."""
     return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"

@@ -1,4 +1,4 @@
-"""Results of checks that users write: invariants and health checks."""
+"""Interprets the results of user-written checks, such as invariants and health checks."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from typing import Any
 
 
 def is_false(result: Any) -> bool:
-    """Tells whether a check has failed: it returned False, NumPy's False, or an array of booleans with a false one.
-    Everything else passes, such as the None of a check that only raises."""
+    """Returns whether a check has failed by returning False, NumPy's False, or a boolean array with a false element.
+
+    Any other result passes, including the None of a check that reports failures by raising an exception.
+    """
     numpy = sys.modules.get("numpy")  # another thread may still be importing it
     numpy_types: Any = (getattr(numpy, "bool_", ()), getattr(numpy, "ndarray", ()))
     if isinstance(result, numpy_types):

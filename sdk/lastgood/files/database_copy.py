@@ -1,9 +1,10 @@
-"""Script that opens database files in a process of its own.
+"""A helper script that opens database files in a separate process.
 
-When a process closes any descriptor of a file, it loses all locks that it has on that file (POSIX). So a program that
-has a SQLite database open must not open the same file again, not even with another copy of SQLite.
+When a process closes any descriptor of a file, it loses all of its POSIX locks on that file. A program that has a
+SQLite database open must therefore not open the same file again, even with another copy of SQLite.
 
-It is started by its path and imports nothing of lastgood. It imports `sqlite3` only when a database needs it.
+The script is run by its path, and imports nothing from lastgood. It imports `sqlite3` only when necessary. A *sidecar*
+is one of the files that SQLite creates next to a database.
 """
 
 import errno
@@ -16,33 +17,33 @@ from typing import Final
 from urllib.parse import quote
 
 MAGIC: Final = b"SQLite format 3\0"
-LOGGED: Final = b"\x02\x02"  # behind the magic and the page size: there is a write-ahead log
-F_SETLEASE: Final = 1024  # of Linux. A build of Python may lack it, and this script imports nothing of lastgood
-ENDS: Final = ("-wal", "-journal", "-shm")
-LOCKED_S: Final = 5.0  # of waiting for a program that writes
-PIECE_BYTES: Final = 1 << 20
+WAL_MODE_VERSIONS: Final = b"\x02\x02"  # bytes 18 and 19 of the header of a database with a write-ahead log
+F_SETLEASE: Final = 1024  # a Linux constant that some builds of Python lack
+SIDECAR_SUFFIXES: Final = ("-wal", "-journal", "-shm")
+BUSY_TIMEOUT_S: Final = 5.0  # how long to wait for a writer's lock
+CHUNK_BYTES: Final = 1 << 20
 
 
 def read(path: str) -> None:
     """Writes the file to stdout."""
     with open(path, "rb", buffering=0) as file:
-        head = os.pread(file.fileno(), 20, 0)
-        if head.startswith(MAGIC) and head.endswith(LOGGED) and os.fstat(file.fileno()).st_nlink > 1:
-            beside = any(os.path.exists(os.path.realpath(path) + end) for end in ENDS)
-            if not beside and is_written(file.fileno()):
+        header = os.pread(file.fileno(), 20, 0)
+        if header.startswith(MAGIC) and header.endswith(WAL_MODE_VERSIONS) and os.fstat(file.fileno()).st_nlink > 1:
+            has_sidecars = any(os.path.exists(os.path.realpath(path) + suffix) for suffix in SIDECAR_SUFFIXES)
+            if not has_sidecars and is_open_for_writing(file.fileno()):
                 raise OSError(
                     f"a program has {path} open under another name; use that path so that the write-ahead log is "
                     "included"
                 )
-        copyfileobj(file, sys.stdout.buffer, PIECE_BYTES)
+        copyfileobj(file, sys.stdout.buffer, CHUNK_BYTES)
 
 
-def is_written(fd: int) -> bool:
-    """Tells whether any process has the file open for writing. Returns False on file systems that can't tell."""
+def is_open_for_writing(fd: int) -> bool:
+    """Returns whether any process has the file open for writing, or False if the system cannot determine that."""
     if sys.platform == "linux":
         import fcntl  # not available on Windows
 
-        signal.signal(signal.SIGIO, signal.SIG_IGN)  # sent if a process opens the file right now
+        signal.signal(signal.SIGIO, signal.SIG_IGN)  # it is sent if a process opens the file while we hold the lease
         try:
             fcntl.fcntl(fd, F_SETLEASE, fcntl.F_RDLCK)
             fcntl.fcntl(fd, F_SETLEASE, fcntl.F_UNLCK)
@@ -51,58 +52,63 @@ def is_written(fd: int) -> bool:
     return False
 
 
-def copy(path: str, to: str) -> None:
-    """Copies the database as it is at one moment to `to`, even while programs use it."""
+def copy(path: str, target_path: str) -> None:
+    """Writes a consistent copy of the database, which may be in use, to `target_path`."""
     import sqlite3
 
-    real = quote(os.fsencode(os.path.realpath(path)))
+    uri_path = quote(os.fsencode(os.path.realpath(path)))
     try:
         with (
             closing(
-                sqlite3.connect(f"file:{real}?mode=rw", uri=True, timeout=LOCKED_S, isolation_level=None)
+                sqlite3.connect(f"file:{uri_path}?mode=rw", uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None)
             ) as source,
-            closing(sqlite3.connect(to)) as target,
+            closing(sqlite3.connect(target_path)) as target,
         ):
-            source.execute("begin")  # `backup` itself would wait for ever for a program that keeps the file locked
+            source.execute("begin")  # acquires the read lock with a timeout, whereas `backup` would wait forever
             source.execute("select count(*) from sqlite_master").fetchone()
             target.execute("pragma synchronous = off")
             source.backup(target)
     except sqlite3.Error as error:
-        folder = os.path.dirname(to)
-        raise OSError(f"{path} can't be copied to {folder} (set TMPDIR to use another directory): {error}") from error
+        directory = os.path.dirname(target_path)
+        raise OSError(
+            f"{path} can't be copied to {directory} (set TMPDIR to use another directory): {error}"
+        ) from error
 
 
-def clear(path: str, *, for_database: bool) -> None:
-    """Merges the files beside the database at `path` (log, journal) into it, and removes them.
+def remove_sidecars(path: str, *, replacement_is_database: bool) -> None:
+    """Merges the log or journal into the database at `path`, and removes the sidecars.
 
-    Another file will replace the database, and must not be read with an old log. If this process is killed in between,
-    the old database is still whole. If neither file is a database, files with such names are the user's, and stay.
+    The file that replaces the database must not be read with an old log. Merging first leaves the old database intact
+    if the process is killed before the replacement. If neither file is a database, any files with such names belong to
+    the user and are preserved.
     """
     is_database = False
     if os.path.exists(path):
         with open(path, "rb", buffering=0) as file:
             is_database = file.read(len(MAGIC)) == MAGIC
-            if is_database and is_written(file.fileno()):
-                raise OSError(_has_open(path))
-    if not (is_database or for_database) or not any(os.path.exists(path + end) for end in ENDS):
+            if is_database and is_open_for_writing(file.fileno()):
+                raise OSError(_in_use_message(path))
+    if not (is_database or replacement_is_database) or not any(
+        os.path.exists(path + suffix) for suffix in SIDECAR_SUFFIXES
+    ):
         return
     if os.path.exists(path):
         import sqlite3
 
         try:
-            with closing(sqlite3.connect(path, timeout=LOCKED_S, isolation_level=None)) as db:
-                db.execute("pragma journal_mode = delete")  # refused while somebody else has its log open
+            with closing(sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None)) as db:
+                db.execute("pragma journal_mode = delete")  # fails while another connection has the log open
                 db.execute("begin exclusive")
         except sqlite3.Error as error:
             if error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-                raise OSError(_has_open(path)) from error
-            # The file is damaged, or no database, so the files beside it are of no use either.
-    for end in ENDS:
+                raise OSError(_in_use_message(path)) from error
+            # The file is corrupt or is not a database, so its sidecars are useless too.
+    for suffix in SIDECAR_SUFFIXES:
         with suppress(FileNotFoundError):
-            os.unlink(path + end)
+            os.unlink(path + suffix)
 
 
-def _has_open(path: str) -> str:
+def _in_use_message(path: str) -> str:
     return f"a program has {path} open: stop it first, or choose another path"
 
 
@@ -111,11 +117,11 @@ if __name__ == "__main__":
         match sys.argv[1:]:
             case "read", path:
                 read(path)
-            case "copy", path, to:
-                copy(path, to)
-            case "clear", path, coming:
-                clear(path, for_database=coming == "database")
-    except BrokenPipeError:  # the reader has enough
+            case "copy", path, target_path:
+                copy(path, target_path)
+            case "clear", path, replacement_kind:
+                remove_sidecars(path, replacement_is_database=replacement_kind == "database")
+    except BrokenPipeError:  # the parent has stopped reading
         os._exit(0)
     except OSError as error:
         sys.stderr.write(f"{error.errno or 0} {error.strerror or error}")

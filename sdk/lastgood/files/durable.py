@@ -1,4 +1,4 @@
-"""File operations that `os` lacks: complete writes, synced folders, and files that btrfs overwrites in place."""
+"""File operations that `os` lacks: complete writes, directory syncs, and in-place overwrites on btrfs."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ _NO_COPY_ON_WRITE: Final = 0x0080_0000
 
 
 def write_at(fd: int, content: bytes, offset: int) -> int:
-    """Writes all of `content`, which one call of `pwrite` need not do. Returns the offset behind it."""
-    view = memoryview(content)
-    while view:
-        written = os.pwrite(fd, view, offset)
-        view, offset = view[written:], offset + written
+    """Writes all of `content`, which a single `pwrite` does not guarantee. Returns the offset of its end."""
+    remaining = memoryview(content)
+    while remaining:
+        written_bytes = os.pwrite(fd, remaining, offset)
+        remaining, offset = remaining[written_bytes:], offset + written_bytes
     return offset
 
 
 def write_through(fd: int, content: bytes, offset: int) -> None:
-    """Writes all of `content`, and on Linux starts to write it to the disk. The sync at a file's end is short then."""
+    """Writes all of `content` and, on Linux, starts flushing it to disk, which shortens the final sync."""
     write_at(fd, content, offset)
     linux.start_write_back(fd, offset, len(content))
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
-    """Syncs a folder, so that the names in it survive a power cut."""
+    """Syncs a directory, so that its entries survive a power failure."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -39,10 +39,10 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
 
 
 def overwrite_in_place(fd: int) -> None:
-    """Tells btrfs to overwrite a new file, or all files that will be made in a folder, in place.
+    """Disables btrfs's copy-on-write for a new file, or for all files that are later created in a directory.
 
-    Otherwise btrfs needs new space for each change. On a full disk a write to a mapped page would then kill the
-    process. Other file systems refuse the call, which is ignored.
+    Otherwise, every change needs additional disk space, and a write to a mapped page would kill the process when the
+    disk is full. Other file systems reject the call, which is ignored.
     """
     import fcntl  # not available on Windows
 

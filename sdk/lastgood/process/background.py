@@ -1,4 +1,4 @@
-"""Background tasks of a client: work that continues when the caller who waited for it is cancelled."""
+"""Background tasks of a client, which continue even if the caller that waits for them is cancelled."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ T = TypeVar("T")
 
 
 class BackgroundTasks:
-    """Set of background tasks. When the client closes, they get a moment to finish."""
+    """Owns a client's background tasks, and gives them a grace period to finish when the client closes."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Runs `work` in a task of its own. An exception is dropped unless somebody awaits the task."""
+        """Runs `work` in a new task. Any exception is discarded unless the task is awaited."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)  # the loop holds its tasks weakly
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     async def wait_for(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` and returns its result. The work continues if this call is cancelled."""
         return await asyncio.shield(self.start(work))
 
-    async def close(self, within_s: float) -> None:
-        """Waits at most `within_s` for all tasks, then cancels the others."""
+    async def close(self, timeout_s: float) -> None:
+        """Waits up to `timeout_s` for the tasks, and cancels those that have not finished."""
         if not self._tasks:
             return
-        _, late = await asyncio.wait(self._tasks, timeout=within_s)
-        for task in late:
+        _, unfinished = await asyncio.wait(self._tasks, timeout=timeout_s)
+        for task in unfinished:
             task.cancel()
-        await asyncio.gather(*late, return_exceptions=True)
+        await asyncio.gather(*unfinished, return_exceptions=True)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # raised where the task was awaited; a cancelled caller does not want it
+            task.exception()  # marks it as retrieved, so that asyncio does not log it if the caller was cancelled

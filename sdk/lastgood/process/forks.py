@@ -1,7 +1,7 @@
-"""Closes connections and locks in a forked child: they belong to the process that opened them.
+"""Closes inherited connections and locks in a forked child, because they belong to the parent.
 
-A forked child has a copy of every descriptor. As long as one copy is open, the kernel keeps the connection alive and
-the lock held. So a worker that outlives its parent would keep the parent's guards and the folders of its arenas.
+A forked child has a copy of every descriptor. While any copy is open, the kernel keeps the connection alive or the lock
+held. A child that outlives its parent would therefore keep the parent's guards open and its arena directories locked.
 """
 
 from __future__ import annotations
@@ -15,55 +15,56 @@ from weakref import WeakSet
 FORKED: Final = "this client was opened before a fork and is the parent's: connect again in this process"
 
 
-class Owned(Protocol):
-    """Object that must be told when the process has forked."""
+class ForkAware(Protocol):
+    """A resource that must be released in a forked child."""
 
     def _forked(self) -> None:
-        """Releases the object in the child, where no other code runs yet. Must not send anything: connections are
-        shared."""
+        """Releases the resource before the child continues. It must send nothing, as the parent shares connections."""
         ...
 
 
 opening: Final = threading.RLock()
 """Held from before an object is opened until it is registered, so that the process does not fork in between."""
-_owned: Final[WeakSet[Owned]] = WeakSet()
+_resources: Final[WeakSet[ForkAware]] = WeakSet()
 
 
-def own(thing: Owned) -> None:
+def own(resource: ForkAware) -> None:
     """Registers an object, so that `_forked` is called on it in each child of this process."""
-    _owned.add(thing)
+    _resources.add(resource)
 
 
-class OwnSocket(socket.socket):
-    """Socket of a client, which a forked child closes."""
+class CloseOnForkSocket(socket.socket):
+    """A client socket that is closed in a forked child."""
 
     def _forked(self) -> None:
-        """Closes the connection but keeps its number in use: the parent's event loop knows the number, and would
-        close another file that gets it."""
-        number = self.fileno()
-        if number >= 0:
-            os.close(number)  # first: the process may have as many open files as it can
-            nowhere = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
-            if nowhere != number:
-                os.dup2(nowhere, number, inheritable=False)
-                os.close(nowhere)
+        """Closes the connection, but keeps its descriptor number occupied.
+
+        The inherited event loop still refers to that number, and would close any other file that reused it.
+        """
+        fd = self.fileno()
+        if fd >= 0:
+            os.close(fd)  # this comes first, because the process may be at its limit of open files
+            placeholder_fd = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
+            if placeholder_fd != fd:
+                os.dup2(placeholder_fd, fd, inheritable=False)
+                os.close(placeholder_fd)
 
 
-def open_socket(address: tuple[Any, ...]) -> OwnSocket:
+def open_socket(address: tuple[Any, ...]) -> CloseOnForkSocket:
     """Opens a socket for an address as `socket.getaddrinfo` returns it."""
     with opening:
-        made = OwnSocket(*address[:3])
-        own(made)
-    return made
+        client_socket = CloseOnForkSocket(*address[:3])
+        own(client_socket)
+    return client_socket
 
 
-def _in_child() -> None:
+def _release_in_child() -> None:
     try:
-        for thing in list(_owned):
-            thing._forked()
+        for resource in list(_resources):
+            resource._forked()
     finally:
         opening.release()
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork
-    os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_in_child)
+    os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_release_in_child)

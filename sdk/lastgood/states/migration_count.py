@@ -18,7 +18,7 @@ CROSSING_ADVICE: Final = (
 )
 
 
-class _Counted(msgspec.Struct):
+class _CountOnly(msgspec.Struct):
     migrations_applied: Any = None
 
 
@@ -33,7 +33,7 @@ def count_in(memento: object) -> Any:
         return None
     decode = READABLE[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
-        return count_of(decode(memento.payload, type=_Counted))
+        return count_of(decode(memento.payload, type=_CountOnly))
     return count_of(decode(memento.payload))
 
 

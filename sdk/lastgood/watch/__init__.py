@@ -1,1 +1,3 @@
-"""Follows changes: events, new versions of a space, and who listens to them."""
+"""Subscriptions to events, rollbacks and new versions, and tracking of the clients that a service must
+resynchronize.
+"""

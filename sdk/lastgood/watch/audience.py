@@ -1,4 +1,4 @@
-"""Keeps track of which clients of a service have taken the state that a rollback brought back. No I/O."""
+"""Tracks which clients of a service have received the state that a rollback restored. It performs no I/O."""
 
 from __future__ import annotations
 
@@ -22,23 +22,24 @@ class Resynced(NamedTuple):
 
     @property
     def whole(self) -> bool:
+        """Whether all clients have confirmed the state."""
         return self.behind == 0
 
 
 class Audience(Generic[Client]):
-    """Clients of a service (any hashable objects), each with the epoch of the state that it has.
+    """Tracks the epoch of the state that each client of a service has. A client can be any hashable object.
 
-    After a rollback all clients are behind. The service sends them the state, they confirm it, and the audience counts:
+    After a rollback, all clients are behind. The service sends them the state and records their confirmations:
 
         audience = lastgood.Audience(room.epoch)
         audience.join(player)
-        async for back in room.rollbacks():
+        async for rollback in room.rollbacks():
             state = await room.load()
-            for player in audience.turn(back.epoch):
-                player.send(state, back.epoch)                # when the player confirms it: audience.resynced(…)
+            for player in audience.turn(rollback.epoch):
+                player.send(state, rollback.epoch)            # when the player confirms it: audience.resynced(…)
             print(await audience.settled(timeout_s=5))        # Resynced(epoch=8, clients=1000, behind=2)
 
-    A client that has left is not waited for. For use on one event loop; only `settled` waits.
+    `settled` does not wait for clients that have left. Use an audience on only one event loop.
 
     >>> audience = lastgood.Audience(epoch=1)
     >>> audience.join("ann"), audience.join("bob"), len(audience)
@@ -55,8 +56,8 @@ class Audience(Generic[Client]):
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self._epochs: dict[Client, int] = {}
-        self._behind: dict[Client, None] = {}
-        self._changed = asyncio.Event()
+        self._behind: dict[Client, None] = {}  # the ordered set of clients whose epoch is below `self.epoch`
+        self._settled_event = asyncio.Event()
 
     def __len__(self) -> int:
         return len(self._epochs)
@@ -68,52 +69,54 @@ class Audience(Generic[Client]):
 
     @property
     def resync(self) -> Resynced:
+        """The progress of the current resynchronization."""
         return Resynced(self.epoch, len(self._epochs), len(self._behind))
 
     def join(self, client: Client, epoch: int | None = None) -> bool:
         """Adds a client that has the state of `epoch` (by default the current one). Returns False if it is behind."""
         self._epochs[client] = self.epoch if epoch is None else epoch
-        return self._file(client)
+        return self._update_status(client)
 
     def leave(self, client: Client) -> None:
         """Removes a client, behind or not. Idempotent."""
         self._epochs.pop(client, None)
         self._behind.pop(client, None)
-        self._tell()
+        self._notify_if_settled()
 
     def turn(self, epoch: int) -> list[Client]:
-        """Notes that the space is in a new epoch. Returns the clients with an older one, which need the new state.
+        """Advances to a new epoch. Returns the clients with an older one, which need the new state.
 
         An epoch that is not newer changes nothing.
         """
         if epoch > self.epoch:
             self.epoch = epoch
             for client in self._epochs:
-                self._file(client)
+                self._update_status(client)
         return self.behind
 
     def resynced(self, client: Client, epoch: int) -> bool:
-        """Notes that a client has taken the state of `epoch`.
+        """Records that a client has confirmed the state of `epoch`.
 
         Returns False if the client needs a newer state by now, or has not joined.
         """
         if client not in self._epochs:
             return False
         self._epochs[client] = max(epoch, self._epochs[client])
-        return self._file(client)
+        return self._update_status(client)
 
-    def _file(self, client: Client) -> bool:
-        in_line = self._epochs[client] >= self.epoch
-        if in_line:
+    def _update_status(self, client: Client) -> bool:
+        """Adds the client to `_behind` or removes it. Returns whether the client is up to date."""
+        is_current = self._epochs[client] >= self.epoch
+        if is_current:
             self._behind.pop(client, None)
-            self._tell()
+            self._notify_if_settled()
         else:
             self._behind[client] = None
-        return in_line
+        return is_current
 
-    def _tell(self) -> None:
+    def _notify_if_settled(self) -> None:
         if not self._behind:
-            self._changed.set()
+            self._settled_event.set()
 
     async def settled(self, timeout_s: float | None = None) -> Resynced:
         """Waits until no client is behind, including any that fall behind during the wait. On timeout, the result's
@@ -122,8 +125,8 @@ class Audience(Generic[Client]):
         try:
             async with asyncio.timeout(timeout_s):
                 while self._behind:
-                    self._changed.clear()
-                    await self._changed.wait()
+                    self._settled_event.clear()
+                    await self._settled_event.wait()
         except TimeoutError:
             pass
         return self.resync

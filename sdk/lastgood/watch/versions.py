@@ -1,4 +1,4 @@
-"""Reports new versions of spaces as they come: `Store.watch` and `Space.watch`."""
+"""Implements `Store.watch` and `Space.watch`, which report new versions of spaces by long polling."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from lastgood.api.spaces import SpacesWatched, SpaceVersion, WatchSpaces
 from lastgood.errors import NoAnswer, Refused, Unavailable
 from lastgood.protocols import Client
 
-WAIT_S: Final = 300.0
-WAIT_SHARE: Final = 3  # share of a call's time limit: the rest is for finding another node
-AGAIN_S: Final = 0.5
+DEFAULT_WAIT_S: Final = 300.0
+POLLS_PER_TIMEOUT: Final = 3  # a long poll lasts a third of the call timeout, which leaves time for a failover
+RETRY_DELAY_S: Final = 0.5
 
 
 class _FleetWatcher(Protocol):
@@ -31,47 +31,50 @@ class _Watcher(Client, Protocol):
 async def watched(
     store: _Watcher, space: str | None, prefix: str | None, index: int | None, wait: float | None
 ) -> SpacesWatched:
-    """See `Store.watched`."""
-    left_s = WAIT_S if wait is None else wait
+    """Polls until a space changes after `index`, or until `wait` seconds have passed. See `Store.watched`."""
+    remaining_s = DEFAULT_WAIT_S if wait is None else wait
     while True:
-        turn_s = min(left_s, store.timing.timeout_s / WAIT_SHARE)
-        left_s -= turn_s
-        asked = WatchSpaces(space=space, prefix=prefix, index=index, wait=f"{round(turn_s * 1000)}ms")
-        found: SpacesWatched = await store.ask(asked)
-        if index is None or found.spaces != [] or left_s <= 0:
-            return found
-        index = found.index
+        poll_s = min(remaining_s, store.timing.timeout_s / POLLS_PER_TIMEOUT)
+        remaining_s -= poll_s
+        request = WatchSpaces(space=space, prefix=prefix, index=index, wait=f"{round(poll_s * 1000)}ms")
+        response: SpacesWatched = await store.ask(request)
+        if index is None or response.spaces != [] or remaining_s <= 0:
+            return response
+        index = response.index
 
 
 async def watch(store: _Watcher, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion, None]:
-    """See `Store.watch`."""
-    known: dict[str, SpaceVersion] = {}
+    """Yields the current versions and then each new one. In a fleet, the fleet watches a prefix. See `Store.watch`."""
+    reported_versions: dict[str, SpaceVersion] = {}
     index: int | None = None
     while True:
         try:
             if space is None and (fleet := await store.fleet()) is not None:
                 break
-            found = await watched(store, space, prefix, index, None)
-            changed = found.spaces
-            if changed is None:  # the node can't say which: list all, as new as the answer
-                changed = [
-                    SpaceVersion(one.name, one.uid, one.epoch, one.lvc, one.state) async for one in store.spaces(prefix)
+            response = await watched(store, space, prefix, index, None)
+            new_versions = response.spaces
+            if new_versions is None:  # the node cannot tell which spaces changed, so all of them are listed
+                new_versions = [
+                    SpaceVersion(info.name, info.uid, info.epoch, info.lvc, info.state)
+                    async for info in store.spaces(prefix)
                 ]
-                there = {one.name for one in changed}
-                changed += [SpaceVersion(name, 0, 0, 0, "deleted") for name in known if name not in there]
+                existing_names = {version.name for version in new_versions}
+                new_versions += [
+                    SpaceVersion(name, 0, 0, 0, "deleted") for name in reported_versions if name not in existing_names
+                ]
         except (Unavailable, NoAnswer, Refused) as error:
             if isinstance(error, Refused) and not error.retryable:
                 raise
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
             continue
-        index = found.index
-        for one in changed:
-            if known.get(one.name) == one:
+        index = response.index
+        for version in new_versions:
+            if reported_versions.get(version.name) == version:
                 continue
-            known[one.name] = one
-            if one.state == "deleted" and space is None:
-                del known[one.name]
-            yield one
+            reported_versions[version.name] = version
+            if version.state == "deleted" and space is None:
+                del reported_versions[version.name]
+            yield version
     async with aclosing(fleet.watch(prefix or "")) as versions:
-        async for one in versions:
-            yield one
+        async for version in versions:
+            yield version

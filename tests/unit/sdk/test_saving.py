@@ -1,4 +1,4 @@
-"""`save` and `load`: what comes back, after whom, and who is told of a conflict."""
+"""`Space.save` and `Space.load`: round trips, conflicts, and rejection of stale states."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Game:
 GAME = Game({"ann": Player(3, datetime(2026, 1, 2, tzinfo=UTC), {"sword"})}, 7)
 
 
-async def test_what_is_saved_comes_back(room: lastgood.Space) -> None:
+async def test_saved_values_round_trip(room: lastgood.Space) -> None:
     with pytest.raises(lastgood.NotFound, match="nothing has been saved"):
         await room.load()
     assert await room.load(default=None) is None
@@ -47,7 +47,7 @@ async def test_what_is_saved_comes_back(room: lastgood.Space) -> None:
 LARGE = {str(number): [number, "text" * 10] for number in range(8_000)}
 
 
-async def test_a_large_state_is_looked_through_while_the_program_goes_on(room: lastgood.Space) -> None:
+async def test_large_saves_yield_to_other_tasks_and_keep_their_order(room: lastgood.Space) -> None:
     """Sets stay sets all the same, and saves keep their order."""
     turns = 0
 
@@ -78,20 +78,20 @@ async def test_a_large_state_with_sets_is_saved_as_it_was_at_the_call(room: last
         state["gold"]["ann"], state["lots"] = 17, lots
 
 
-async def test_mementos_are_bytes_where_bytes_are_written(room: lastgood.Space) -> None:
+async def test_write_accepts_a_memento(room: lastgood.Space) -> None:
     memento = lastgood.StructCodec(Game, version=1).pack(GAME)
     await room.write(0, memento)
     assert await room.read() == bytes(memento)
 
 
-async def test_arrays_come_back_as_arrays(room: lastgood.Space) -> None:
+async def test_arrays_round_trip(room: lastgood.Space) -> None:
     for array in (numpy.arange(12.0).reshape(3, 4), numpy.zeros(5, [("hp", "<u2"), ("at", "<f8", (2,))])):
         await room.save(array)
         back = await room.load()
         assert back.dtype == array.dtype and numpy.array_equal(back, array)
 
 
-async def test_what_has_no_bytes_is_named(room: lastgood.Space) -> None:
+async def test_unsavable_value_and_raw_content_raise_descriptive_errors(room: lastgood.Space) -> None:
     with pytest.raises(lastgood.Unsavable, match=r"value\['a'\]\[1\] is a module"):
         await room.save({"a": [1, dataclasses]})
     await room.write(0, b"something else")
@@ -99,7 +99,7 @@ async def test_what_has_no_bytes_is_named(room: lastgood.Space) -> None:
         await (await room.store.space(room.name)).load()
 
 
-async def test_after_a_rollback_it_is_what_the_space_holds(room: lastgood.Space) -> None:
+async def test_load_after_rollback_returns_the_restored_state(room: lastgood.Space) -> None:
     await room.save({"score": 1})
     await room.snapshot("good")
     await room.save({"score": -1})
@@ -111,7 +111,7 @@ async def test_after_a_rollback_it_is_what_the_space_holds(room: lastgood.Space)
     assert [await room.load(at=at) for at in ("@good", "good", 1, "lvc:2")] == [{"score": 1}] * 3 + [{"score": -1}]
 
 
-async def test_somebody_else_is_a_conflict(room: lastgood.Space) -> None:
+async def test_save_conflicts_with_another_writer(room: lastgood.Space) -> None:
     other = await room.store.space(room.name)
     await room.save({"by": "me"})
     for _ in range(2):
@@ -124,7 +124,7 @@ async def test_somebody_else_is_a_conflict(room: lastgood.Space) -> None:
 
 
 @pytest.mark.parametrize("fate", ["applied", "lost"])
-async def test_an_own_write_of_unknown_outcome_is_no_conflict(room: lastgood.Space, fate: str) -> None:
+async def test_own_save_with_unknown_outcome_causes_no_conflict(room: lastgood.Space, fate: str) -> None:
     await room.save({"tick": 1})
     room._saving.memory._space = Doubtful(room, tx=[fate])
     with pytest.raises(lastgood.UnknownOutcome):
@@ -141,7 +141,7 @@ async def test_an_own_write_of_unknown_outcome_is_no_conflict(room: lastgood.Spa
         await room.save({"tick": 6})
 
 
-async def test_neither_are_several_in_a_row(room: lastgood.Space) -> None:
+async def test_consecutive_unknown_outcomes_cause_no_conflict(room: lastgood.Space) -> None:
     """The first of them was applied, so the second was not; nobody said so."""
     await room.save({"tick": 1})
     room._saving.memory._space = Doubtful(room, tx=["applied", "lost"])
@@ -153,7 +153,7 @@ async def test_neither_are_several_in_a_row(room: lastgood.Space) -> None:
 
 
 @pytest.mark.parametrize("way", ["guard", "guard of two", "rollback"])
-async def test_who_still_holds_the_bad_state_can_not_bring_it_back(room: lastgood.Space, way: str) -> None:
+async def test_save_after_rollback_is_rejected_until_the_state_is_loaded(room: lastgood.Space, way: str) -> None:
     """The handle itself goes on in the new epoch: an autosaver on it must not, until the state was loaded."""
     other = await room.store.space("other", create=True)
     await room.save({"gold": 17})
@@ -177,7 +177,7 @@ async def test_who_still_holds_the_bad_state_can_not_bring_it_back(room: lastgoo
     await room.write(0, b"bytes, tx, snapshots and guards need no state")
 
 
-async def test_a_space_that_came_back_from_a_backup_is_not_overwritten(cluster: FakeCluster) -> None:
+async def test_space_restored_from_backup_is_not_overwritten(cluster: FakeCluster) -> None:
     """It is another one under that name. Made anew without content, it is the program's to fill."""
     cluster.identity = ["aa 0 aa games"]
     node = FakeNode(cluster, 0)
@@ -200,7 +200,7 @@ async def test_a_space_that_came_back_from_a_backup_is_not_overwritten(cluster: 
     await node.stop()
 
 
-async def test_a_save_does_not_know_what_was_loaded_after_its_call(room: lastgood.Space) -> None:
+async def test_load_does_not_validate_an_earlier_stale_save(room: lastgood.Space) -> None:
     await room.save({"gold": 17})
     await room.snapshot("good")
     await room.save({"gold": -1})
@@ -218,7 +218,7 @@ async def test_a_save_does_not_know_what_was_loaded_after_its_call(room: lastgoo
     assert await room.load() == {"gold": 17}
 
 
-async def test_what_can_not_be_loaded_is_not_known(room: lastgood.Space) -> None:
+async def test_failed_load_leaves_the_state_stale(room: lastgood.Space) -> None:
     """The program still has the bad state in memory."""
     await room.save({"players": {}})
     await room.snapshot("good")
@@ -235,7 +235,7 @@ async def test_what_can_not_be_loaded_is_not_known(room: lastgood.Space) -> None
     await room.save({"players": {}})
 
 
-async def test_a_save_does_not_know_what_others_saved_and_was_loaded_after_its_call(room: lastgood.Space) -> None:
+async def test_pending_save_conflicts_after_loading_another_writers_state(room: lastgood.Space) -> None:
     await room.save({"by": "me"})
     other = await room.store.space(room.name)
     await other.save({"by": "other"})
@@ -248,7 +248,7 @@ async def test_a_save_does_not_know_what_others_saved_and_was_loaded_after_its_c
     await late
 
 
-async def test_resync_says_that_the_program_knows_better(room: lastgood.Space) -> None:
+async def test_resync_allows_saving_without_loading(room: lastgood.Space) -> None:
     await room.save({"gold": 17})
     await room.snapshot("good")
     await room.rollback("good")
@@ -257,7 +257,7 @@ async def test_resync_says_that_the_program_knows_better(room: lastgood.Space) -
     assert await room.load() == {"gold": 18}
 
 
-async def test_a_block_that_has_gone_back_can_not_save_any_more(room: lastgood.Space) -> None:
+async def test_block_of_rolled_back_guard_cannot_save(room: lastgood.Space) -> None:
     """The deadline or an operator has ended its update, and the version that failed still runs."""
     await room.save({"gold": 17})
     with pytest.raises(lastgood.UpdateRolledBack):
@@ -272,7 +272,7 @@ async def test_a_block_that_has_gone_back_can_not_save_any_more(room: lastgood.S
 
 
 @pytest.mark.parametrize("over", ["handle", "name", "prefix"])
-async def test_a_new_handle_can_not_either(room: lastgood.Space, over: str) -> None:
+async def test_block_of_rolled_back_guard_cannot_write_through_a_new_handle(room: lastgood.Space, over: str) -> None:
     await room.save({"gold": 17})
     guards = {
         "handle": lambda: room.guard("v2", 30),
@@ -295,7 +295,7 @@ async def test_a_new_handle_can_not_either(room: lastgood.Space, over: str) -> N
     await (await room.store.space(room.name)).save({"gold": 18})
 
 
-async def test_a_guard_is_about_its_own_cluster(room: lastgood.Space) -> None:
+async def test_guard_does_not_affect_another_cluster(room: lastgood.Space) -> None:
     """Whose updates have the same numbers as those of another one."""
     node = FakeNode(FakeCluster(), 0)
     await node.start()
@@ -309,7 +309,9 @@ async def test_a_guard_is_about_its_own_cluster(room: lastgood.Space) -> None:
         await node.stop()
 
 
-async def test_a_block_goes_on_after_an_import(room: lastgood.Space, cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_guarded_block_can_load_and_save_after_an_import(
+    room: lastgood.Space, cluster: FakeCluster, tmp_path: Path
+) -> None:
     """The space is another one then, in a new epoch, and its update is still open."""
     cluster.level = 3
     await room.save({"gold": 17})
@@ -326,7 +328,7 @@ async def test_a_block_goes_on_after_an_import(room: lastgood.Space, cluster: Fa
     assert await room.load() == {"gold": 17}
 
 
-async def test_after_somebody_elses_rollback_to_load_is_enough(room: lastgood.Space) -> None:
+async def test_load_adopts_the_epoch_of_another_clients_rollback(room: lastgood.Space) -> None:
     await room.save({"gold": 17})
     await room.snapshot("good")
     await room.save({"gold": -1})
@@ -346,7 +348,7 @@ async def test_after_somebody_elses_rollback_to_load_is_enough(room: lastgood.Sp
 
 @pytest.mark.parametrize("again", [{"tick": 2}, {"tick": 3}], ids=["the same", "another"])
 @pytest.mark.parametrize("first", [True, False], ids=["first", "later"])
-async def test_a_save_that_nobody_waited_for_locks_nobody_out(room: lastgood.Space, first: bool, again: object) -> None:
+async def test_cancelled_save_does_not_block_later_saves(room: lastgood.Space, first: bool, again: object) -> None:
     if not first:
         await room.save({"tick": 1})
     for turns in range(12):  # of the event loop, before its caller gives up
@@ -359,7 +361,7 @@ async def test_a_save_that_nobody_waited_for_locks_nobody_out(room: lastgood.Spa
         assert await room.load() == again
 
 
-async def test_another_event_loop_is_told_before_anything_is_sent(room: lastgood.Space) -> None:
+async def test_save_from_another_event_loop_fails_before_sending(room: lastgood.Space) -> None:
     """A web framework that runs each request in a loop of its own, with one client for all."""
 
     async def request() -> None:
@@ -370,7 +372,7 @@ async def test_another_event_loop_is_told_before_anything_is_sent(room: lastgood
     assert await room.load(default=None) is None
 
 
-async def test_a_handle_that_loads_from_a_new_space_of_its_name_is_on_that_space(room: lastgood.Space) -> None:
+async def test_load_rebinds_the_handle_to_a_recreated_space(room: lastgood.Space) -> None:
     await room.save({"turn": 1})
     await room.delete()
     new = await room.store.space(room.name, create=True)

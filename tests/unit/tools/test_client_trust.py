@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 import lastgood
 from lastgood.connection.endpoints import Trust
-from lastgood.process.forks import OwnSocket
+from lastgood.process.forks import CloseOnForkSocket
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.localfiles import write_atomically
@@ -108,7 +108,9 @@ async def test_close_releases_sockets_whose_peer_does_not_complete_the_tls_shutd
         async with lastgood.connect(url, cafile=str(pki / "ca.pem")) as store:
             with pytest.raises(lastgood.Unauthorized):
                 await store.space("a")
-        still_open = [sock.getsockname() for sock in gc.get_objects() if type(sock) is OwnSocket and sock.fileno() >= 0]
+        still_open = [
+            sock.getsockname() for sock in gc.get_objects() if type(sock) is CloseOnForkSocket and sock.fileno() >= 0
+        ]
         for writer in writers:
             writer.transport.abort()
     assert client_addresses and not set(client_addresses) & set(still_open)

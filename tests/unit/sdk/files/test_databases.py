@@ -1,4 +1,4 @@
-"""Databases that programs have open, or left when they were killed, on their way into a space and out of it."""
+"""Imports and exports of SQLite databases that are in use, or that a killed program left behind."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def prices(room: lastgood.Space, tmp_path: Path) -> dict[int, int]:
         return dict(db.execute("select price, count(*) from items group by price"))
 
 
-async def test_what_is_committed_comes_along(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
+async def test_import_includes_commits_in_the_write_ahead_log(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
     with closing(sqlite3.connect(shop)) as db:
         db.execute("pragma journal_mode = wal")
         db.execute("update items set price = 4")
@@ -57,13 +57,13 @@ def killed_in_a_transaction(shop: Path, left: Path) -> None:
         shutil.copy(f"{shop}-journal", f"{left}-journal")
 
 
-async def test_half_a_transaction_does_not_come_along(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
+async def test_import_excludes_an_interrupted_transaction(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
     killed_in_a_transaction(shop, tmp_path / "left.db")
     await room.import_file(tmp_path / "left.db")
     assert await prices(room, tmp_path) == {3: ROWS}
 
 
-async def test_a_commit_during_the_import(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
+async def test_commit_during_import_yields_a_consistent_copy(room: lastgood.Space, shop: Path, tmp_path: Path) -> None:
     with closing(sqlite3.connect(shop)) as db:
 
         def write(done: int, total: int) -> None:
@@ -74,7 +74,7 @@ async def test_a_commit_during_the_import(room: lastgood.Space, shop: Path, tmp_
     assert await prices(room, tmp_path) == {4: ROWS}
 
 
-async def test_a_file_that_changes_is_refused_whole(room: lastgood.Space, tmp_path: Path) -> None:
+async def test_import_of_a_changing_file_fails_without_effect(room: lastgood.Space, tmp_path: Path) -> None:
     await room.write(0, b"before")
     (tmp_path / "f").write_bytes(b"1")
     with pytest.raises(lastgood.ImportFailed, match="was modified while it was being read"):
@@ -82,7 +82,7 @@ async def test_a_file_that_changes_is_refused_whole(room: lastgood.Space, tmp_pa
     assert await room.read() == b"before"
 
 
-async def test_a_locked_database_is_not_waited_for(room: lastgood.Space, shop: Path) -> None:
+async def test_import_of_a_locked_database_fails(room: lastgood.Space, shop: Path) -> None:
     with closing(sqlite3.connect(shop, isolation_level=None)) as db:
         db.execute("pragma cache_size = 5")
         db.execute("begin exclusive")
@@ -91,7 +91,7 @@ async def test_a_locked_database_is_not_waited_for(room: lastgood.Space, shop: P
             await room.import_file(shop)
 
 
-async def test_readers_see_the_old_bytes_or_the_new_ones(
+async def test_import_replaces_the_content_atomically(
     room: lastgood.Space, cluster: FakeCluster, tmp_path: Path
 ) -> None:
     """Also while an update is open, which no other space is adopted in; and nothing is left of the way."""
@@ -113,7 +113,7 @@ async def test_readers_see_the_old_bytes_or_the_new_ones(
 
 
 @pytest.mark.parametrize("left", ["wal", "journal", "wal without a database"])
-async def test_an_export_is_not_changed_by_what_lies_beside_it(
+async def test_old_log_or_journal_does_not_affect_an_exported_database(
     room: lastgood.Space, shop: Path, tmp_path: Path, left: str
 ) -> None:
     await room.import_file(shop)
@@ -148,7 +148,7 @@ def is_locked(path: Path) -> bool:
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("mode", ["delete", "wal"])
 @pytest.mark.parametrize("link", [None, os.symlink, os.link])
-async def test_the_program_keeps_the_locks_that_it_has(
+async def test_import_and_export_preserve_the_programs_locks(
     room: lastgood.Space, shop: Path, tmp_path: Path, library: str, mode: str, link: Any
 ) -> None:
     """Closing a file drops them all, whoever opened it. Others wrote into the middle of its commits."""
@@ -173,7 +173,7 @@ async def test_the_program_keeps_the_locks_that_it_has(
         assert db.execute("select sum(price) from items").fetchone() == (3 * ROWS + 1,)
 
 
-async def test_what_can_not_be_opened(room: lastgood.Space, tmp_path: Path) -> None:
+async def test_import_of_an_unreadable_path_raises_os_error(room: lastgood.Space, tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match=r"none\.db"):
         await room.import_file(tmp_path / "none.db")
     with pytest.raises(IsADirectoryError):
@@ -186,7 +186,9 @@ async def test_what_can_not_be_opened(room: lastgood.Space, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("there", [False, True])
-async def test_files_beside_what_is_no_database_stay(room: lastgood.Space, tmp_path: Path, there: bool) -> None:
+async def test_export_of_a_plain_file_keeps_files_named_like_journals(
+    room: lastgood.Space, tmp_path: Path, there: bool
+) -> None:
     await room.write(0, b"gold=17")
     target, journal = tmp_path / "game", tmp_path / "game-journal"
     journal.write_text("day 1")
