@@ -14,7 +14,8 @@ from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
 from lastgood import requests
-from lastgood.names import ago_of, is_label
+from lastgood.moments import ago_of
+from lastgood.names import is_label
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.service.key_checks import check_routes
 from lastgood_server.cluster.service.reading import etags

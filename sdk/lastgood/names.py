@@ -1,16 +1,13 @@
-"""Rules for names that users choose, and parsing of moments as users write them."""
+"""Validates and normalizes the names, labels and other arguments that users pass."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote, unquote
 from zlib import crc32
-
-from lastgood.errors import BadRequest
 
 SPACE_NAME: Final = re.compile(r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}\Z")
 SPACE_NAME_CHARS_MAX: Final = 128
@@ -97,122 +94,3 @@ def space_key(name: str) -> str | None:
 def is_label(label: str) -> bool:
     """Checks a label: 1 to 128 printable characters, no leading `@`, not all digits."""
     return 0 < len(label) <= LABEL_CHARS_MAX and label[0] != "@" and not label.isdigit() and label.isprintable()
-
-
-# ------------------------------------------------------------------
-# Moments as people and programs name them: `14:05`, `yesterday 18:00`, `5m ago`, datetime and timedelta.
-#
-# Nodes need times with a zone. A text that could be a time or a label is sent with the time that it means; the node
-# takes it for a label if the space has, or ever had, a snapshot with that label.
-
-_DURATION: Final = r"([0-9]{1,9}) ?(s|m|h|d|w|seconds?|min|minutes?|hours?|days?|weeks?)"
-_RELATIVE_TIME: Final = re.compile(rf"(?:{_DURATION} ?)*{_DURATION} ago")
-_TIME_OF_DAY: Final = re.compile(
-    r"(?:(today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:\.([0-9]{1,6}))?)?"
-)
-_WHOLE_SECONDS: Final = re.compile(r":[0-9]{2}:[0-9]{2}(?![0-9.,])")
-_UNITS_BY_INITIAL: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
-
-
-def ago_of(text: str) -> timedelta | None:
-    """Parses a relative time such as `1h30m ago`. Returns None for any other string.
-
-    >>> ago_of("1h30m ago"), ago_of("14:05")
-    (datetime.timedelta(seconds=5400), None)
-    """
-    if not _RELATIVE_TIME.fullmatch(text):
-        return None
-    try:
-        parts = re.findall(_DURATION, text)
-        return sum((timedelta(**{_UNITS_BY_INITIAL[unit[0]]: int(amount)}) for amount, unit in parts), timedelta())
-    except OverflowError:
-        return None
-
-
-def time_of(text: str, now: datetime) -> datetime | None:
-    """Parses a time, or returns None for any other string. The time zone of `now` is the default.
-
-    If a time occurred twice because the clocks were put back, the latest past occurrence is used. Raises BadRequest
-    for a time that was skipped because the clocks were put forward.
-
-    >>> noon = datetime(2026, 12, 21, 12, tzinfo=UTC)
-    >>> [f"{time_of(text, noon):%d %H:%M}" for text in ("9:30", "14:05", "yesterday", "yesterday 18:00", "1h30m ago")]
-    ['21 09:30', '20 14:05', '20 12:00', '20 18:00', '21 10:30']
-    """
-    try:
-        if (ago := ago_of(text)) is not None:
-            return now - ago
-        if text == "yesterday":  # at this time of day, as in Git
-            return _localize(now - timedelta(days=1), now)
-        if clock := _TIME_OF_DAY.fullmatch(text):
-            day, hour, minute, second, fraction = clock.groups()
-            microsecond = int((fraction or "").ljust(6, "0"))
-            found = now.replace(hour=int(hour), minute=int(minute), second=int(second or 0), microsecond=microsecond)
-            if day == "yesterday":
-                found -= timedelta(days=1)
-            elif day not in (None, "today"):
-                year, month, of_month = map(int, day.split("-"))
-                found = found.replace(year=year, month=month, day=of_month)
-            there = _localize(found, now)
-            if day is None and there > now:  # the latest day on which it was that time
-                there = _localize(found - timedelta(days=1), now)
-            return _extend_to_end_of_second(text, there, now)
-        if re.match(r"[0-9]{4}-[0-9]{2}-[0-9]{2}", text):
-            found = datetime.fromisoformat(text)
-            return _extend_to_end_of_second(text, found if found.tzinfo else _localize(found, now), now)
-    except (ValueError, OverflowError):
-        pass
-    return None
-
-
-def _extend_to_end_of_second(text: str, time: datetime, now: datetime) -> datetime:
-    """Extends a time given to the second to the end of that second.
-
-    A time copied from a log that omits milliseconds then includes the change that its line reports.
-    """
-    return min(time.replace(microsecond=999_999), max(time, now)) if _WHOLE_SECONDS.search(text) else time
-
-
-def _localize(wall_time: datetime, now: datetime) -> datetime:
-    """Interprets a wall-clock time in this machine's time zone, or in UTC if `now` is in UTC."""
-    if now.tzinfo is UTC:
-        return wall_time.replace(tzinfo=UTC)
-    wall_time = wall_time.replace(tzinfo=None)
-    later, earlier = (wall_time.replace(fold=fold).astimezone() for fold in (1, 0))
-    if datetime.fromtimestamp(later.timestamp()) != wall_time:
-        raise BadRequest(
-            f"{wall_time:%Y-%m-%d %H:%M} does not exist in the local time zone, because the clocks were put forward"
-        )
-    return later if later <= now else earlier
-
-
-def moment_text(moment: int | str | datetime | timedelta, now: datetime | None = None) -> str:
-    """Formats a moment for a request: a snapshot ID, `@label`, `lvc:N`, `update:LABEL`, or a time.
-
-    `now` is the current time on the cluster's clock; see `Store.moment_text`. It defaults to the local time, which is
-    sufficient to distinguish times from labels. Raises BadRequest as `time_of` does.
-    """
-    now = now or datetime.now().astimezone()
-    if isinstance(moment, timedelta):
-        return time_text(now - moment)
-    if isinstance(moment, datetime):
-        return time_text(moment)
-    if not isinstance(moment, str):
-        return snapshot_text(moment)
-    if moment.startswith("update:") or re.fullmatch(r"lvc:[0-9]{1,19}", moment):
-        return moment
-    label, _, time = moment.rpartition("=")
-    if time_of(label, now) is not None and time_of(time, now) is not None:  # it has already been formatted
-        return moment
-    parsed_time = time_of(moment, now)
-    return snapshot_text(moment) if parsed_time is None else f"{moment}={time_text(parsed_time)}"
-
-
-def is_snapshot_text(text: str) -> bool:
-    """Returns whether a result of `moment_text` is a snapshot's ID or label."""
-    return text.isdigit() or text.startswith("@")
-
-
-def time_text(moment: datetime) -> str:
-    """Formats a time for a request, in UTC and with milliseconds."""
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"

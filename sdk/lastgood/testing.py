@@ -77,8 +77,9 @@ class TestCluster:
                 self._port_options = port_options
                 self.endpoints = list(json.loads(process.stdout)["ready"])
                 return
-            # Another program may have taken a port since it was checked.
-            if self._port_options or "in use" not in process.stderr or attempt + 1 == TRIES_MAX:
+            # Another program may have taken a port since it was checked. A restart must keep its ports, however.
+            may_try_other_ports = not self._port_options and "in use" in process.stderr
+            if not may_try_other_ports or attempt + 1 == TRIES_MAX:
                 break
         raise RuntimeError(f"{shlex.join(self._command)} up failed ({process.returncode}): {process.stderr.strip()}")
 
@@ -128,13 +129,18 @@ def find_server(environ: Mapping[str, str]) -> list[str] | None:
 
 
 def _free_port_options() -> list[str]:
-    """Returns options with ports that are free now, consecutive for each of the three options."""
-    chance = random.SystemRandom()
+    """Returns the port options for `lastgood up`. Each begins a range of currently free ports, one for each node."""
+    flags = ("--http-port", "--raft-port", "--bulk-port")
+    port_count = len(flags) * NODES
+    rng = random.SystemRandom()
     while True:
-        first = chance.randrange(PORTS.start, PORTS.stop - 3 * NODES)
-        if all(map(_is_free, range(first, first + 3 * NODES))):
-            names = ("--http-port", "--raft-port", "--bulk-port")
-            return [text for at, name in enumerate(names) for text in (name, str(first + at * NODES))]
+        first_port = rng.randrange(PORTS.start, PORTS.stop - port_count)
+        if all(map(_is_free, range(first_port, first_port + port_count))):
+            break
+    options = []
+    for index, flag in enumerate(flags):
+        options += [flag, str(first_port + index * NODES)]
+    return options
 
 
 def _is_free(port: int) -> bool:

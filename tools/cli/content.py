@@ -16,8 +16,9 @@ import click
 import lastgood
 from lastgood.api.operation import TX_BYTES_MAX
 from lastgood.connection.calls import if_there
-from lastgood.files import clear, import_new, stream_out
+from lastgood.files import import_new, stream_out
 from lastgood.files.hidden_spaces import held_snapshot
+from lastgood.files.local_files import clear
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import size_text

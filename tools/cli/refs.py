@@ -11,16 +11,8 @@ from typing import Any, Final, NoReturn
 import click
 
 import lastgood
-from lastgood.names import (
-    ago_of,
-    is_label,
-    is_simple_name,
-    is_snapshot_text,
-    is_space_name,
-    moment_text,
-    time_of,
-    time_text,
-)
+from lastgood.moments import ago_of, is_snapshot_text, moment_text, time_of, time_text
+from lastgood.names import is_label, is_simple_name, is_space_name
 from lastgood_server.cluster.units import check_age_unit, parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1

@@ -14,7 +14,8 @@ import msgspec
 
 import lastgood
 from lastgood.answers import SpaceMended, StateDiff
-from lastgood.names import is_space_name, time_of
+from lastgood.moments import time_of
+from lastgood.names import is_space_name
 from lastgood.rollbacks.record import UNDO_PREFIX
 from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
 from lastgood_server.tools.cli.output import Output, counted, moment, named, notice, shell_word, size_text

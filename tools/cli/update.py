@@ -12,7 +12,8 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 import lastgood
-from lastgood.names import is_space_name, time_text
+from lastgood.moments import time_text
+from lastgood.names import is_space_name
 from lastgood.routes.key_layout import ROUTES
 from lastgood_server.tools.cli.client import Client, client_options, past_guards
 from lastgood_server.tools.cli.output import Output, counted, moment, rough_time, shell_word

@@ -19,7 +19,8 @@ from urllib.parse import quote
 MAGIC: Final = b"SQLite format 3\0"
 WAL_MODE_VERSIONS: Final = b"\x02\x02"  # bytes 18 and 19 of the header of a database with a write-ahead log
 F_SETLEASE: Final = 1024  # a Linux constant that some builds of Python lack
-SIDECAR_SUFFIXES: Final = ("-wal", "-journal", "-shm")
+LOG_SUFFIXES: Final = ("-wal", "-journal")
+SIDECAR_SUFFIXES: Final = (*LOG_SUFFIXES, "-shm")
 BUSY_TIMEOUT_S: Final = 5.0  # how long to wait for a writer's lock
 CHUNK_BYTES: Final = 1 << 20
 
@@ -28,7 +29,8 @@ def read(path: str) -> None:
     """Writes the file to stdout."""
     with open(path, "rb", buffering=0) as file:
         header = os.pread(file.fileno(), 20, 0)
-        if header.startswith(MAGIC) and header.endswith(WAL_MODE_VERSIONS) and os.fstat(file.fileno()).st_nlink > 1:
+        is_wal_database = header.startswith(MAGIC) and header.endswith(WAL_MODE_VERSIONS)
+        if is_wal_database and os.fstat(file.fileno()).st_nlink > 1:  # the log may be next to another hard link
             has_sidecars = any(os.path.exists(os.path.realpath(path) + suffix) for suffix in SIDECAR_SUFFIXES)
             if not has_sidecars and is_open_for_writing(file.fileno()):
                 raise OSError(
@@ -88,9 +90,8 @@ def remove_sidecars(path: str, *, replacement_is_database: bool) -> None:
             is_database = file.read(len(MAGIC)) == MAGIC
             if is_database and is_open_for_writing(file.fileno()):
                 raise OSError(_in_use_message(path))
-    if not (is_database or replacement_is_database) or not any(
-        os.path.exists(path + suffix) for suffix in SIDECAR_SUFFIXES
-    ):
+    involves_database = is_database or replacement_is_database
+    if not involves_database or not any(os.path.exists(path + suffix) for suffix in SIDECAR_SUFFIXES):
         return
     if os.path.exists(path):
         import sqlite3

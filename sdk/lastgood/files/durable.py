@@ -19,7 +19,8 @@ def write_at(fd: int, content: bytes, offset: int) -> int:
     remaining = memoryview(content)
     while remaining:
         written_bytes = os.pwrite(fd, remaining, offset)
-        remaining, offset = remaining[written_bytes:], offset + written_bytes
+        remaining = remaining[written_bytes:]
+        offset = offset + written_bytes
     return offset
 
 
@@ -46,7 +47,8 @@ def overwrite_in_place(fd: int) -> None:
     """
     import fcntl  # not available on Windows
 
-    flags = bytearray(4)
+    buffer = bytearray(4)
     with suppress(OSError):
-        fcntl.ioctl(fd, _GET_FLAGS, flags)
-        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("=I", struct.unpack("=I", flags)[0] | _NO_COPY_ON_WRITE))
+        fcntl.ioctl(fd, _GET_FLAGS, buffer)
+        (flags,) = struct.unpack("=I", buffer)
+        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("=I", flags | _NO_COPY_ON_WRITE))

@@ -14,7 +14,8 @@ from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
 from lastgood.repair.saved import SavedState
 from lastgood.repair.versions import find_rollback_targets, first_saves
-from lastgood.states.fields import ABSENT, changes
+from lastgood.states.differences import changes
+from lastgood.states.fields import ABSENT
 
 # A counter also counts as reverted if it has lost this fraction of the repair's delta, but not much more than all of
 # it. The save that overwrites a repair usually makes a change of its own.

@@ -73,11 +73,13 @@ def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> Ma
         return None
     field_names = {*chain.from_iterable(item for item in (*new, *old) if isinstance(item, dict))}
     columns = [_Column(new, old, name) for name in ID_FIELDS if name in field_names and name != ignored_field.lower()]
-    ids = sorted((one for one in columns if any(one.sides)), key=lambda one: (not all(one.sides), one.has_duplicates))
-    found = _match_by_ids(new, old, ids, ignored_field.lower())
-    if found is None:
+    id_columns = [column for column in columns if column.is_in_either]
+    id_columns.sort(key=lambda column: (not column.is_in_both, column.has_duplicates))  # the most reliable first
+    field_match = _match_by_ids(new, old, id_columns, ignored_field.lower())
+    if field_match is None:
         return None
-    return _complete_with_unchanged(new, old, *found)
+    field, pairing = field_match
+    return _complete_with_unchanged(new, old, field, pairing)
 
 
 def _distinct_ids(items: Sequence[Any]) -> dict[str | int, int]:
@@ -123,31 +125,41 @@ def _complete_with_unchanged(new: Sequence[Any], old: Sequence[Any], field: str,
 
 
 class _Column:
-    """Values of one field in both lists.
-
-    `sides`: whether each list has the field. `way`: the items whose value is repeated in neither list. `repeats`: a
-    newer value is repeated. `identifies_all`: each newer item has a value of its own. `is_unambiguous`: `way` has all newer values.
-    """
+    """Evaluates how well one field identifies the items of two lists."""
 
     def __init__(self, new: Sequence[Any], old: Sequence[Any], name: str) -> None:
-        self.name, self.new, self.old = name, _field_values(new, name), _field_values(old, name)
-        here, there = _index_by_value(self.new), _index_by_value(self.old)
-        self.sides = bool(here), bool(there or (here and not any(isinstance(item, dict) for item in old)))
-        self.has_duplicates = None in here.values()
-        self.pairing: _Pairing = {
-            index: old_index
-            for value, index in here.items()
-            if index is not None and ((old_index := there.get(value)) is not None or value not in there)
-        }
-        self.identifies_all = len(here) == len(new) or len(here) == sum(isinstance(item, dict) for item in new)
-        self.is_unambiguous = len(self.pairing) == len(here)
+        self.name = name
+        self.new_values = _field_values(new, name)
+        self.old_values = _field_values(old, name)
+        new_indexes = _index_by_value(self.new_values)
+        old_indexes = _index_by_value(self.old_values)
+
+        self.is_in_either = bool(new_indexes or old_indexes)
+        self.is_in_both = bool(new_indexes and (old_indexes or not any(isinstance(item, dict) for item in old)))
+        """Whether both lists have the field. An old list that contains no objects does not need to have it."""
+        self.has_duplicates = None in new_indexes.values()
+        """Whether a value occurs more than once in the new list."""
+
+        self.pairing: _Pairing = {}
+        """Covers the items whose value is duplicated in neither list."""
+        for value, index in new_indexes.items():
+            old_index = old_indexes.get(value)
+            is_old_duplicate = old_index is None and value in old_indexes
+            if index is not None and not is_old_duplicate:
+                self.pairing[index] = old_index
+
+        value_count = len(new_indexes)
+        self.identifies_all = value_count == len(new) or value_count == sum(isinstance(item, dict) for item in new)
+        """Whether every object in the new list has a unique value."""
+        self.is_unambiguous = len(self.pairing) == value_count
+        """Whether `pairing` covers every value in the new list."""
 
     def drop_mismatches(self, pairing: _Pairing) -> _Pairing:
-        """Leaves out pairs that differ in this field: a guest without an id is not the player who had one."""
+        """Omits pairs that differ in this field. For example, a guest without an ID is not a player who had one."""
         return {
             index: old_index
             for index, old_index in pairing.items()
-            if old_index is None or self.new[index] == self.old[old_index]
+            if old_index is None or self.new_values[index] == self.old_values[old_index]
         }
 
 
@@ -166,57 +178,82 @@ def _index_by_value(values: Sequence[Any]) -> dict[Any, int | None]:
 
 
 def _match_by_ids(
-    new: Sequence[Any], old: Sequence[Any], ids: list[_Column], ignored_field: str
+    new: Sequence[Any], old: Sequence[Any], id_columns: list[_Column], ignored_field: str
 ) -> tuple[str, _Pairing] | None:
-    """Matches items by the first of these ids, and those that it leaves by the next fields."""
-    if not ids:
+    """Matches items by the first ID field, and the rest by further fields. Returns the best field and the pairing."""
+    if not id_columns:
         return _match_by_other_fields(new, old, ignored_field)
-    first = ids[0]
-    if not all(first.sides):  # all have got or lost their ids, or these are other items
-        return _match_by_other_fields(new, old, ignored_field) or (first.name, {})
-    if first.identifies_all and first.is_unambiguous:
-        return first.name, first.pairing
-    field, rest = _match_by_ids(new, old, ids[1:], ignored_field) or ("", {})
-    pairing = first.drop_mismatches(rest)
-    if (
-        first.has_duplicates and _is_id(field) and rest.keys() > first.pairing.keys()
-    ):  # the first may name only a kind of item
-        return field, pairing
-    return first.name, pairing | first.pairing
+    primary = id_columns[0]
+    if not primary.is_in_both:  # all items have gained or lost their IDs, or they are different items
+        return _match_by_other_fields(new, old, ignored_field) or (primary.name, {})
+    if primary.identifies_all and primary.is_unambiguous:
+        return primary.name, primary.pairing
+
+    fallback_field, fallback_pairing = _match_by_ids(new, old, id_columns[1:], ignored_field) or ("", {})
+    pairing = primary.drop_mismatches(fallback_pairing)
+    # An ID with duplicates may denote only a kind of item, such as "potion", while another ID denotes the instance.
+    is_fallback_better = (
+        primary.has_duplicates and _is_id(fallback_field) and fallback_pairing.keys() > primary.pairing.keys()
+    )
+    if is_fallback_better:
+        return fallback_field, pairing
+    return primary.name, pairing | primary.pairing
 
 
 def _match_by_other_fields(new: Sequence[Any], old: Sequence[Any], ignored_field: str) -> tuple[str, _Pairing] | None:
-    """Matches items by `name` and fields like `playerId`, else by texts. All that have a say must agree."""
-    values = (pair for item in new if isinstance(item, dict) for pair in item.items())
-    kinds = {name: type(value) for name, value in values if type(value) in _ID_TYPES}
+    """Matches items by fields that are not in `ID_FIELDS`. A pair is accepted only if no chosen field disputes it."""
+    key_columns, veto_columns = _choose_columns(new, old, ignored_field)
+    if not key_columns:
+        return None
+    pairing: _Pairing = {}
+    for column in reversed(key_columns):  # earlier columns take precedence
+        pairing |= column.pairing
+    all_columns = key_columns + veto_columns
+    if len(all_columns) > 1:
+        for column in all_columns:
+            pairing = _drop_disputed(pairing, column.pairing)
+    for column in key_columns:
+        if not column.identifies_all:
+            pairing = column.drop_mismatches(pairing)
+    return key_columns[0].name, pairing
+
+
+def _choose_columns(new: Sequence[Any], old: Sequence[Any], ignored_field: str) -> tuple[list[_Column], list[_Column]]:
+    """Returns the columns that propose pairs, and those that can only veto them."""
+    members = (pair for item in new if isinstance(item, dict) for pair in item.items())
+    field_types = {name: type(value) for name, value in members if type(value) in _ID_TYPES}
     names = [
-        name for name in kinds if isinstance(name, str) and name.lower() != ignored_field and name not in ID_FIELDS
+        name
+        for name in field_types
+        if isinstance(name, str) and name.lower() != ignored_field and name not in ID_FIELDS
     ]
 
-    def columns(some: Iterable[str]) -> list[_Column]:
-        return [column for name in some if all((column := _Column(new, old, name)).sides)]
+    def shared_columns(field_names: Iterable[str]) -> list[_Column]:
+        columns = (_Column(new, old, name) for name in field_names)
+        return [column for column in columns if column.is_in_both]
 
-    naming = columns(sorted((name for name in names if name == "name" or _is_id(name)), key=_is_id))
-    voters, numbers = [one for one in naming if one.identifies_all], list[_Column]()
-    if not voters:
-        texts = columns(name for name in names if kinds[name] is str)
-        voters = [one for one in naming if one.name == "name" or not one.has_duplicates]
-        voters += [one for one in texts if one.identifies_all]
-        # A text that only some have to themselves says less than the position, unless it shows that they have moved.
-        voters = voters or [one for one in texts if len(one.pairing) > 1 and _has_moved(one.pairing)]
-        # A number that all items have passed on among themselves may be what tells them apart.
-        numbers = columns(name for name in names if voters and kinds[name] is int)
-        numbers = [
-            one for one in numbers if one.identifies_all and one.is_unambiguous and None not in one.pairing.values()
-        ]
-    if not voters:
-        return None
-    pairing = {index: old_index for voter in voters[::-1] for index, old_index in voter.pairing.items()}
-    for other in voters + numbers if len(voters + numbers) > 1 else ():
-        pairing = _drop_disputed(pairing, other.pairing)
-    for partial in (voter for voter in voters if not voter.identifies_all):
-        pairing = partial.drop_mismatches(pairing)
-    return voters[0].name, pairing
+    id_like_names = sorted((name for name in names if name == "name" or _is_id(name)), key=_is_id)  # `name` is first
+    id_like_columns = shared_columns(id_like_names)
+    key_columns = [column for column in id_like_columns if column.identifies_all]
+    if key_columns:
+        return key_columns, []
+
+    string_columns = shared_columns(name for name in names if field_types[name] is str)
+    key_columns = [column for column in id_like_columns if column.name == "name" or not column.has_duplicates]
+    key_columns += [column for column in string_columns if column.identifies_all]
+    if not key_columns:
+        # A string that is unique for only some items is weaker evidence than their positions, unless they have moved.
+        key_columns = [column for column in string_columns if len(column.pairing) > 1 and _has_moved(column.pairing)]
+    if not key_columns:
+        return [], []
+
+    # An integer field may be the real ID if its values are unique and all of them occur in the old list too.
+    veto_columns = [
+        column
+        for column in shared_columns(name for name in names if field_types[name] is int)
+        if column.identifies_all and column.is_unambiguous and None not in column.pairing.values()
+    ]
+    return key_columns, veto_columns
 
 
 def _drop_disputed(pairing: _Pairing, other: _Pairing) -> _Pairing:
@@ -239,16 +276,23 @@ def _is_id(name: str) -> bool:
 
 def _pair_unchanged(new: Sequence[Any], old: Sequence[Any], pairing: _Pairing) -> _Pairing:
     """Pairs the remaining items with equal older ones, first with those at the same index."""
-    paired_old_indexes, found, left = set(pairing.values()), dict[int, int | None](), dict[str, list[int]]()
+    paired_old_indexes = set(pairing.values())
+    additional_pairs: _Pairing = {}
+    unpaired_old_indexes: dict[str, list[int]] = {}  # by the item's repr, in descending order
     with suppress(RecursionError):
-        texts = {index: repr(item) for index, item in enumerate(new) if index not in pairing}
+        new_reprs = {index: repr(item) for index, item in enumerate(new) if index not in pairing}
         for old_index in reversed(range(len(old))):
-            if old_index not in paired_old_indexes and texts.get(old_index) == (text := repr(old[old_index])):
-                found[old_index] = old_index
-            elif old_index not in paired_old_indexes:
-                left.setdefault(text, []).append(old_index)
-        found |= {index: left[text].pop() for index, text in texts.items() if index not in found and left.get(text)}
-    return found
+            if old_index in paired_old_indexes:
+                continue
+            old_repr = repr(old[old_index])
+            if new_reprs.get(old_index) == old_repr:
+                additional_pairs[old_index] = old_index
+            else:
+                unpaired_old_indexes.setdefault(old_repr, []).append(old_index)
+        for index, new_repr in new_reprs.items():
+            if index not in additional_pairs and unpaired_old_indexes.get(new_repr):
+                additional_pairs[index] = unpaired_old_indexes[new_repr].pop()
+    return additional_pairs
 
 
 def item_names(items: Sequence[Any], field: str) -> list[str | None]:
@@ -258,9 +302,8 @@ def item_names(items: Sequence[Any], field: str) -> list[str | None]:
 
 def item_namer(items: Sequence[Any], field: str) -> Callable[[Any], str | None]:
     """Returns a function that names one of these items as `item_names` does."""
-    values = (field == "id" and _distinct_ids(items)) or [
-        value for value in _field_values(items, field) if value is not None
-    ]
+    distinct_ids = _distinct_ids(items) if field == "id" else None  # a faster path for the usual case
+    values = distinct_ids or [value for value in _field_values(items, field) if value is not None]
     occurrences = Counter(map(str, values))
 
     def name_of(item: Any) -> str | None:

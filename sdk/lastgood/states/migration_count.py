@@ -29,7 +29,9 @@ def count_of(state: Any) -> Any:
 
 def count_in(memento: object) -> Any:
     """Like `count_of` for a packed state. The other fields are not decoded if that can be avoided."""
-    if not isinstance(memento, Memento) or memento.kind not in READABLE or FIELD.encode() not in bytes(memento.payload):
+    if not isinstance(memento, Memento) or memento.kind not in READABLE:
+        return None
+    if FIELD.encode() not in bytes(memento.payload):
         return None
     decode = READABLE[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
