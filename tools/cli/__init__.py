@@ -1,1 +1,1 @@
-"""The command `lastgood`, with a module for each group of its commands."""
+"""The `lastgood` command line. Each group of commands has its own module."""

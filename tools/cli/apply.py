@@ -1,4 +1,4 @@
-"""`lastgood apply`: brings the cluster to the state that YAML files describe, once or for as long as it runs."""
+"""`lastgood apply`: makes the cluster match a set of YAML files, either once or continuously."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ from lastgood_server.tools.desired import (
     read_desired,
 )
 
-LOOK_S: Final = 2.0
-SHOWN: Final = ("default", "cohorts", "weights", "targets")  # members of a route's rules
-FIXED: Final = ("page_size", "max_pages")  # can't be changed after a space was created
-DONE: Final = {"create": "created", "change": "changed", "delete": "deleted"}
+POLL_INTERVAL_S: Final = 2.0
+SHOWN_RULE_FIELDS: Final = ("default", "cohorts", "weights", "targets")  # members of a route's rules
+IMMUTABLE_SPACE_FIELDS: Final = ("page_size", "max_pages")  # can't be changed after a space was created
+PAST_TENSE: Final = {"create": "created", "change": "changed", "delete": "deleted"}
 
 
 class Change(NamedTuple):
@@ -60,7 +60,7 @@ class Change(NamedTuple):
 @click.command(
     epilog="\b\nExample:\n  lastgood apply games.yaml --dry-run\n  lastgood apply /srv/checkout/lastgood --watch"
 )
-@click.argument("place", metavar="FILE|DIR", type=click.Path(exists=True, path_type=Path))
+@click.argument("path", metavar="FILE|DIR", type=click.Path(exists=True, path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Print the differences without applying them.")
 @click.option(
     "--watch", is_flag=True, help="Keep running: watch the files, revert outside changes and run scheduled backups."
@@ -70,7 +70,7 @@ class Change(NamedTuple):
 )
 @click.option("--prefix", default=None, help="With --prune: only spaces with this prefix.")
 @client_options
-def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:
+def apply(client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:
     """Configure spaces, policies, routes and backups from YAML files, and print each difference.
 
     Nothing is applied if any file has an error. Settings omitted from the files keep their values.
@@ -79,44 +79,53 @@ def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, 
         raise click.UsageError("--watch cannot be combined with --prune or --dry-run")
     if prefix is not None and not prune:
         raise click.UsageError("--prefix requires --prune")
-    if watch and not (place.is_file() or place.is_dir()):
-        raise click.UsageError(f"{place} can be read only once: --watch needs a file or a directory")
+    if watch and not (path.is_file() or path.is_dir()):
+        raise click.UsageError(f"{path} can be read only once: --watch needs a file or a directory")
     if watch:
-        with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {place}; press Ctrl-C to stop"):
-            asyncio.run(_watch(client, place))
+        with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {path}; press Ctrl-C to stop"):
+            asyncio.run(_watch(client, path))
         return
     with wrong_usage(NotDesired):
-        desired = read_desired(files_of(place))
+        desired = read_desired(files_of(path))
     if prune and not desired.spaces:
-        raise click.UsageError(f"{place} declares no spaces, so --prune would delete all spaces")
+        raise click.UsageError(f"{path} declares no spaces, so --prune would delete all spaces")
     gone = prefix or "" if prune else None
-    failed = client.run(lambda store: _once(client.out, store, desired, gone, dry_run, Releases(client)))
+    failure_count = client.run(
+        lambda store: _apply_once(client.out, store, desired, gone, dry_run, ReleaseRunner(client))
+    )
     if desired.backups:
         click.echo(f"backups are made while `lastgood apply --watch` runs: {', '.join(desired.backups)}", err=True)
-    if failed:
+    if failure_count:
         raise SystemExit(REFUSED)
 
 
-async def _once(
-    out: Output, store: lastgood.Store, desired: Desired, prune: str | None, dry_run: bool, releases: Releases
+async def _apply_once(
+    out: Output,
+    store: lastgood.Store,
+    desired: Desired,
+    prune_prefix: str | None,
+    dry_run: bool,
+    releases: ReleaseRunner,
 ) -> int:
-    """Applies all differences once. Returns how many can't be applied. `prune`: deletes spaces with this prefix that
-    no file names."""
-    found = await _differences(store, desired, partial(releases.run, store))
-    if prune is not None:
-        gone = [info async for info in store.spaces(prune) if info.name not in desired.spaces]
-        found += [Change("delete", "space", info.name, {}, lastgood.Space(store, info).delete) for info in gone]
-    troubles = [trouble for change in found if (trouble := await _settle(out, change, dry_run=dry_run))]
-    for trouble in troubles:
-        click.echo(f"Error: {readable(trouble)}", err=True)
-    if not any(change.action != "change" or change.fields for change in found):
+    """Applies all differences, and returns the number that could not be applied.
+
+    Unless `prune_prefix` is None, it also deletes the spaces with that prefix that no file declares.
+    """
+    changes = await _plan_changes(store, desired, partial(releases.run, store))
+    if prune_prefix is not None:
+        undeclared = [info async for info in store.spaces(prune_prefix) if info.name not in desired.spaces]
+        changes += [Change("delete", "space", info.name, {}, lastgood.Space(store, info).delete) for info in undeclared]
+    errors = [error for change in changes if (error := await _apply_change(out, change, dry_run=dry_run))]
+    for error in errors:
+        click.echo(f"Error: {readable(error)}", err=True)
+    if not any(change.action != "change" or change.fields for change in changes):
         out.say("nothing differs")
-    return len(troubles)
+    return len(errors)
 
 
 async def _watch(client: Client, place: Path) -> None:
     """Applies differences until SIGTERM. Reports a problem once, and again only if it was solved in between."""
-    followed, schedules, releases = Followed(place), Schedules(client), Releases(client)
+    followed, schedules, releases = WatchedFiles(place), BackupScheduler(client), ReleaseRunner(client)
     told: set[str] = set()
     drift, is_new = 0, False
     task = asyncio.current_task()
@@ -139,9 +148,9 @@ async def _watch(client: Client, place: Path) -> None:
                         name: one for name, one in followed.desired.routes.items() if name not in releases.running
                     }
                     desired = Desired(followed.desired.spaces, routes, {})
-                    for change in await _differences(store, desired, start):
+                    for change in await _plan_changes(store, desired, start):
                         count = None if is_new else drift + 1
-                        trouble = await _settle(client.out, change, drift=count)
+                        trouble = await _apply_change(client.out, change, drift=count)
                         drift += bool(change.fields) and not (is_new or trouble)
                         troubles |= {trouble} - {""}
                     is_new = False
@@ -151,25 +160,25 @@ async def _watch(client: Client, place: Path) -> None:
                 for trouble in sorted(troubles - told):
                     click.echo(f"Error: {readable(trouble)}", err=True)
                 told = troubles
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
     finally:
         await releases.stop()
         await schedules.stop()
 
 
-class Followed:
+class WatchedFiles:
     """Files that others may change. A change counts when the files were the same in two looks."""
 
     def __init__(self, place: Path) -> None:
         self.desired = Desired({}, {}, {})
-        self._place = place
+        self._path = place
         self._seen: list[object] = []
         self._read: list[object] = []
 
     def look(self) -> bool:
         """Returns whether `desired` has changed. Raises NotDesired while the files can't be used; the last usable
         state stays."""
-        files = files_of(self._place)
+        files = files_of(self._path)
         try:
             stats = [(path, path.stat()) for path in files]
         except OSError as error:
@@ -183,7 +192,7 @@ class Followed:
         return True
 
 
-async def _differences(
+async def _plan_changes(
     store: lastgood.Store, desired: Desired, release: Callable[[RouteChange], Awaitable[None]]
 ) -> list[Change]:
     """Returns spaces and routes that are missing or differ from the files. `release` applies changes of a route that
@@ -192,7 +201,7 @@ async def _differences(
     found = []
     for name, space in desired.spaces.items():
         info = infos.get(name)
-        fields = {field: (info and attrgetter(field)(info), value) for field, value in _named(space)}
+        fields = {field: (info and attrgetter(field)(info), value) for field, value in _declared_settings(space)}
         if info is None:
             make: Callable[[], Awaitable[Any]] = partial(store.space, name, create=True, **asdict(space))
             found.append(Change("create", "space", name, fields, make))
@@ -201,17 +210,17 @@ async def _differences(
             found.append(Change("change", "space", name, differing, make))
     for route in await differing_routes(store, desired.routes):
         now = route.draft.state.rules
-        fields = {field: (now and getattr(now, field), getattr(route.rules, field)) for field in SHOWN}
+        fields = {field: (now and getattr(now, field), getattr(route.rules, field)) for field in SHOWN_RULE_FIELDS}
         fields = {field: pair for field, pair in fields.items() if pair[0] != pair[1] and (now or pair[1])}
         action: Literal["create", "change"] = "change" if now else "create"
-        make_it = partial(release, route) if route.release else partial(make_route, store, route)
+        make_it = partial(release, route) if route.release else partial(apply_route, store, route)
         found.append(Change(action, "route", route.service, fields, make_it))
     return found
 
 
-def _named(space: DesiredSpace) -> Iterator[tuple[str, Any]]:
+def _declared_settings(space: DesiredSpace) -> Iterator[tuple[str, Any]]:
     """Yields the settings that a file names. A time to live may be null, which means forever."""
-    for field in FIXED:
+    for field in IMMUTABLE_SPACE_FIELDS:
         if (value := getattr(space, field)) is not None:
             yield field, value
     for field in lastgood.Policy.__struct_fields__ if space.policy is not None else ():
@@ -220,10 +229,10 @@ def _named(space: DesiredSpace) -> Iterator[tuple[str, Any]]:
             yield f"policy.{field}", value
 
 
-async def _settle(out: Output, change: Change, *, dry_run: bool = False, drift: int | None = None) -> str:
+async def _apply_change(out: Output, change: Change, *, dry_run: bool = False, drift: int | None = None) -> str:
     """Applies a change and prints it. Returns why that failed, or an empty text."""
     action, kind, name, fields, make = change
-    if action == "change" and (fixed := [field for field in FIXED if field in fields]):
+    if action == "change" and (fixed := [field for field in IMMUTABLE_SPACE_FIELDS if field in fields]):
         before, after = fields[fixed[0]]
         return f"space {name}: {fixed[0]} is {before} and cannot be changed, but the files specify {after}"
     try:
@@ -234,20 +243,19 @@ async def _settle(out: Output, change: Change, *, dry_run: bool = False, drift: 
     if action == "change" and not fields:
         return ""  # nothing to change, and now that is noted
     told = {"action": action, kind: name, "done": not dry_run, "drift": drift}
-    pairs = {field: (_text(before), _text(after)) for field, (before, after) in fields.items()}
+    pairs = {field: (_format_value(before), _format_value(after)) for field, (before, after) in fields.items()}
     shown = [
         f"{field}={after}" if action == "create" else f"{field}: {before} -> {after}"
         for field, (before, after) in pairs.items()
     ]
     what = name if kind == "space" else f"route {name}"
-    text = f"{action if dry_run else DONE[action]} {what} {', '.join(shown)}".rstrip()
+    text = f"{action if dry_run else PAST_TENSE[action]} {what} {', '.join(shown)}".rstrip()
     changes = {field: {"before": before, "after": after} for field, (before, after) in fields.items()}
     out.line({**told, "changes": changes}, text if drift is None else f"{text} (drift {drift})")
     return ""
 
 
-def _text(value: Any) -> str:
-    """Formats a value for people; lists of rules as JSON."""
+def _format_value(value: Any) -> str:
     return json_text(value) if isinstance(value, tuple | dict) else str(value)
 
 
@@ -257,17 +265,17 @@ def _text(value: Any) -> str:
 # Beside each route the cluster stores which rules were last applied. So a route that was rolled back stays as it is,
 # and a route in the middle of a release is left alone.
 
-WHY: Final = "applied from a file"
+CHANGE_REASON: Final = "applied from a file"
 
 
 class RouteChange(NamedTuple):
-    """Present and desired rules of a route."""
+    """A pending update of a route to the version and rules that a file declares."""
 
     service: str
     draft: Draft
     version: str
     rules: Rules
-    mark: KeyStep
+    mark_applied: KeyStep
     release: DesiredRelease | None  # to be used if the default version changes
 
 
@@ -286,26 +294,29 @@ async def differing_routes(store: lastgood.Store, routes: Mapping[str, DesiredRo
             before = draft.state.rules.previous
         members = {name: getattr(route, name) for name in Rules.__struct_fields__}
         rules = Rules(**{**members, "previous": before})
-        mark = KeyStep("cas", APPLIED_KEYS + service, digest, index=0 if applied is None else applied.modify_index)
+        mark_applied = KeyStep(
+            "cas", APPLIED_KEYS + service, digest, index=0 if applied is None else applied.modify_index
+        )
         now = draft.state.rules
         release = None if now is None or now.default == route.default else route.release
-        found.append(RouteChange(service, draft, version, rules, mark, release))
+        found.append(RouteChange(service, draft, version, rules, mark_applied, release))
     return found
 
 
-async def make_route(store: lastgood.Store, change: RouteChange) -> None:
-    """Applies the rules of a route. Raises Conflict if somebody has changed the route meanwhile."""
-    steps = [*change.draft.steps(change.version, change.rules), change.mark]
+async def apply_route(store: lastgood.Store, change: RouteChange) -> None:
+    """Stores the new rules of a route. Raises Conflict if the route has changed since it was read."""
+    steps = [*change.draft.steps(change.version, change.rules), change.mark_applied]
     if change.draft.state.spaces is None:
-        await store.kv.txn(steps, WHY)
+        await store.kv.txn(steps, CHANGE_REASON)
     else:
-        await move(store, change.draft, steps, WHY)
+        await move(store, change.draft, steps, CHANGE_REASON)
 
 
-class Releases:
-    """Runs releases that files ask for, each as a `lastgood release` of its own.
+class ReleaseRunner:
+    """Runs the releases that the files request, each in its own `lastgood release` process.
 
-    A failed release is not repeated until its file changes. An interrupted one is: it has not been judged.
+    A failed release is not retried until its declaration changes. An interrupted release is retried, because it never
+    reached a verdict.
     """
 
     def __init__(self, client: Client) -> None:
@@ -313,37 +324,36 @@ class Releases:
         self.running: dict[str, asyncio.Task[None]] = {}  # by service
 
     async def run(self, store: lastgood.Store, change: RouteChange) -> None:
-        """Runs a release. Returns when the route is as the file says. Raises LastgoodError if the release has
-        failed."""
+        """Runs a release, and returns when the route matches the file. Raises LastgoodError if the release fails."""
         version, release = change.rules.default, change.release or DesiredRelease()
-        given = asdict(release) | {"url": (change.rules.targets or {}).get(version)}
+        options = asdict(release) | {"url": (change.rules.targets or {}).get(version)}
         if release.weights is not None:
-            given["weights"] = ",".join(f"{weight:g}" for weight in release.weights)
+            options["weights"] = ",".join(f"{weight:g}" for weight in release.weights)
         process = await asyncio.create_subprocess_exec(
-            *COMMAND, "release", *options_of(self._client, given), change.service, version
+            *LASTGOOD_COMMAND, "release", *subprocess_options(self._client, options), change.service, version
         )
         try:
-            status = await process.wait()
+            exit_status = await process.wait()
         except asyncio.CancelledError:
             process.terminate()
             await process.wait()
             raise
-        if status:
-            await store.kv.txn([change.mark])
+        if exit_status:
+            await store.kv.txn([change.mark_applied])
             raise lastgood.LastgoodError(f"the release of {version} has failed")
         draft = await store.routes.draft(change.service)
-        await make_route(
+        await apply_route(
             store, change._replace(draft=draft, rules=replace(change.rules, previous=draft.rules.previous))
         )
 
-    def start(self, store: lastgood.Store, change: RouteChange, tell: Callable[[str], None]) -> None:
-        """Runs a release in the background. Calls `tell` with the reason if it fails."""
+    def start(self, store: lastgood.Store, change: RouteChange, report_error: Callable[[str], None]) -> None:
+        """Runs a release in the background."""
 
         async def run() -> None:
             try:
                 await self.run(store, change)
             except lastgood.LastgoodError as error:
-                tell(f"route {change.service}: {error}")
+                report_error(f"route {change.service}: {error}")
             finally:
                 del self.running[change.service]
 
@@ -351,20 +361,20 @@ class Releases:
 
     async def stop(self) -> None:
         """Aborts the running releases, which rolls them back."""
-        running = list(self.running.values())
-        for task in running:
+        tasks = list(self.running.values())
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 # ------------------------------------------------------------------
 # Scheduled backups, each as a `lastgood backup run` of its own.
 
-COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
-RETRY_S: Final = 60
+LASTGOOD_COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
+RETRY_DELAY_S: Final = 60
 
 
-def options_of(client: Client, given: Mapping[str, Any]) -> list[str]:
+def subprocess_options(client: Client, given: Mapping[str, Any]) -> list[str]:
     """Returns the options for a command on the same cluster, from those given by name."""
     known = {name: value for name, value in given.items() if value not in (None, False)}
     known |= {"endpoints": ",".join(client.endpoints), "timeout": client.timeout_s}
@@ -374,48 +384,50 @@ def options_of(client: Client, given: Mapping[str, Any]) -> list[str]:
     return [*words, *(["--json"] if client.out.as_json else []), "--"]
 
 
-class Run(NamedTuple):
-    """The last run of a schedule, and the schedule as it was then."""
+class ScheduledRun(NamedTuple):
+    """A backup process, and the schedule as it was when the process started."""
 
     schedule: Schedule
     process: asyncio.subprocess.Process
-    begun_s: float
+    started_s: float
 
 
-class Schedules:
-    """Starts backups that are due, with one run at a time for each schedule.
+class BackupScheduler:
+    """Starts the backups that are due. Each schedule has at most one running process.
 
-    The first run starts at once: it continues an interrupted one, and stores nothing if nothing has changed.
+    The first run starts immediately, because it resumes any interrupted run and stores nothing if nothing has changed.
     """
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._runs: dict[str, Run] = {}
+        self._last_runs: dict[str, ScheduledRun] = {}
 
     async def look(self, schedules: Mapping[str, Schedule]) -> None:
         now = time.monotonic()
         for name, schedule in schedules.items():
-            last = self._runs.get(name)
+            last = self._last_runs.get(name)
             if last is None or _is_due(last, schedule, now):
-                process = await asyncio.create_subprocess_exec(*COMMAND, "backup", "run", *self.words(schedule))
-                self._runs[name] = Run(schedule, process, now)
+                process = await asyncio.create_subprocess_exec(
+                    *LASTGOOD_COMMAND, "backup", "run", *self.words(schedule)
+                )
+                self._last_runs[name] = ScheduledRun(schedule, process, now)
 
     def words(self, schedule: Schedule) -> list[str]:
         """Returns the arguments for `lastgood backup run`."""
         given = {name: value for name, value in asdict(schedule).items() if name not in ("to", "every", "spaces")}
-        return [*options_of(self._client, given), schedule.to, *schedule.spaces]
+        return [*subprocess_options(self._client, given), schedule.to, *schedule.spaces]
 
     async def stop(self) -> None:
-        """Ends the running backups. The next runs continue them."""
-        running = [run.process for run in self._runs.values() if run.process.returncode is None]
-        for process in running:
+        """Terminates the running backups. The next runs resume them."""
+        processes = [run.process for run in self._last_runs.values() if run.process.returncode is None]
+        for process in processes:
             process.terminate()
-        await asyncio.gather(*(process.wait() for process in running))
+        await asyncio.gather(*(process.wait() for process in processes))
 
 
-def _is_due(last: Run, schedule: Schedule, now: float) -> bool:
-    if last.process.returncode is None:
+def _is_due(last_run: ScheduledRun, schedule: Schedule, now_s: float) -> bool:
+    if last_run.process.returncode is None:
         return False
-    every_s = EVERY.convert(schedule.every, None, None)
-    wait_s = every_s if last.process.returncode == 0 else min(every_s, RETRY_S)
-    return schedule != last.schedule or now >= last.begun_s + wait_s
+    interval_s = EVERY.convert(schedule.every, None, None)
+    wait_s = interval_s if last_run.process.returncode == 0 else min(interval_s, RETRY_DELAY_S)
+    return schedule != last_run.schedule or now_s >= last_run.started_s + wait_s

@@ -1,4 +1,4 @@
-"""`lastgood backup …`: makes, checks and restores backups of spaces in a directory or bucket."""
+"""`lastgood backup …`: creates, lists, verifies, deletes and restores backups in a directory or bucket."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from lastgood_server.tools.backups.documents import Backup, NoBackup, Run
 from lastgood_server.tools.backups.repository import BackupList, Repository
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.backups.stored_runs import all_runs
-from lastgood_server.tools.cli.backup_report import at_place
-from lastgood_server.tools.cli.backup_restore import Restoring
-from lastgood_server.tools.cli.backup_run import Chosen, Rules, Saving
-from lastgood_server.tools.cli.backup_verify import Verifying
+from lastgood_server.tools.cli.backup_report import with_repository
+from lastgood_server.tools.cli.backup_restore import RestoreJob
+from lastgood_server.tools.cli.backup_run import BackupJob, BackupPolicy, SpaceSelection
+from lastgood_server.tools.cli.backup_verify import VerifyJob
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
 from lastgood_server.tools.cli.output import Output, announced, readable, size_text, warn
 from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Integer, Word
@@ -38,12 +38,12 @@ from lastgood_server.tools.cli.send import (
 T = TypeVar("T")
 
 
-def _backup_ref(text: str) -> tuple[str, str | None] | None:
+def _parse_backup_ref(text: str) -> tuple[str, str | None] | None:
     space, at, identity = text.partition("@")
     return (space, identity or None) if is_space_name(space) and bool(at) == bool(identity) else None
 
 
-REF: Final = Word("space[@backup]", _backup_ref, "is neither SPACE nor SPACE@BACKUP")
+BACKUP_REF: Final = Word("space[@backup]", _parse_backup_ref, "is neither SPACE nor SPACE@BACKUP")
 
 
 @click.group(epilog="\b\nExample:\n  lastgood backup run s3://bucket/backups world --keep-last 24 --keep-daily 14")
@@ -56,7 +56,7 @@ def backup() -> None:
     epilog="\b\nExample:\n  lastgood backup run /srv/backups world --full-every 30 --keep-last 24 --keep-daily 14\n  "
     "lastgood backup run s3://bucket/backups --prefix room- --every 1h --keep-hourly 48",
 )
-@click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
+@click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("spaces", type=SPACE, nargs=-1)
 @click.option("--prefix", default=None, help="Back up all spaces with this prefix; use '' for all spaces.")
 @click.option(
@@ -96,7 +96,7 @@ def backup() -> None:
 @client_options
 def run(
     client: Client,
-    place: str,
+    location: str,
     spaces: tuple[str, ...],
     prefix: str | None,
     every_s: int | None,
@@ -106,7 +106,7 @@ def run(
     purge_deleted_s: int | None,
     codec: str,
     bucket: BucketOptions,
-    **keep: int,
+    **keep_counts: int,
 ) -> None:
     """Back up the changes since the last backup, then prune old runs according to the --keep options.
 
@@ -115,72 +115,72 @@ def run(
     """
     if bool(spaces) == (prefix is not None):
         raise click.UsageError("specify space names or --prefix ('' for all spaces)")
-    what = Chosen(spaces, prefix)
-    kept = Keep(**{name.removeprefix("keep_"): many for name, many in keep.items()})
-    rules = Rules(kept, 1 if full else full_every, keep_deleted_s, purge_deleted_s, full)
-    begun = False
+    selection = SpaceSelection(spaces, prefix)
+    retention = Keep(**{name.removeprefix("keep_"): count for name, count in keep_counts.items()})
+    policy = BackupPolicy(retention, 1 if full else full_every, keep_deleted_s, purge_deleted_s, full)
+    has_run = False
     while True:
-        started = time.monotonic()
+        started_s = time.monotonic()
         try:
-            failed = Saving(client, place, what, rules, CODEC_NAMES[codec]).run(bucket)
+            failure = BackupJob(client, location, selection, policy, CODEC_NAMES[codec]).run(bucket)
         except click.UsageError as error:
-            if not begun:
+            if not has_run:
                 raise
-            failed = Failure(error.message)  # the file with credentials is being replaced
-        begun = True
+            failure = Failure(error.message)  # the file with credentials is being replaced
+        has_run = True
         if every_s is None:
-            if failed is not None:
-                raise failed
+            if failure is not None:
+                raise failure
             return
-        if failed is not None:
-            click.echo(f"Error: {failed.message}", err=True)
-        time.sleep(max(0.0, every_s - (time.monotonic() - started)))
+        if failure is not None:
+            click.echo(f"Error: {failure.message}", err=True)
+        time.sleep(max(0.0, every_s - (time.monotonic() - started_s)))
 
 
-def _local(place: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
-    """Runs work that needs no cluster."""
+def _run_without_cluster(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
+    """Runs `work` on the repository, and converts its errors to a Failure."""
     try:
-        with announced(f"reading {place}"):
-            return asyncio.run(at_place(place, bucket, work))
+        with announced(f"reading {location}"):
+            return asyncio.run(with_repository(location, bucket, work))
     except CAUGHT as error:
         raise stopped(error) from None
 
 
 @backup.command("list", epilog="\b\nExample:\n  lastgood backup list s3://bucket/backups world")
-@click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
+@click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("space", type=SPACE, required=False)
 @bucket_options
 @json_option
-def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -> None:
+def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool) -> None:
     """List backups, oldest first, including corrupt ones. Also lists runs unless SPACE or --json is given. Does not
     require a cluster.
 
     The exit status is 1 if SPACE has no backups, or if a directory contains no backups at all.
     """
     out = Output(as_json=as_json)
-    ran: list[tuple[str, str, str, int, str]] = []
+    run_rows: list[tuple[str, str, str, int, str]] = []
 
-    async def work(repository: Repository) -> list[tuple[str, BackupList]]:
-        is_brief = out.terminal and space is None and bool(await repository.all_packs())
-        shelves = await repository.shelves(None if space is None else {space}, with_packs=not is_brief)
-        if is_brief:
+    async def read_listing(repository: Repository) -> list[tuple[str, BackupList]]:
+        hides_packed = out.terminal and space is None and bool(await repository.all_packs())
+        backups_by_space = await repository.shelves(None if space is None else {space}, with_packs=not hides_packed)
+        if hides_packed:
             out.say("Packed backups are not shown. To list them, specify a space or pipe the output.")
-        if space is not None and not shelves:
-            raise NoBackup(f"{place} has no backup of {space}")
+        if space is not None and not backups_by_space:
+            raise NoBackup(f"{location} has no backup of {space}")
         # A bucket has answered at least. A folder may have been misspelled.
-        if not (shelves or is_brief or is_bucket(place) or await repository.spaces()):
-            raise NoBackup(f"{place} has no backup")
+        if not (backups_by_space or hides_packed or is_bucket(location) or await repository.spaces()):
+            raise NoBackup(f"{location} has no backup")
         if space is None and not as_json:
-            ran.extend([_row_of(run) async for _, run in all_runs(repository) if isinstance(run, Run)])
+            run_rows.extend([_run_row(run) async for _, run in all_runs(repository) if isinstance(run, Run)])
         for packs in await repository.all_packs():
-            for damage in packs.damaged.values():
+            for pack_error in packs.damaged.values():
                 click.echo(
-                    readable(f"warning: {damage}; run `lastgood backup verify` to see which backups are affected"),
+                    readable(f"warning: {pack_error}; run `lastgood backup verify` to see which backups are affected"),
                     err=True,
                 )
-        return list(shelves.items())
+        return list(backups_by_space.items())
 
-    found = _local(place, bucket, work)
+    found = _run_without_cluster(location, bucket, read_listing)
     good = [one for _, shelf in found for one in shelf.backups]
     unknown = dict.fromkeys(Backup.__struct_fields__)
     bad = [
@@ -196,39 +196,39 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
         out.show(good, members, size=size_text, bytes=size_text)
         for one in bad:
             out.say(f"{one['space']}@{one['id']} can't be read: {one['problem']}")
-        if ran:
+        if run_rows:
             out.say("")
-            out.table(["run", "cluster", "over", "spaces", "keys"], sorted(ran))
+            out.table(["run", "cluster", "over", "spaces", "keys"], sorted(run_rows))
 
     out.document([*({**asdict(one), "problem": None} for one in good if as_json), *bad], show)
 
 
-def _row_of(run: Run) -> tuple[str, str, str, int, str]:
-    over = "named spaces" if run.prefix is None else f"--prefix {run.prefix!r}"
-    return run.id, str(run.owner), over, len(run.spaces), run.keys if isinstance(run.keys, str) else ""
+def _run_row(run: Run) -> tuple[str, str, str, int, str]:
+    scope = "named spaces" if run.prefix is None else f"--prefix {run.prefix!r}"
+    return run.id, str(run.owner), scope, len(run.spaces), run.keys if isinstance(run.keys, str) else ""
 
 
 @backup.command(
     "verify", epilog="\b\nExample:\n  lastgood backup verify /srv/backups\n  lastgood backup verify /srv/backups world"
 )
-@click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
-@click.argument("ref", metavar="[SPACE[@BACKUP]]", type=REF, required=False)
+@click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
+@click.argument("ref", metavar="[SPACE[@BACKUP]]", type=BACKUP_REF, required=False)
 @bucket_options
 @json_option
-def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions, as_json: bool) -> None:
+def verify(location: str, ref: tuple[str, str | None] | None, bucket: BucketOptions, as_json: bool) -> None:
     """Verify all backup checksums and check that each run is complete. Does not require a cluster.
 
     Every byte is read. The exit status is 1 if a backup is corrupt or none is found.
     """
     out = Output(as_json=as_json)
-    verifying = Verifying(out)
-    _local(place, bucket, lambda repository: verifying.check(repository, ref))
-    verifying.conclude()
+    job = VerifyJob(out)
+    _run_without_cluster(location, bucket, lambda repository: job.check(repository, ref))
+    job.print_summary()
 
 
 @backup.command("delete", epilog="\b\nExample:\n  lastgood backup delete /srv/backups old-world")
-@click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
-@click.argument("ref", metavar="SPACE[@BACKUP]", type=REF)
+@click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
+@click.argument("ref", metavar="SPACE[@BACKUP]", type=BACKUP_REF)
 @click.option("--recreated-too", is_flag=True, help="Delete the backups of every space that has had this name.")
 @click.option(
     "--cluster", default=None, metavar="ID", help="Delete only the backups of the cluster with this name or key."
@@ -236,7 +236,7 @@ def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions
 @bucket_options
 @json_option
 def delete(
-    place: str,
+    location: str,
     ref: tuple[str, str | None],
     recreated_too: bool,
     cluster: str | None,
@@ -250,17 +250,17 @@ def delete(
     if cluster == "":
         raise click.UsageError("--cluster is empty; specify the name or key of a cluster")
 
-    async def work(repository: Repository) -> list[str]:
-        space, identity = ref
-        deleted = await deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too, cluster=cluster)
-        if cluster is not None and identity is None:
+    async def delete_backups(repository: Repository) -> list[str]:
+        space, backup_id = ref
+        deleted_ids = await deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too, cluster=cluster)
+        if cluster is not None and backup_id is None:
             for owner in dict.fromkeys(other.owner for other in (await repository.whole_shelf(space)).backups):
                 source = f"cluster {owner}" if owner else "a release before 0.5.0"
                 option = f"with --cluster {owner.folder}" if owner else "without --cluster"
                 warn(f"{space} still has backups from {source}; to delete them, repeat the command {option}")
-        return deleted
+        return deleted_ids
 
-    gone = _local(place, bucket, work)
+    gone = _run_without_cluster(location, bucket, delete_backups)
     Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
 
 
@@ -271,13 +271,13 @@ def delete(
     "lastgood backup restore s3://bucket/backups world --drill\n  "
     "lastgood backup restore s3://bucket/backups --all --prefix room- --at 'yesterday 18:00'",
 )
-@click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
-@click.argument("ref", metavar="[SPACE[@BACKUP]]", type=REF, required=False)
+@click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
+@click.argument("ref", metavar="[SPACE[@BACKUP]]", type=BACKUP_REF, required=False)
 @click.option("--all", "all_", is_flag=True, help="Restore all spaces as of the last run.")
 @click.option("--prefix", default=None, help="With --all: only spaces with this prefix, and no keys.")
 @click.option(
     "--keys",
-    "keys_below",
+    "key_prefix",
     default=None,
     metavar="PREFIX",
     help="Restore the keys with this prefix; use '' for all keys.",
@@ -297,11 +297,11 @@ def delete(
 @client_options
 def restore(
     client: Client,
-    place: str,
+    location: str,
     ref: tuple[str, str | None] | None,
     all_: bool,
     prefix: str | None,
-    keys_below: str | None,
+    key_prefix: str | None,
     at: str | None,
     cluster: str | None,
     name: str | None,
@@ -316,24 +316,24 @@ def restore(
     """
     if drill and (name is not None or replace):
         raise click.UsageError("--drill cannot be combined with --space or --replace")
-    if [all_, ref is not None, keys_below is not None].count(True) != 1:
+    if [all_, ref is not None, key_prefix is not None].count(True) != 1:
         raise click.UsageError("specify one space, --all or --keys")
     if (ref is None and name is not None) or (not all_ and prefix is not None) or (ref and (cluster or at)):
         raise click.UsageError("--space applies to a single space; --prefix, --at and --cluster require --all")
-    restoring = Restoring(client, place, cluster, name, replace=replace, drill=drill)
+    job = RestoreJob(client, location, cluster, name, replace=replace, drill=drill)
 
-    async def work(store: lastgood.Store, repository: Repository) -> None:
-        restoring.at = None if at is None else await store.when(at)
-        if keys_below is not None:
-            await restoring.keys(store, repository, keys_below)
+    async def run_job(store: lastgood.Store, repository: Repository) -> None:
+        job.at = None if at is None else await store.when(at)
+        if key_prefix is not None:
+            await job.restore_keys(store, repository, key_prefix)
         elif ref is not None:
-            await restoring.one(store, repository, ref)
+            await job.restore_space(store, repository, ref)
         else:
-            await restoring.all(store, repository, prefix)
+            await job.restore_all(store, repository, prefix)
 
     try:
-        client.run(lambda store: at_place(place, bucket, lambda repository: work(store, repository)))
+        client.run(lambda store: with_repository(location, bucket, lambda repository: run_job(store, repository)))
     except CAUGHT as error:
         raise stopped(error) from None
-    if restoring.report.failed:
-        raise restoring.report.failed[-1]
+    if job.report.failures:
+        raise job.report.failures[-1]

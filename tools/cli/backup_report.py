@@ -1,4 +1,4 @@
-"""Opens the repository and reports on each space, for the commands of `lastgood backup`."""
+"""Helpers that the `lastgood backup` commands share: opening the repository and reporting on each space."""
 
 from __future__ import annotations
 
@@ -23,52 +23,52 @@ from lastgood_server.tools.cli.send import (
 )
 
 T = TypeVar("T")
-LARGE_BYTES: Final = 16 << 20
-LARGE_AT_ONCE: Final = 2  # each takes about 50 MB of memory
-TOLD: Final[tuple[type[Exception], ...]] = (*CAUGHT, lastgood.LastgoodError, OSError)
+LARGE_SPACE_BYTES: Final = 16 << 20
+LARGE_SPACE_CONCURRENCY: Final = 2  # each takes about 50 MB of memory
+REPORTED_ERRORS: Final[tuple[type[Exception], ...]] = (*CAUGHT, lastgood.LastgoodError, OSError)
 
 
-async def at_place(place: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
-    """Runs work on the backups in a directory or bucket."""
-    objects = await asyncio.to_thread(open_objects, place, bucket)  # credentials may come over the network
+async def with_repository(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
+    """Opens the backup repository in a directory or bucket, runs `work` on it, and closes it."""
+    objects = await asyncio.to_thread(open_objects, location, bucket)  # credentials may come over the network
     try:
         return await work(Repository(objects))
     finally:
         await objects.close()
 
 
-class Report:
-    """Prints a line for each space; at a terminal only a summary, if there are many. `failed`: the failures so far."""
+class SpaceReport:
+    """Prints the result for each space and collects failures. For many spaces, a terminal gets only a summary."""
 
     def __init__(self, out: Output) -> None:
-        self._out, self._counts, self._is_brief = out, Counter[str](), False
-        self.failed: list[Failure] = []
+        self._out, self._counts, self._summary_only = out, Counter[str](), False
+        self.failures: list[Failure] = []
 
-    def expect(self, spaces: int) -> None:
-        self._is_brief = self._out.terminal and spaces >= CHANGED_MIN
+    def set_space_count(self, space_count: int) -> None:
+        self._summary_only = self._out.terminal and space_count >= CHANGED_MIN
 
-    def line(self, document: dict[str, Any] | None, text: str, counted: str, count: int = 1) -> None:
-        """`counted`: the words after the number in the summary."""
-        if self._is_brief:
-            self._counts[counted] += count
+    def add_result(self, document: dict[str, Any] | None, text: str, summary_label: str, count: int = 1) -> None:
+        """Prints a result, or adds `count` to the summary under a label such as "spaces restored"."""
+        if self._summary_only:
+            self._counts[summary_label] += count
             notice(document)
         elif document is None:
             self._out.say(text)
         else:
             self._out.line(document, text)
 
-    def sum_up(self) -> None:
+    def print_summary(self) -> None:
         if self._counts:
-            self._out.say(", ".join(f"{count:,} {counted}" for counted, count in self._counts.items()))
+            self._out.say(", ".join(f"{count:,} {summary_label}" for summary_label, count in self._counts.items()))
 
     @contextmanager
-    def telling(self, what: str) -> Iterator[None]:
-        """Reports a failure, and goes on."""
+    def catch_failures(self, subject: str) -> Iterator[None]:
+        """Reports and suppresses an error in the block, so that the command can continue with other spaces."""
         try:
             yield
-        except TOLD as error:
-            self.fail(what, error)
+        except REPORTED_ERRORS as error:
+            self.add_failure(subject, error)
 
-    def fail(self, what: str, error: Exception) -> None:
-        self.failed.append(stopped(error))
-        click.echo(f"{what}: {self.failed[-1].message}", err=True)
+    def add_failure(self, subject: str, error: Exception) -> None:
+        self.failures.append(stopped(error))
+        click.echo(f"{subject}: {self.failures[-1].message}", err=True)

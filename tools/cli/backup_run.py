@@ -1,4 +1,11 @@
-"""One run of `lastgood backup run`: backs up each space that has changed, and the keys."""
+"""One run of `lastgood backup run`.
+
+A run backs up the spaces that have changed, then backs up the keys, records itself in the repository, and prunes old
+backups. It is recorded only if nothing has failed until then, because a space that is absent from a recorded run is
+considered deleted.
+
+Small spaces can be stored together in *packs*. Every other space is backed up as its own snapshot stream.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,12 @@ from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.backups.runs import Scope
 from lastgood_server.tools.backups.stored_runs import Named
-from lastgood_server.tools.cli.backup_report import LARGE_AT_ONCE, LARGE_BYTES, Report, at_place
+from lastgood_server.tools.cli.backup_report import (
+    LARGE_SPACE_BYTES,
+    LARGE_SPACE_CONCURRENCY,
+    SpaceReport,
+    with_repository,
+)
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import paced, readable, size_text
 from lastgood_server.tools.cli.send import (
@@ -39,19 +51,18 @@ from lastgood_server.tools.cli.send import (
 from lastgood_server.tools.cli.update import tell_on_trial
 from lastgood_server.tools.streams.outgoing import WrongPage
 
-TURNS_MAX: Final = 3  # of one run: each finishes what killed runs have begun, and the last one saves the present
+PASSES_MAX: Final = 3  # of one run: each finishes what killed runs have begun, and the last one saves the present
 
 
-class Chosen(NamedTuple):
-    """Spaces to back up: those named, or else all with this prefix."""
+class SpaceSelection(NamedTuple):
+    """The spaces to back up, specified either by name or by a prefix."""
 
     spaces: tuple[str, ...]
     prefix: str | None
 
 
-class Rules(NamedTuple):
-    """Rules for which backups to keep, and how often to make a full one. `anew`: back everything up again, changed
-    or not."""
+class BackupPolicy(NamedTuple):
+    """Determines which backups are retained, and how often a backup is full rather than incremental."""
 
     keep: Keep
     full_every: int
@@ -60,127 +71,143 @@ class Rules(NamedTuple):
     anew: bool
 
 
-class Saving:
-    """One run. If a space fails, the rest is saved anyway."""
+class BackupJob:
+    """Executes one backup run. If a space fails, the others are still backed up."""
 
-    def __init__(self, client: Client, place: str, chosen: Chosen, rules: Rules, codec: PageCodec) -> None:
-        self._client, self._out, self._place = client, client.out, place
-        self._chosen, self._rules, self._codec = chosen, rules, codec
-        self.report = Report(client.out)
-        self._by_undo = True
+    def __init__(
+        self, client: Client, location: str, selection: SpaceSelection, policy: BackupPolicy, codec: PageCodec
+    ) -> None:
+        self._client, self._out, self._location = client, client.out, location
+        self._selection, self._policy, self._codec = selection, policy, codec
+        self.report = SpaceReport(client.out)
+        self._use_undo_log = True
 
     def run(self, bucket: BucketOptions) -> Failure | None:
-        """Runs the backup. Returns the last failure, None if there was none."""
+        """Runs the backup. Returns the last failure, or None on success."""
         try:
-            self._client.run(lambda store: at_place(self._place, bucket, lambda found: self._work(store, found)))
+            self._client.run(
+                lambda store: with_repository(
+                    self._location, bucket, lambda repository: self._back_up_and_prune(store, repository)
+                )
+            )
         except Failure as error:
-            self.report.failed.append(error)
+            self.report.failures.append(error)
         except CAUGHT as error:
-            self.report.failed.append(stopped(error))
-        self.report.sum_up()
-        return self.report.failed[-1] if self.report.failed else None
+            self.report.failures.append(stopped(error))
+        self.report.print_summary()
+        return self.report.failures[-1] if self.report.failures else None
 
-    async def _work(self, store: lastgood.Store, repository: Repository) -> None:
-        prefix, rules = self._chosen.prefix, self._rules
-        scope = Scope(await owner_of(store), prefix, self._chosen.spaces)
-        last, infos = await runs.last_run(repository, scope), await scope.infos(store)
+    async def _back_up_and_prune(self, store: lastgood.Store, repository: Repository) -> None:
+        prefix, policy = self._selection.prefix, self._policy
+        scope = Scope(await owner_of(store), prefix, self._selection.spaces)
+        last_run, infos = await runs.last_run(repository, scope), await scope.infos(store)
         if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
             # The run must not count, or the spaces of that cluster would seem to be deleted.
-            self.report.failed.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
-            click.echo(self.report.failed[-1].message, err=True)
-        elif not infos and prefix is not None and (last is None or last.space != scope.folder):
+            self.report.failures.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
+            click.echo(self.report.failures[-1].message, err=True)
+        elif not infos and prefix is not None and (last_run is None or last_run.space != scope.folder):
             # Without an earlier run, the prefix may be misspelled. Otherwise all its spaces have been deleted.
-            if not prefix and (saved := await self._save_keys(store, repository, scope.cluster)):
-                await self._prune_keys(repository, saved, Named(repository), rules_changed=False)
+            if not prefix and (saved_keys := await self._save_keys(store, repository, scope.cluster)):
+                await self._prune_keys(repository, saved_keys, Named(repository), retention_changed=False)
                 await tell_backed_up(store, scope, repository.objects.place)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
-        await tell_on_trial(store, self._chosen.spaces, prefix, self._out.say)
-        self.report.expect(len(infos))
-        done = await self._make_present(store, repository, scope, infos, last)
-        saved = await self._save_keys(store, repository, scope.cluster)
-        backups = {name: one.backup for name, one in done.items()}
-        rules_changed = last is not None and last.keep != astuple(rules.keep)
-        due = {name for name, one in done.items() if rules_changed or not one.unchanged}
+        await tell_on_trial(store, self._selection.spaces, prefix, self._out.say)
+        self.report.set_space_count(len(infos))
+        results = await self._back_up_current_state(store, repository, scope, infos, last_run)
+        saved_keys = await self._save_keys(store, repository, scope.cluster)
+        backups = {name: result.backup for name, result in results.items()}
+        retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)
+        spaces_to_prune = {name for name, result in results.items() if retention_changed or not result.unchanged}
         packs = await repository.packs(scope.folder)
-        pruning = Pruning(repository, packs, scope.cluster, rules.keep, backups)
-        await pruning.point(due)
+        pruning = Pruning(repository, packs, scope.cluster, policy.keep, backups)
+        await pruning.point(spaces_to_prune)
         retire_before = ""
-        if not self.report.failed:
-            await self._note(repository, scope, last, backups, infos, saved)
-            retire_before = "" if last is None else last.id
-            await self._expire(repository, scope, backups)
-        del done, infos, last  # the rules need their memory
-        if rules.keep.everything and not rules_changed:  # only leftovers are removed, and histories are long
-            due = {name for name in due if backups[name].base is None}
-        await self._prune(pruning, due, retire_before)
-        if rules.anew:
+        if not self.report.failures:
+            await self._record_run(repository, scope, last_run, backups, infos, saved_keys)
+            retire_before = "" if last_run is None else last_run.id
+            await self._expire_deleted_spaces(repository, scope, backups)
+        del results, infos, last_run  # the rules need their memory
+        if policy.keep.everything and not retention_changed:  # only leftovers are removed, and histories are long
+            spaces_to_prune = {name for name in spaces_to_prune if backups[name].base is None}
+        await self._prune(pruning, spaces_to_prune, retire_before)
+        if policy.anew:
             await retiring.repair_indexes(repository, scope.folder)
-        for damage in packs.damaged.values():
-            click.echo(readable(f"warning: {damage}; this run does not need it"), err=True)
-        await self._prune_keys(repository, saved, pruning.named, rules_changed=rules_changed)
-        if not self.report.failed:
+        for error in packs.damaged.values():
+            click.echo(readable(f"warning: {error}; this run does not need it"), err=True)
+        await self._prune_keys(repository, saved_keys, pruning.named, retention_changed=retention_changed)
+        if not self.report.failures:
             await tell_backed_up(store, scope, repository.objects.place)
 
-    async def _make_present(
+    async def _back_up_current_state(
         self,
         store: lastgood.Store,
         repository: Repository,
         scope: Scope,
         infos: dict[str, lastgood.SpaceInfo],
-        last: Run | None,
+        last_run: Run | None,
     ) -> dict[str, Made]:
-        """Makes backups of the present state, all of one moment. Finishes first what killed runs have begun."""
-        done: dict[str, Made] = {}
-        for turn in range(TURNS_MAX):
-            by_undo = self._by_undo
-            made = await self._make_all(store, repository, scope, infos, last, turn)
-            if by_undo and not self._by_undo:
+        """Backs up the current state of all spaces as of one moment.
+
+        A pass resumes any backups that interrupted runs have started. If their spaces have changed since then, those
+        backups are outdated and another pass is needed.
+        """
+        results: dict[str, Made] = {}
+        for pass_number in range(PASSES_MAX):
+            used_undo_log = self._use_undo_log
+            pass_results = await self._run_pass(store, repository, scope, infos, last_run, pass_number)
+            if used_undo_log and not self._use_undo_log:
                 self._out.say(
                     "the undo log no longer covers every small space at the backup time; retrying with snapshots"
                 )
                 infos.clear()
                 infos |= await scope.infos(store)
-                made = await self._make_all(store, repository, scope, infos, last, turn)
-            done = {name: one for name, one in done.items() if name in infos} | made
-            resumed = [one.backup for one in made.values() if one.went_on and not isinstance(one.backup, Packed)]
-            if not any([await _has_changed(store, one) for one in resumed]) or (turn and self.report.failed):
-                return done
-        self.report.failed.append(Failure("other runs keep starting backups of these spaces; run the command again"))
-        return done
+                pass_results = await self._run_pass(store, repository, scope, infos, last_run, pass_number)
+            results = {name: result for name, result in results.items() if name in infos} | pass_results
+            resumed = [
+                result.backup
+                for result in pass_results.values()
+                if result.went_on and not isinstance(result.backup, Packed)
+            ]
+            if not any([await _has_changed(store, result) for result in resumed]) or (
+                pass_number and self.report.failures
+            ):
+                return results
+        self.report.failures.append(Failure("other runs keep starting backups of these spaces; run the command again"))
+        return results
 
-    async def _make_all(
+    async def _run_pass(
         self,
         store: lastgood.Store,
         repository: Repository,
         scope: Scope,
         infos: dict[str, lastgood.SpaceInfo],
-        last: Run | None,
-        turn: int,
+        last_run: Run | None,
+        pass_number: int,
     ) -> dict[str, Made]:
         """Makes a backup of each space, unless its last one has the same state."""
         unfinished = await runs.begun(repository)
         packing = Packing(store, repository, await repository.packs(scope.folder), scope, infos)
-        await packing.choose(last, unfinished, Random(), anew=self._rules.anew)
-        names = [name for name in self._chosen.spaces or infos if name not in packing.spaces]
-        last = None if turn or self._rules.anew else last
+        await packing.choose(last_run, unfinished, Random(), anew=self._policy.anew)
+        names = [name for name in self._selection.spaces or infos if name not in packing.spaces]
+        last_run = None if pass_number or self._policy.anew else last_run
         same = await runs.unchanged(
-            repository, last, {name: infos[name] for name in (infos.keys() & names) - unfinished}
+            repository, last_run, {name: infos[name] for name in (infos.keys() & names) - unfinished}
         )
         cutter, latest = (
-            Cutter(store, packing.spaces, scope.prefix, by_undo=self._by_undo),
-            last.spaces if last is not None else {},
+            Cutter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log),
+            last_run.spaces if last_run is not None else {},
         )
         begun = await begin(
-            store, repository, names, full_every=self._rules.full_every, latest=latest, same=same, cutter=cutter
+            store, repository, names, full_every=self._policy.full_every, latest=latest, same=same, cutter=cutter
         )
         done: dict[str, Made] = {}
         deleted: set[str] = set()
-        large = asyncio.Semaphore(LARGE_AT_ONCE)
+        large = asyncio.Semaphore(LARGE_SPACE_CONCURRENCY)
 
         def take(name: str, outcome: Outcome) -> None:
             if isinstance(outcome, Made):
-                self._tell(outcome)
+                self._report_backup(outcome)
                 done[name] = outcome
             else:
                 begun[name] = outcome
@@ -188,12 +215,12 @@ class Saving:
         async def end(name: str) -> None:
             made = begun[name]
             snapshot = made.snapshot if isinstance(made, Begun) else cutter.snapshots.get(name)
-            with self.report.telling(name):
+            with self.report.catch_failures(name):
                 try:
                     if isinstance(made, Exception):
                         raise made
                     if isinstance(made, Begun):
-                        async with large if made.snapshot.size > LARGE_BYTES else nullcontext():
+                        async with large if made.snapshot.size > LARGE_SPACE_BYTES else nullcontext():
                             made = await make(store, repository, made, codec=self._codec, progress=progress.part(name))
                     take(name, made)
                 except (lastgood.LastgoodError, WrongPage):  # reads by name may have reached a recreated space
@@ -206,83 +233,87 @@ class Saving:
                     deleted.add(name)
                     await repository.discard(name, snapshot, now_utc())
 
-        with paced(self._out, f"backup {self._place}") as report:
+        with paced(self._out, f"backup {self._location}") as report:
             progress = CombinedProgress(report)
-            with self.report.telling(f"{len(packing.spaces)} small spaces"):
+            with self.report.catch_failures(f"{len(packing.spaces)} small spaces"):
                 await packing.save(cutter, now_utc(), progress.part(""), take)
-            self._by_undo &= not packing.needs_snapshots
+            self._use_undo_log &= not packing.needs_snapshots
             await in_parallel(begun, AT_ONCE, end)
         for backup in await packing.save_deleted(cutter, deleted, now_utc()):
             take(backup.space, Made(backup, False))
         for name in sorted(deleted - done.keys()):
             del infos[name]
             text = f"{name}: skipped, because it was deleted during the run"
-            self.report.line({"space": name, "skipped": True}, text, "deleted spaces skipped")
+            self.report.add_result({"space": name, "skipped": True}, text, "deleted spaces skipped")
         for name in unfinished - infos.keys():
             if scope.prefix is not None and name.startswith(scope.prefix):  # a killed run had begun its backup
                 await repository.discard(name, None, now_utc())
         return done
 
     async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> Saved | None:
-        saved = await keys.save(store, repository, owner, now_utc(), anew=self._rules.anew)
-        if saved is not None and saved.fresh:
-            one = saved.backup
-            self._out.line({"keys": one.keys, "id": one.id, "index": one.index}, f"{one.keys} keys: backup {one.id}")
-        return saved
+        saved_keys = await keys.save(store, repository, owner, now_utc(), anew=self._policy.anew)
+        if saved_keys is not None and saved_keys.fresh:
+            backup = saved_keys.backup
+            self._out.line(
+                {"keys": backup.keys, "id": backup.id, "index": backup.index}, f"{backup.keys} keys: backup {backup.id}"
+            )
+        return saved_keys
 
-    async def _note(
+    async def _record_run(
         self,
         repository: Repository,
         scope: Scope,
-        last: Run | None,
+        last_run: Run | None,
         backups: dict[str, Backup],
         infos: dict[str, lastgood.SpaceInfo],
-        saved: Saved | None,
+        saved_keys: Saved | None,
     ) -> None:
-        """Stores the complete run, and deletes old runs."""
-        if last is not None:
-            await deleting.note_deleted_spaces(repository, scope, last, backups, now_utc())
-        await runs.note_run(repository, scope, last, backups, infos, self._rules.keep, now_utc(), saved)
+        """Records the completed run and the spaces deleted since the previous one, and deletes old runs."""
+        if last_run is not None:
+            await deleting.note_deleted_spaces(repository, scope, last_run, backups, now_utc())
+        await runs.note_run(repository, scope, last_run, backups, infos, self._policy.keep, now_utc(), saved_keys)
 
-    async def _expire(self, repository: Repository, scope: Scope, backups: dict[str, Backup]) -> None:
+    async def _expire_deleted_spaces(self, repository: Repository, scope: Scope, backups: dict[str, Backup]) -> None:
         """Applies --purge-deleted and --keep-deleted."""
-        for period_s, purge in ((self._rules.purge_deleted_s, True), (self._rules.keep_deleted_s, False)):
+        for period_s, purge in ((self._policy.purge_deleted_s, True), (self._policy.keep_deleted_s, False)):
             if period_s is None:
                 continue
             async for name, ids in deleting.Expiry(repository, scope, backups, period_s, now_utc(), purge=purge).run():
                 text = f"{name} no longer exists: deleted {len(ids)}{'' if purge else ', kept the last'}"
-                self.report.line({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
+                self.report.add_result({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
 
-    async def _prune(self, pruning: Pruning, due: set[str], retire_before: str) -> None:
-        """Deletes old backups that no run names, by the rules. An error here does not affect the new backups."""
-        packed: dict[str, list[str]] = {}
-        with self.report.telling("packs"):
-            packed = await pruning.of_packs(due, now_utc(), retire_before=retire_before)
+    async def _prune(self, pruning: Pruning, spaces_to_prune: set[str], retire_before: str) -> None:
+        """Applies the retention policy to backups that no run references. Errors do not affect the new backups."""
+        deleted_packed_ids: dict[str, list[str]] = {}
+        with self.report.catch_failures("packs"):
+            deleted_packed_ids = await pruning.of_packs(spaces_to_prune, now_utc(), retire_before=retire_before)
 
-        async def prune(name: str) -> None:
-            gone = packed.get(name, [])
-            with self.report.telling(name):
-                gone += await pruning.of_space(name, now_utc())
-            if gone:
-                text = f"{name}: deleted {len(gone)} under the retention policy"
-                self.report.line({"space": name, "deleted": gone}, text, "old backups deleted", len(gone))
+        async def prune_space(name: str) -> None:
+            deleted_ids = deleted_packed_ids.get(name, [])
+            with self.report.catch_failures(name):
+                deleted_ids += await pruning.of_space(name, now_utc())
+            if deleted_ids:
+                text = f"{name}: deleted {len(deleted_ids)} under the retention policy"
+                self.report.add_result(
+                    {"space": name, "deleted": deleted_ids}, text, "old backups deleted", len(deleted_ids)
+                )
 
-        await in_parallel(sorted(due), AT_ONCE, prune)
+        await in_parallel(sorted(spaces_to_prune), AT_ONCE, prune_space)
 
     async def _prune_keys(
-        self, repository: Repository, saved: Saved | None, named: Named, *, rules_changed: bool
+        self, repository: Repository, saved_keys: Saved | None, references: Named, *, retention_changed: bool
     ) -> None:
-        if saved is not None and (saved.fresh or rules_changed) and not self._rules.keep.everything:
-            await keys.prune(repository, saved.backup, self._rules.keep, await named.runs())
+        if saved_keys is not None and (saved_keys.fresh or retention_changed) and not self._policy.keep.everything:
+            await keys.prune(repository, saved_keys.backup, self._policy.keep, await references.runs())
 
-    def _tell(self, made: Made) -> None:
-        one = made.backup
-        kind = "full" if one.base is None else "incremental"
-        text = f"{one.space}: {kind} backup {one.id}, {one.pages} page{'s' * (one.pages != 1)}, {size_text(one.bytes)}"
-        if made.unchanged:
-            text = f"{one.space}: unchanged since backup {one.id}"
-        document = {**asdict(one), "went_on": made.went_on, "unchanged": made.unchanged}
-        self.report.line(document, text, "spaces unchanged" if made.unchanged else "spaces backed up")
+    def _report_backup(self, result: Made) -> None:
+        backup = result.backup
+        kind = "full" if backup.base is None else "incremental"
+        text = f"{backup.space}: {kind} backup {backup.id}, {backup.pages} page{'s' * (backup.pages != 1)}, {size_text(backup.bytes)}"
+        if result.unchanged:
+            text = f"{backup.space}: unchanged since backup {backup.id}"
+        document = {**asdict(backup), "went_on": result.went_on, "unchanged": result.unchanged}
+        self.report.add_result(document, text, "spaces unchanged" if result.unchanged else "spaces backed up")
 
 
 async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
@@ -291,6 +322,6 @@ async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
 
 
 async def _has_changed(store: lastgood.Store, backup: Backup) -> bool:
-    """Tells whether the space has changed since the backup, or has been deleted."""
-    now = await if_there(store.space_info(backup.space))
-    return now is None or (now.uid, now.lvc) != (backup.uid, backup.lvc)
+    """Returns whether the space has been changed or deleted since the backup."""
+    info = await if_there(store.space_info(backup.space))
+    return info is None or (info.uid, info.lvc) != (backup.uid, backup.lvc)

@@ -21,91 +21,98 @@ from lastgood_server.tools.cli.send import CAUGHT
 from lastgood_server.tools.streams.format import DamagedStream
 
 
-class Verifying:
-    """One verify command: call `check`, then `conclude`."""
+class VerifyJob:
+    """Executes one `lastgood backup verify` command. Call `check`, and then `print_summary`."""
 
     def __init__(self, out: Output) -> None:
         self._out = out
         self._documents: list[dict[str, Any]] = []
-        self._bad: list[str] = []
-        self._sound = defaultdict[str, dict[str, bool]](dict)  # by id and space
+        self._problems: list[str] = []
+        self._is_intact = defaultdict[str, dict[str, bool]](dict)  # by id and space
 
     async def check(self, repository: Repository, ref: tuple[str, str | None] | None) -> None:
-        """Checks all, a space, or one backup with those that it builds on. Raises NoBackup."""
-        space, identity = ref or (None, None)
-        named = await repository.backup(space, identity) if space and identity else None
-        if not isinstance(named, Packed):
+        """Checks the whole repository, the backups of one space, or one backup and its bases.
+
+        Raises NoBackup if there is nothing to check.
+        """
+        space, backup_id = ref or (None, None)
+        selected_backup = await repository.backup(space, backup_id) if space and backup_id else None
+        if not isinstance(selected_backup, Packed):
             for name in [space] if space else await repository.spaces():
-                await self._check_space(repository, name, named)
+                await self._check_space(repository, name, selected_backup)
         async for packs in repository.walk_packs():
-            await self._check_packs(packs, space, identity)
+            await self._check_packs(packs, space, backup_id)
         if ref is None:
             damaged_keys = set()
             async for name, wrong in keys.check(repository):
-                self._tell(None, name, wrong)
+                self._record_result(None, name, wrong)
                 damaged_keys |= {f"{name}/"} if wrong else set()
-            async for broken in runs.broken_runs(repository, self._sound, damaged_keys):
-                self._tell(*broken)
-        if not self._sound:
+            async for broken in runs.broken_runs(repository, self._is_intact, damaged_keys):
+                self._record_result(*broken)
+        if not self._is_intact:
             raise NoBackup(f"{repository.objects.place} has no backup" + (f" of {space}" if space else ""))
 
-    async def _check_space(self, repository: Repository, space: str, named: Backup | None) -> None:
+    async def _check_space(self, repository: Repository, space: str, selected_backup: Backup | None) -> None:
         backups, damaged = await repository.shelf(space)
-        for identity, damage in damaged.items() if named is None else ():
-            self._tell(space, identity, damage)
-        rotten = set[str]()
-        for one in backups if named is None else repository.chain(named, backups):
+        for backup_id, damage in damaged.items() if selected_backup is None else ():
+            self._record_result(space, backup_id, damage)
+        corrupt_ids = set[str]()
+        for backup in backups if selected_backup is None else repository.chain(selected_backup, backups):
             problem: Exception | None = None
             try:
-                with paced(self._out, f"verify {one.space}@{one.id}") as progress:
-                    await check(repository, one, backups, progress)
-                if one.base in rotten:
-                    raise DamagedStream(f"builds on {one.base}, which is damaged")
+                with paced(self._out, f"verify {backup.space}@{backup.id}") as progress:
+                    await check(repository, backup, backups, progress)
+                if backup.base in corrupt_ids:
+                    raise DamagedStream(f"builds on {backup.base}, which is damaged")
             except CAUGHT as error:
                 problem = error
-                rotten.add(one.id)
-            self._tell(one.space, one.id, problem, one.root)
+                corrupt_ids.add(backup.id)
+            self._record_result(backup.space, backup.id, problem, backup.root)
 
-    async def _check_packs(self, packs: Packs, space: str | None, identity: str | None) -> None:
-        explained, is_brief = set[object](), self._out.terminal and space is None
+    async def _check_packs(self, packs: Packs, space: str | None, backup_id: str | None) -> None:
+        explained, summary_only = set[object](), self._out.terminal and space is None
         async for index in packs.indexes():
-            wanted = [one for one in index.living() if space in (None, one.space) and identity in (None, one.id)]
-            for one, content in await packs.contents(index, wanted):
+            backups = [
+                backup for backup in index.living() if space in (None, backup.space) and backup_id in (None, backup.id)
+            ]
+            for backup, content in await packs.contents(index, backups):
                 problem: object = None
                 if not isinstance(content, Content):
                     explained.add(problem := content)
-                elif (root := root_of_data(content.data, one.page_size).hex()) != one.root:
-                    problem = f"its content has root {root}, expected {one.root}"
-                if problem or one.space not in self._sound[one.id]:  # two clients may have copied it
-                    self._tell(one.space, one.id, problem, one.root, is_brief=is_brief)
-            if is_brief:
-                self._out.say(f"{packs.prefix}{index.pack}.pack: read {len(wanted):,} backups")
+                elif (root := root_of_data(content.data, backup.page_size).hex()) != backup.root:
+                    problem = f"its content has root {root}, expected {backup.root}"
+                if problem or backup.space not in self._is_intact[backup.id]:  # two clients may have copied it
+                    self._record_result(backup.space, backup.id, problem, backup.root, is_brief=summary_only)
+            if summary_only:
+                self._out.say(f"{packs.prefix}{index.pack}.pack: read {len(backups):,} backups")
         for name, damage in packs.damaged.items():
             is_pack = name.endswith(".pack")
-            if damage not in explained and identity is None and (is_pack or space is None):
-                self._tell(None, name, damage if is_pack else f"{damage}; this alone does not affect any backup")
+            if damage not in explained and backup_id is None and (is_pack or space is None):
+                self._record_result(
+                    None, name, damage if is_pack else f"{damage}; this alone does not affect any backup"
+                )
 
-    def _tell(
-        self, space: str | None, identity: str, problem: object, root: str | None = None, *, is_brief: bool = False
+    def _record_result(
+        self, space: str | None, backup_id: str, problem: object, root: str | None = None, *, is_brief: bool = False
     ) -> None:
         """Reports the result for one backup of a space, or for another object."""
-        name, words = identity if space is None else f"{space}@{identity}", problem and str(problem)
+        name, words = backup_id if space is None else f"{space}@{backup_id}", problem and str(problem)
         if self._out.as_json:
             self._documents.append(
-                {"space": space, "id": identity, "root": root, "ok": words is None, "problem": words}
+                {"space": space, "id": backup_id, "root": root, "ok": words is None, "problem": words}
             )
-        self._sound[identity].setdefault(sys.intern(space or ""), words is None)
+        self._is_intact[backup_id].setdefault(sys.intern(space or ""), words is None)
         if words is not None:
-            self._bad.append(f"{name}: {words}")
+            self._problems.append(f"{name}: {words}")
         if words or not is_brief:
             self._out.say(f"{name}: {words or f'good, root {root}' if space else words or 'good'}")
 
-    def conclude(self) -> None:
+    def print_summary(self) -> None:
         """Prints the result. Exits with status 1 if anything is damaged."""
-        bad, checked = self._bad, sum(map(len, self._sound.values()))
+        bad, checked = self._problems, sum(map(len, self._is_intact.values()))
         self._out.document(self._documents, lambda: None)
         if bad:
-            broken = sum(one.startswith("runs/") for one in bad)
+            broken = sum(backup.startswith("runs/") for backup in bad)
             found = [f"{len(bad) - broken} of {checked - broken} backups are damaged"] if len(bad) > broken else []
             found += [f"{broken} runs cannot be restored"] if broken else []
             click.echo(readable(f"Error: {', '.join(found)}: {bad[0]}"), err=True)

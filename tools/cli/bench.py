@@ -1,4 +1,4 @@
-"""`lastgood bench`: measures the cluster's speed from one client process."""
+"""`lastgood bench`: measures the throughput and latency of a cluster from one client process."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.refs import Integer
 
 _VALUE_BYTES: Final = 256
-_PAGE: Final = 4096
-_IN_FLIGHT: Final = (1, 16, 64, 256)
+_PAGE_BYTES: Final = 4096
+_WRITES_IN_FLIGHT: Final = (1, 16, 64, 256)
 
 
 @click.command(epilog="\b\nExample:\n  lastgood bench --seconds 5\n  lastgood bench --only writes,reads --json")
@@ -45,128 +45,151 @@ def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
 
     With --json, prints one JSON document per result.
     """
-    measures: dict[str, Callable[[Client, lastgood.Store, float, int], Awaitable[None]]] = {
-        "writes": _writes,
-        "reads": _reads,
-        "snapshots": _snapshots,
-        "rollback": _rollback,
+    benchmarks: dict[str, Callable[[Client, lastgood.Store, float, int], Awaitable[None]]] = {
+        "writes": _measure_writes,
+        "reads": _measure_reads,
+        "snapshots": _measure_snapshots,
+        "rollback": _measure_rollbacks,
     }
-    names = [name.strip() for name in only.split(",")] if only else list(measures)
-    unknown = [name for name in names if name not in measures]
-    if unknown:
-        raise click.UsageError(f"unknown benchmark {', '.join(unknown)}; choose from {', '.join(measures)}")
+    names = [name.strip() for name in only.split(",")] if only else list(benchmarks)
+    unknown_names = [name for name in names if name not in benchmarks]
+    if unknown_names:
+        raise click.UsageError(f"unknown benchmark {', '.join(unknown_names)}; choose from {', '.join(benchmarks)}")
 
-    async def work(store: lastgood.Store) -> None:
+    async def run_benchmarks(store: lastgood.Store) -> None:
         for name in names:
-            await measures[name](client, store, seconds, pages)
+            await benchmarks[name](client, store, seconds, pages)
 
-    client.run(work, fast_loop=True, doing=f"measuring; each line takes {seconds:g} s or a little more")
+    client.run(run_benchmarks, fast_loop=True, doing=f"measuring; each line takes {seconds:g} s or a little more")
 
 
-def _print(client: Client, name: str, value: float, unit: str) -> None:
+def _print_json_metric(client: Client, name: str, value: float, unit: str) -> None:
     if client.out.as_json:
         client.out.line({"name": name, "value": value, "unit": unit}, "")
 
 
 async def timed(
-    seconds: float, in_flight: int, start: Callable[[int, int], Awaitable[object]]
+    seconds: float, in_flight: int, call: Callable[[int, int], Awaitable[object]]
 ) -> tuple[float, list[float]]:
-    """Lets `in_flight` workers call `start(worker, number)` for so many seconds. Returns calls a second, and the
-    duration of each call.
+    """Runs `in_flight` workers that repeatedly await `call(worker, call_number)` for the given time.
 
-    Ends with the first failure.
+    Returns the number of calls per second and the latency of each call. The first error is propagated.
     """
-    times: list[float] = []
+    latencies_s: list[float] = []
     clock = time.perf_counter
-    begun = clock()
-    end = begun + seconds
+    started_s = clock()
+    deadline_s = started_s + seconds
 
-    async def work(worker: int) -> None:
-        number = 0
-        while (before := clock()) < end:
-            await start(worker, number)
-            times.append(clock() - before)
-            number += 1
+    async def run_worker(worker: int) -> None:
+        call_number = 0
+        while (call_started_s := clock()) < deadline_s:
+            await call(worker, call_number)
+            latencies_s.append(clock() - call_started_s)
+            call_number += 1
 
-    await asyncio.gather(*(work(worker) for worker in range(in_flight)))
-    return len(times) / (clock() - begun), times
-
-
-def quantile(times: list[float], q: float) -> float:
-    ordered = sorted(times)
-    return ordered[min(len(ordered) - 1, int(q * len(ordered)))] if ordered else float("nan")
+    await asyncio.gather(*(run_worker(worker) for worker in range(in_flight)))
+    return len(latencies_s) / (clock() - started_s), latencies_s
 
 
-def _report(client: Client, name: str, what: str, rate: float, times: list[float]) -> None:
-    half, most = quantile(times, 0.5) * 1000, quantile(times, 0.99) * 1000
-    client.out.say(f"{what:<42} {rate:>9,.0f}/s   p50 {half:.3g} ms, p99 {most:.3g} ms")
-    _print(client, f"{name}_per_s", rate, "1/s")
-    _print(client, f"{name}_p50", half, "ms")
-    _print(client, f"{name}_p99", most, "ms")
+def quantile(values: list[float], fraction: float) -> float:
+    sorted_values = sorted(values)
+    return (
+        sorted_values[min(len(sorted_values) - 1, int(fraction * len(sorted_values)))]
+        if sorted_values
+        else float("nan")
+    )
+
+
+def _print_result(client: Client, name: str, description: str, calls_per_s: float, latencies_s: list[float]) -> None:
+    p50_ms, p99_ms = quantile(latencies_s, 0.5) * 1000, quantile(latencies_s, 0.99) * 1000
+    client.out.say(f"{description:<42} {calls_per_s:>9,.0f}/s   p50 {p50_ms:.3g} ms, p99 {p99_ms:.3g} ms")
+    _print_json_metric(client, f"{name}_per_s", calls_per_s, "1/s")
+    _print_json_metric(client, f"{name}_p50", p50_ms, "ms")
+    _print_json_metric(client, f"{name}_p99", p99_ms, "ms")
 
 
 @asynccontextmanager
-async def _own_space(store: lastgood.Store, what: str) -> AsyncIterator[lastgood.Space]:
-    room = await store.space(f"bench-{what}-{secrets.token_hex(4)}", create=True)
+async def _temporary_space(store: lastgood.Store, benchmark_name: str) -> AsyncIterator[lastgood.Space]:
+    space = await store.space(f"bench-{benchmark_name}-{secrets.token_hex(4)}", create=True)
     try:
-        yield room
+        yield space
     finally:
-        await room.delete()
+        await space.delete()
 
 
-async def _writes(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
+async def _measure_writes(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
     value = os.urandom(_VALUE_BYTES)
-    async with _own_space(store, "writes") as room:
-        await room.write(0, value)
-        for in_flight in _IN_FLIGHT:
-            rate, times = await timed(seconds, in_flight, lambda w, n: room.write((w * 31 + n) % 1024 * _PAGE, value))
-            what = f"writes of {_VALUE_BYTES} B, {in_flight} in flight"
-            _report(client, f"writes_{_VALUE_BYTES}B_{in_flight}_in_flight", what, rate, times)
-
-
-async def _reads(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
-    async with _own_space(store, "reads") as room:
-        await room.write(0, os.urandom(64 * _PAGE))
-        for in_flight in (1, 64):
-            rate, times = await timed(
-                seconds, in_flight, lambda w, n: room.read_version((w + n) % 64 * _PAGE, _VALUE_BYTES)
+    async with _temporary_space(store, "writes") as space:
+        await space.write(0, value)
+        for in_flight in _WRITES_IN_FLIGHT:
+            calls_per_s, latencies_s = await timed(
+                seconds,
+                in_flight,
+                lambda worker, call_number: space.write((worker * 31 + call_number) % 1024 * _PAGE_BYTES, value),
             )
-            what = f"linearizable reads, {in_flight} in flight"
-            _report(client, f"linearizable_reads_{_VALUE_BYTES}B_{in_flight}_in_flight", what, rate, times)
+            description = f"writes of {_VALUE_BYTES} B, {in_flight} in flight"
+            _print_result(
+                client, f"writes_{_VALUE_BYTES}B_{in_flight}_in_flight", description, calls_per_s, latencies_s
+            )
 
 
-async def _snapshots(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
-    async with _own_space(store, "snapshots") as room:
-        await room.write(0, os.urandom(256 * _PAGE))
-        await room.snapshot()
+async def _measure_reads(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
+    async with _temporary_space(store, "reads") as space:
+        await space.write(0, os.urandom(64 * _PAGE_BYTES))
+        for in_flight in (1, 64):
+            calls_per_s, latencies_s = await timed(
+                seconds,
+                in_flight,
+                lambda worker, call_number: space.read_version((worker + call_number) % 64 * _PAGE_BYTES, _VALUE_BYTES),
+            )
+            description = f"linearizable reads, {in_flight} in flight"
+            _print_result(
+                client,
+                f"linearizable_reads_{_VALUE_BYTES}B_{in_flight}_in_flight",
+                description,
+                calls_per_s,
+                latencies_s,
+            )
 
-        async def touch_and_take(worker: int, number: int) -> None:
-            room.write((worker * 31 + number) % 256 * _PAGE, os.urandom(8))
-            await room.snapshot(kind="incremental")
 
-        rate, times = await timed(seconds, 64, touch_and_take)
-        _report(client, "snapshots_1_page_64_in_flight", "writes with a snapshot each, 64 in flight", rate, times)
+async def _measure_snapshots(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
+    async with _temporary_space(store, "snapshots") as space:
+        await space.write(0, os.urandom(256 * _PAGE_BYTES))
+        await space.snapshot()
+
+        async def write_and_snapshot(worker: int, call_number: int) -> None:
+            space.write((worker * 31 + call_number) % 256 * _PAGE_BYTES, os.urandom(8))
+            await space.snapshot(kind="incremental")
+
+        calls_per_s, latencies_s = await timed(seconds, 64, write_and_snapshot)
+        _print_result(
+            client,
+            "snapshots_1_page_64_in_flight",
+            "writes with a snapshot each, 64 in flight",
+            calls_per_s,
+            latencies_s,
+        )
 
 
-async def _rollback(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
-    """Measures rollbacks. Changes 15 % of the pages before each."""
-    piece = os.urandom(1 << 20)
-    async with _own_space(store, "rollback") as room:
-        await asyncio.gather(*(room.write(at, piece) for at in range(0, pages * _PAGE, len(piece))))
-        good = await room.snapshot("good", pin=True)
-        took: list[float] = []
-        end = time.perf_counter() + seconds
-        while time.perf_counter() < end or len(took) < 3:
-            changed = range(0, pages, 7)
-            for first in range(0, len(changed), 256):
-                part = changed[first : first + 256]
-                await room.tx([(page * _PAGE, os.urandom(64)) for page in part])
-            before = time.perf_counter()
-            await room.rollback(good)
-            took.append(time.perf_counter() - before)
-        half, most = statistics.median(took) * 1000, quantile(took, 0.99) * 1000
-        what = f"rollback of {len(changed):,} changed pages of {pages:,}"
-        client.out.say(f"{what:<54} p50 {half:.3g} ms, p99 {most:.3g} ms")
-        _print(client, f"rollback_{pages}_pages_15pct_p50", half, "ms")
-        _print(client, f"rollback_{pages}_pages_15pct_p99", most, "ms")
-        await room.unpin(good)
+async def _measure_rollbacks(client: Client, store: lastgood.Store, seconds: float, pages: int) -> None:
+    """Measures the latency of rollbacks. Before each one, it changes every seventh page (about 15%)."""
+    chunk = os.urandom(1 << 20)
+    async with _temporary_space(store, "rollback") as space:
+        await asyncio.gather(*(space.write(offset, chunk) for offset in range(0, pages * _PAGE_BYTES, len(chunk))))
+        snapshot = await space.snapshot("good", pin=True)
+        latencies_s: list[float] = []
+        deadline_s = time.perf_counter() + seconds
+        while time.perf_counter() < deadline_s or len(latencies_s) < 3:
+            changed_pages = range(0, pages, 7)
+            for start in range(0, len(changed_pages), 256):
+                batch = changed_pages[start : start + 256]
+                await space.tx([(page * _PAGE_BYTES, os.urandom(64)) for page in batch])
+            started_s = time.perf_counter()
+            await space.rollback(snapshot)
+            latencies_s.append(time.perf_counter() - started_s)
+        p50_ms, p99_ms = statistics.median(latencies_s) * 1000, quantile(latencies_s, 0.99) * 1000
+        description = f"rollback of {len(changed_pages):,} changed pages of {pages:,}"
+        client.out.say(f"{description:<54} p50 {p50_ms:.3g} ms, p99 {p99_ms:.3g} ms")
+        _print_json_metric(client, f"rollback_{pages}_pages_15pct_p50", p50_ms, "ms")
+        _print_json_metric(client, f"rollback_{pages}_pages_15pct_p99", p99_ms, "ms")
+        await space.unpin(snapshot)

@@ -1,4 +1,4 @@
-"""`lastgood bisect`: finds the change that broke a state, with a command that tells good states from bad ones."""
+"""`lastgood bisect`: finds the change that broke a state, using a command that classifies states as good or bad."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from lastgood_server.tools.cli.output import author, moment
 from lastgood_server.tools.cli.refs import MOMENT, PROGRAM, SPACE_AT, with_moment
 from lastgood_server.tools.cli.state import tell_changes
 
-FILE: Final = "{}"
-SKIP: Final = 125
-ENDS: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
+FILE_PLACEHOLDER: Final = "{}"
+EXIT_UNTESTABLE: Final = 125
+EXIT_SIGNAL_MIN: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
 
 
 @click.command(
@@ -30,14 +30,21 @@ ENDS: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
 )
 @click.argument("source", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.option(
-    "--check", "words", metavar="CMD", type=PROGRAM, required=True, help="Command that exits with 0 if a state is good."
+    "--check",
+    "check_command",
+    metavar="CMD",
+    type=PROGRAM,
+    required=True,
+    help="Command that exits with 0 if a state is good.",
 )
 @click.option(
     "--good", type=MOMENT, default=None, help="A moment when the state was good.  [default: the oldest retained]"
 )
 @click.option("--bad", type=MOMENT, default=None, help="A moment when the state was bad.  [default: now]")
 @client_options
-def bisect(client: Client, source: tuple[str, str | None], words: list[str], good: str | None, bad: str | None) -> None:
+def bisect(
+    client: Client, source: tuple[str, str | None], check_command: list[str], good: str | None, bad: str | None
+) -> None:
     """Find the change that broke a state by binary search through its history.
 
     CMD runs without a shell. Its standard input is the state as JSON, or the raw bytes of other content such as a
@@ -48,54 +55,57 @@ def bisect(client: Client, source: tuple[str, str | None], words: list[str], goo
     """
     space, bad = with_moment(source, bad)
 
-    async def work(store: lastgood.Store) -> lastgood.Bisected:
-        room = await store.space(space)
+    async def search_history(store: lastgood.Store) -> lastgood.Bisected:
+        handle = await store.space(space)
 
-        async def judge(lvc: int) -> bool | None:
+        async def check_version(lvc: int) -> bool | None:
             at = f"lvc:{lvc}"
             try:
-                content = (await room.store.door.ask(requests.GetState(space=space, at=at))).body
+                content = (await handle.store.door.ask(requests.GetState(space=space, at=at))).body
             except lastgood.UnsupportedMediaType:
-                content = await room.read(at=at)
+                content = await handle.read(at=at)
             except lastgood.NotFound:
                 return None  # nothing was saved yet
-            verdict = await to_thread(_check, words, content)
+            verdict = await to_thread(_run_check, check_command, content)
             client.out.say(f"{at} {'cannot be checked' if verdict is None else 'is good' if verdict else 'is bad'}")
             return verdict
 
         try:
-            return await Search(room, judge, exact.decoder(StateDiff)).run(good, bad)
+            return await Search(handle, check_version, exact.decoder(StateDiff)).run(good, bad)
         except ValueError as error:
             raise Failure(str(error)) from None
 
-    found = client.run(work, doing="checking states")
-    made = f"lvc:{found.bad}" + (f" of {moment(found.at)}" if found.at else "")
-    if found.good is None:
-        raise Failure(f"the oldest state that can be checked, {made}, is already bad", bad=found.bad)
+    outcome = client.run(search_history, doing="checking states")
+    bad_version = f"lvc:{outcome.bad}" + (f" of {moment(outcome.at)}" if outcome.at else "")
+    if outcome.good is None:
+        raise Failure(f"the oldest state that can be checked, {bad_version}, is already bad", bad=outcome.bad)
 
-    def human() -> None:
-        client.out.say(f"the first bad state is {made}{f', by {who}' if (who := author(found)) else ''}")
-        if found.changes:
-            tell_changes(client.out, found.changes, more=found.more)
+    def print_text() -> None:
+        client.out.say(f"the first bad state is {bad_version}{f', by {who}' if (who := author(outcome)) else ''}")
+        if outcome.changes:
+            tell_changes(client.out, outcome.changes, more=outcome.more)
         else:
-            client.out.say(f"compare with the current state: lastgood sql {space}@lvc:{found.good} --diff")
-        if found.bad - (found.good or 0) > 1:
-            client.out.say(f"no testable state is retained between lvc:{found.good} and lvc:{found.bad}")
-        client.out.say(f"roll back: lastgood rollback {space} lvc:{found.good}")
+            client.out.say(f"compare with the current state: lastgood sql {space}@lvc:{outcome.good} --diff")
+        if outcome.bad - (outcome.good or 0) > 1:
+            client.out.say(f"no testable state is retained between lvc:{outcome.good} and lvc:{outcome.bad}")
+        client.out.say(f"roll back: lastgood rollback {space} lvc:{outcome.good}")
 
-    client.out.document(found, human)
+    client.out.document(outcome, print_text)
 
 
-def _check(words: list[str], content: bytes) -> bool | None:
-    """Runs the command on a state. Raises Failure if it was ended by a signal."""
+def _run_check(check_command: list[str], content: bytes) -> bool | None:
+    """Returns whether the command considers a state good, or None if it cannot test the state.
+
+    Raises Failure if the command is terminated by a signal.
+    """
     with NamedTemporaryFile(prefix="lastgood-") as file:
-        if any(FILE in word for word in words):
+        if any(FILE_PLACEHOLDER in argument for argument in check_command):
             file.write(content)
             file.flush()
-        command = [word.replace(FILE, file.name) for word in words]
+        command = [argument.replace(FILE_PLACEHOLDER, file.name) for argument in check_command]
         status = subprocess.run(command, input=content, stdout=subprocess.DEVNULL, check=False).returncode
-    if not 0 <= status < ENDS:
+    if not 0 <= status < EXIT_SIGNAL_MIN:
         raise Failure(
-            f"{words[0]} was terminated by a signal (exit status {status}), so this state could not be checked"
+            f"{check_command[0]} was terminated by a signal (exit status {status}), so this state could not be checked"
         )
-    return None if status == SKIP else status == 0
+    return None if status == EXIT_UNTESTABLE else status == 0

@@ -1,4 +1,4 @@
-"""`lastgood certs`: makes and renews an authority and node certificates."""
+"""`lastgood certs`: creates and renews a certificate authority (CA) and node certificates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lastgood_server.tools.cli.refs import Integer
 from lastgood_server.tools.local_secrets import HOSTS
 from lastgood_server.tools.localfiles import CA_CERT
 
-IDS: Final = ("n1", "n2", "n3")
+DEFAULT_NODE_IDS: Final = ("n1", "n2", "n3")
 
 EXAMPLE: Final = """
 \b
@@ -26,7 +26,7 @@ Example:
 """
 
 
-class _Group(click.Group):
+class _MakeByDefaultGroup(click.Group):
     """Treats `certs DIR …` as `certs make DIR …`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -35,8 +35,8 @@ class _Group(click.Group):
         return super().parse_args(ctx, args)
 
 
-FOLDER = click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
-DAYS = click.option(
+directory_argument = click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+days_option = click.option(
     "--days",
     type=Integer(1, authority.DAYS_MAX),
     default=authority.DAYS,
@@ -45,13 +45,13 @@ DAYS = click.option(
 )
 
 
-@click.group(cls=_Group, epilog=EXAMPLE)
+@click.group(cls=_MakeByDefaultGroup, epilog=EXAMPLE)
 def certs() -> None:
     """Create and renew node TLS certificates: `lastgood certs DIR`, `lastgood certs renew DIR`."""
 
 
 @certs.command(epilog=EXAMPLE)
-@FOLDER
+@directory_argument
 @click.option(
     "--node",
     "nodes",
@@ -59,33 +59,35 @@ def certs() -> None:
     metavar="ID=HOST,…",
     help="A node with the host names and addresses that clients use. Repeatable.  [default: n1, n2, n3 on localhost]",
 )
-@DAYS
+@days_option
 @json_option
-def make(folder: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> None:
+def make(directory: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> None:
     """Create a certificate for each node in DIR, and a CA if there is none. Existing files are not overwritten."""
-    wanted: dict[str, tuple[str, ...]] = {}
-    for text in nodes or IDS:
-        node_id, _, hosts = text.partition("=")
-        if node_id in wanted:
+    hosts_by_node: dict[str, tuple[str, ...]] = {}
+    for node_spec in nodes or DEFAULT_NODE_IDS:
+        node_id, _, hosts = node_spec.partition("=")
+        if node_id in hosts_by_node:
             raise click.UsageError(f"--node {node_id} is given twice")
-        wanted[node_id] = tuple(host.strip() for host in hosts.split(",") if host.strip()) or HOSTS
+        hosts_by_node[node_id] = tuple(host.strip() for host in hosts.split(",") if host.strip()) or HOSTS
     try:
-        issued = authority.make(folder, wanted, days=days, now=authority.utc_now())
+        certificates = authority.make(directory, hosts_by_node, days=days, now=authority.utc_now())
     except (authority.CertsError, OSError) as error:
         raise Failure(str(error), code="conflict") from None
-    _show(folder, issued, as_json, days=days, first=True)
+    _print_certificates(directory, certificates, as_json, days=days, with_setup_hints=True)
 
 
 @certs.command(epilog=EXAMPLE)
-@FOLDER
+@directory_argument
 @click.option(
     "--node", "node_ids", multiple=True, metavar="ID", help="Renew only this node. Repeatable.  [default: all]"
 )
-@DAYS
+@days_option
 @click.option("--new-ca", is_flag=True, help="Add a CA to ca.pem for future renewals; renew nothing.")
 @click.option("--drop-old-cas", is_flag=True, help="Keep only the newest CA in ca.pem; renew nothing.")
 @json_option
-def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop_old_cas: bool, as_json: bool) -> None:
+def renew(
+    directory: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop_old_cas: bool, as_json: bool
+) -> None:
     """Renew certificates, keeping their names. Running nodes reload them when the files change.
 
     To replace the CA: run it with --new-ca and copy ca.pem to all nodes; run it without options and copy certificates
@@ -96,44 +98,46 @@ def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop
     out = Output(as_json=as_json)
     try:
         if new_ca:
-            count = authority.add_ca(folder, now=authority.utc_now())
-            out.document({"authorities": count}, lambda: click.echo(f"{folder / CA_CERT} holds {count} now"))
+            ca_count = authority.add_ca(directory, now=authority.utc_now())
+            out.document({"authorities": ca_count}, lambda: click.echo(f"{directory / CA_CERT} holds {ca_count} now"))
         elif drop_old_cas:
-            dropped = authority.drop_old_cas(folder)
-            out.document({"dropped": dropped}, lambda: click.echo(f"dropped {dropped}"))
+            dropped_count = authority.drop_old_cas(directory)
+            out.document({"dropped": dropped_count}, lambda: click.echo(f"dropped {dropped_count}"))
         else:
-            issued = authority.renew(folder, node_ids, days=days, now=authority.utc_now())
-            _show(folder, issued, as_json, days=days, first=False)
+            certificates = authority.renew(directory, node_ids, days=days, now=authority.utc_now())
+            _print_certificates(directory, certificates, as_json, days=days, with_setup_hints=False)
     except (authority.CertsError, OSError) as error:
         raise Failure(str(error), code="conflict") from None
 
 
-def _show(folder: Path, issued: list[authority.Issued], as_json: bool, *, days: int, first: bool) -> None:
+def _print_certificates(
+    directory: Path, certificates: list[authority.Issued], as_json: bool, *, days: int, with_setup_hints: bool
+) -> None:
     if days >= authority.APPLE_DAYS:
-        told = f"macOS and iOS reject certificates that are valid for {authority.APPLE_DAYS} days or more"
-        click.echo(f"warning: {told}", err=True)
-    ca = (folder / CA_CERT).absolute()
+        warning = f"macOS and iOS reject certificates that are valid for {authority.APPLE_DAYS} days or more"
+        click.echo(f"warning: {warning}", err=True)
+    ca_path = (directory / CA_CERT).absolute()
     rows: list[dict[str, Any]] = [
         {
-            "id": one.id,
-            "cert": str(one.cert.absolute()),
-            "key": str(one.key.absolute()),
-            "names": list(one.names),
-            "expires": one.expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            "id": certificate.id,
+            "cert": str(certificate.cert.absolute()),
+            "key": str(certificate.key.absolute()),
+            "names": list(certificate.names),
+            "expires": certificate.expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
         }
-        for one in issued
+        for certificate in certificates
     ]
 
-    def human() -> None:
+    def print_text() -> None:
         for row in rows:
             click.echo(
                 f"# {row['id']}: {', '.join(row['names']) or 'no hosts'}; valid until {rough_time(row['expires'])}"
             )
-            click.echo(f'tls_cert = "{row["cert"]}"\ntls_key = "{row["key"]}"\ntls_ca = "{ca}"\n')
-        if first:
+            click.echo(f'tls_cert = "{row["cert"]}"\ntls_key = "{row["key"]}"\ntls_ca = "{ca_path}"\n')
+        if with_setup_hints:
             click.echo(
-                f"# Each node gets its own pair and ca.pem. Keep {folder / authority.CA_KEY} away from all nodes."
+                f"# Each node gets its own pair and ca.pem. Keep {directory / authority.CA_KEY} away from all nodes."
             )
             click.echo("# Peer http addresses must now use https://. Clients need --cacert or LASTGOOD_CACERT.")
 
-    Output(as_json=as_json).document({"ca": str(ca), "nodes": rows}, human)
+    Output(as_json=as_json).document({"ca": str(ca_path), "nodes": rows}, print_text)

@@ -14,7 +14,7 @@ SUGGESTIONS_MAX = 3
 
 
 def show_fields(client: Client, report: ChangedFields, prefix: str, limit: int) -> None:
-    """Exits with REFUSED if history is missing, or if none of the saves could be examined."""
+    """Prints the report. Exits with status 1 if history is missing, or if none of the saves could be examined."""
     client.out.document(report, lambda: _print_report(client, report, prefix, limit))
     has_gap = any(skipped.reason == "gap" for skipped in report.not_examined)
     if has_gap or (report.not_examined and not report.sampled):
@@ -23,47 +23,56 @@ def show_fields(client: Client, report: ChangedFields, prefix: str, limit: int) 
 
 def _print_report(client: Client, report: ChangedFields, prefix: str, limit: int) -> None:
     out = client.out
-    _paragraph(out, report.summary)
+    _print_wrapped(out, report.summary)
     tell_other_authors(out, report.other_authors)
     if rows := (report.unusual or report.changed)[:limit]:
         out.say("")
         counts = _count_headings(report)
-        cells = [(row.path, row.change, *(row.saves, row.baseline_saves)[: len(counts)], _example(row)) for row in rows]
+        cells = [
+            (
+                finding.path,
+                finding.change,
+                *(finding.saves, finding.baseline_saves)[: len(counts)],
+                _example_text(finding),
+            )
+            for finding in rows
+        ]
         out.table(["field", "unusual change" if report.unusual else "change", *counts, "example"], cells)
     if report.new_fields:
-        _paragraph(out, f"New field{'s' if len(report.new_fields) > 1 else ''}: {', '.join(report.new_fields)}")
+        _print_wrapped(out, f"New field{'s' if len(report.new_fields) > 1 else ''}: {', '.join(report.new_fields)}")
     if report.notes:
         out.say("")
     for note in report.notes:
-        _paragraph(out, note)
-    for row in report.unusual[: min(limit, SUGGESTIONS_MAX)]:
+        _print_wrapped(out, note)
+    for finding in report.unusual[: min(limit, SUGGESTIONS_MAX)]:
         out.say("")
-        _suggest(client, report, prefix, row)
+        _suggest_rollback(client, report, prefix, finding)
 
 
-def _suggest(client: Client, report: ChangedFields, prefix: str, row: FieldFinding) -> None:
-    words = ["lastgood", "rollback", "--prefix", prefix]
-    if row.where is not None:
-        words += ["--where", row.where]
+def _suggest_rollback(client: Client, report: ChangedFields, prefix: str, finding: FieldFinding) -> None:
+    command = ["lastgood", "rollback", "--prefix", prefix]
+    if finding.where is not None:
+        command += ["--where", finding.where]
     elif report.before is not None:
-        words.append(report.before)
-    if report.by and not (prefix and row.where):  # without a prefix, a condition could match other services too
-        words += ["--by", report.by]
-    is_whole_state = row.path == "*" and row.where is None  # `--only '*'` would not restore lost members
+        command.append(report.before)
+    if report.by and not (prefix and finding.where):  # without a prefix, a condition could match other services too
+        command += ["--by", report.by]
+    is_whole_state = finding.path == "*" and finding.where is None  # `--only '*'` would not restore lost members
     if not is_whole_state:
-        words += ["--only", row.path]
+        command += ["--only", finding.path]
     elif not report.by:
-        words.append("--keep-new")
-    words += [*(["--cluster", client.cluster] if client.cluster else []), "--dry-run"]
-    client.out.say(f"Preview a rollback: {' '.join(map(shell_word, words))}")
-    if row.where is None:
+        command.append("--keep-new")
+    command += [*(["--cluster", client.cluster] if client.cluster else []), "--dry-run"]
+    client.out.say(f"Preview a rollback: {' '.join(map(shell_word, command))}")
+    if finding.where is None:
         warning = "No condition expresses this change, so undamaged values would be rolled back too."
-        _paragraph(client.out, f"{warning} To keep them, use `lastgood repair`.")
-    elif row.baseline_saves:
-        _paragraph(client.out, "The baseline has this change too, so the condition may also match valid values.")
+        _print_wrapped(client.out, f"{warning} To keep them, use `lastgood repair`.")
+    elif finding.baseline_saves:
+        _print_wrapped(client.out, "The baseline has this change too, so the condition may also match valid values.")
 
 
 def _count_headings(report: ChangedFields) -> list[str]:
+    """Returns the headings of the columns that count saves. It prefers the version numbers of the compared programs."""
     if report.baseline == "none":
         return ["saves"]
     if report.baseline == "versions" and len(report.baseline_programs) == 1:
@@ -73,14 +82,14 @@ def _count_headings(report: ChangedFields) -> list[str]:
     return ["saves", "baseline"]
 
 
-def _example(row: FieldFinding) -> str | None:
-    if (example := row.example) is None:
+def _example_text(finding: FieldFinding) -> str | None:
+    if (example := finding.example) is None:
         return None
     values = " → ".join(filter(None, (example.before, example.after)))
     return f"{example.space}: {values}" if values else f"{example.space}@lvc:{example.lvc}"
 
 
-def _paragraph(out: Output, text: str) -> None:
+def _print_wrapped(out: Output, text: str) -> None:
     columns = shutil.get_terminal_size().columns
     for line in textwrap.wrap(text, columns, break_on_hyphens=False) if out.terminal else [text]:
         out.say(line)

@@ -26,7 +26,7 @@ from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SNAPSHOT, SPACE, SPA
 from lastgood_server.tools.cli.update import tell_on_trial
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
-_STDOUT: Final = (Path("-"), Path("/dev/stdout"))
+_STDOUT_PATHS: Final = (Path("-"), Path("/dev/stdout"))
 
 
 @click.command(
@@ -40,22 +40,22 @@ _STDOUT: Final = (Path("-"), Path("/dev/stdout"))
 @client_options
 def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int | None) -> None:
     """Write a file (or - for stdin) to a space in one transaction. Returns once a quorum has stored it on disk."""
-    piece = file.read(TX_BYTES_MAX + 1)
-    if len(piece) > TX_BYTES_MAX:
+    data = file.read(TX_BYTES_MAX + 1)
+    if len(data) > TX_BYTES_MAX:
         raise click.UsageError(
             f"the input exceeds the transaction limit of {TX_BYTES_MAX} bytes; use `lastgood import`"
         )
-    if not piece:
+    if not data:
         raise click.UsageError("there is nothing to write: the file is empty")
 
-    async def work(store: lastgood.Store) -> lastgood.Written:
+    async def write_data(store: lastgood.Store) -> lastgood.Written:
         handle = await store.space(space)
         if if_lvc is not None:
-            return await handle.tx([(offset, piece)], if_lvc=if_lvc)
-        return await handle.write(offset, piece)
+            return await handle.tx([(offset, data)], if_lvc=if_lvc)
+        return await handle.write(offset, data)
 
-    done = client.run(work)
-    client.out.line(done, f"wrote {len(piece)} bytes at {offset}: lvc {done.lvc}, epoch {done.epoch}")
+    response = client.run(write_data)
+    client.out.line(response, f"wrote {len(data)} bytes at {offset}: lvc {response.lvc}, epoch {response.epoch}")
 
 
 @click.command(
@@ -93,44 +93,44 @@ def read(
     space, moment = with_moment(source, moment)
     if [ref, at_lvc, moment].count(None) < 2:
         raise click.UsageError("SPACE@MOMENT, --snapshot, --at-lvc and --at are mutually exclusive")
-    if output in _STDOUT:
+    if output in _STDOUT_PATHS:
         output = None
 
-    async def work(store: lastgood.Store) -> dict[str, object]:
+    async def read_to_output(store: lastgood.Store) -> dict[str, object]:
         handle = await store.space(space)
-        count = 0
-        held = io.BytesIO() if client.out.as_json and output is None else None
+        bytes_read = 0
+        json_buffer = io.BytesIO() if client.out.as_json and output is None else None
         # Closed here, not by the garbage collector, because it keeps a pinned snapshot.
-        async with contextlib.aclosing(_pieces(handle, offset, length, ref or moment, at_lvc)) as pieces:
-            piece = await anext(pieces, b"")  # before the file is truncated: this may fail
-            shown = held if held is not None else sys.stdout.buffer
+        async with contextlib.aclosing(_read_chunks(handle, offset, length, ref or moment, at_lvc)) as chunks:
+            chunk = await anext(chunks, b"")  # before the file is truncated: this may fail
+            default_sink = json_buffer if json_buffer is not None else sys.stdout.buffer
             if output is not None:
-                clear(output, piece)
-            with contextlib.nullcontext(shown) if output is None else open(output, "wb") as sink:
-                while piece:
-                    count += len(piece)
-                    if held is not None and count > _JSON_BYTES_MAX:
+                clear(output, chunk)
+            with contextlib.nullcontext(default_sink) if output is None else open(output, "wb") as sink:
+                while chunk:
+                    bytes_read += len(chunk)
+                    if json_buffer is not None and bytes_read > _JSON_BYTES_MAX:
                         raise click.UsageError(
                             f"the data exceeds the JSON output limit of {_JSON_BYTES_MAX} bytes; use -o FILE with "
                             "--json"
                         )
-                    sink.write(piece)
-                    piece = await anext(pieces, b"")
+                    sink.write(chunk)
+                    chunk = await anext(chunks, b"")
                 sink.flush()
-        data = base64.b64encode(held.getvalue()).decode() if held is not None else None
-        return {"space": space, "offset": offset, "length": count, "data": data}
+        data = base64.b64encode(json_buffer.getvalue()).decode() if json_buffer is not None else None
+        return {"space": space, "offset": offset, "length": bytes_read, "data": data}
 
-    done = client.run(work)
+    document = client.run(read_to_output)
     if client.out.as_json:
-        client.out.document(done, lambda: None)
+        client.out.document(document, lambda: None)
     elif output is not None:
-        click.echo(f"read {done['length']} bytes to {output}")
+        click.echo(f"read {document['length']} bytes to {output}")
 
 
-async def _pieces(
+async def _read_chunks(
     handle: lastgood.Space, offset: int, length: int | None, ref: str | None, at_lvc: int | None
 ) -> AsyncGenerator[bytes, None]:
-    """Yields the requested bytes. Short reads, and those at an LVC, take one request; long ones use a snapshot."""
+    """Yields the requested bytes. Short reads and reads at an LVC need one request; long reads use a snapshot."""
     if at_lvc is not None:
         yield await handle.read(offset, length, at_lvc=at_lvc)
         return
@@ -138,16 +138,18 @@ async def _pieces(
         yield await handle.read(offset, length, at=ref)
         return
     if ref is None and (await handle.info()).size - offset < READ_BYTES_MAX:
-        piece = await handle.read(offset, READ_BYTES_MAX)
-        if len(piece) < READ_BYTES_MAX:  # the end, so all was read in one request
-            yield piece
+        chunk = await handle.read(offset, READ_BYTES_MAX)
+        if len(chunk) < READ_BYTES_MAX:  # the end, so all was read in one request
+            yield chunk
             return
-    async with held_snapshot(handle, ref) as (source, held):
-        if offset > source.size:
-            raise lastgood.RangeNotSatisfiable(f"offset {offset} lies outside the {source.size} bytes of {handle.name}")
-        async with contextlib.aclosing(stream_out(held, offset=offset, length=length)) as pieces:
-            async for piece in pieces:
-                yield piece
+    async with held_snapshot(handle, ref) as (snapshot, held_source):
+        if offset > snapshot.size:
+            raise lastgood.RangeNotSatisfiable(
+                f"offset {offset} lies outside the {snapshot.size} bytes of {handle.name}"
+            )
+        async with contextlib.aclosing(stream_out(held_source, offset=offset, length=length)) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
 
 @click.command(
@@ -165,19 +167,19 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
     """
     path = Path("/dev/stdin") if str(file) == "-" else file
 
-    async def work(store: lastgood.Store) -> lastgood.Imported:
+    async def import_content(store: lastgood.Store) -> lastgood.Imported:
         with client.out.progress(f"import {file.name}") as progress:
             handle = await if_there(store.space(space))
             if handle is None:
                 return await import_new(store, space, path, progress=progress)
             return await handle.import_file(path, progress=progress)
 
-    done = client.run(work)
+    outcome = client.run(import_content)
     text = (
-        f"imported {done.bytes} bytes ({size_text(done.bytes)}) into {space}: lvc {done.lvc}; "
-        f"the state before is lvc {done.rollback_lvc}, snapshot {done.snapshot}"
+        f"imported {outcome.bytes} bytes ({size_text(outcome.bytes)}) into {space}: lvc {outcome.lvc}; "
+        f"the state before is lvc {outcome.rollback_lvc}, snapshot {outcome.snapshot}"
     )
-    client.out.line(done, text)
+    client.out.line(outcome, text)
 
 
 @click.command(
@@ -191,33 +193,36 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
 
     The export is consistent as of a single moment. The file appears only when it is complete.
     """
-    space, ref = source
-    piped = file in _STDOUT
-    if piped and sys.stdout.isatty():
+    space, moment = source
+    to_stdout = file in _STDOUT_PATHS
+    if to_stdout and sys.stdout.isatty():
         raise click.UsageError("refusing to write binary data to a terminal; redirect or pipe the output")
     if not os.path.isdir(file.parent):
         raise click.UsageError(f"the directory {file.parent} does not exist")
 
-    async def work(store: lastgood.Store) -> lastgood.Exported:
+    async def export_content(store: lastgood.Store) -> lastgood.Exported:
         handle = await store.space(space)
-        if ref is None:
+        if moment is None:
             await tell_on_trial(store, [space])
-        if piped:
-            return await _pour(handle, ref)
+        if to_stdout:
+            return await _export_to_stdout(handle, moment)
         with client.out.progress(f"export {space}") as progress:
-            return await handle.export_file(file, snapshot=ref, progress=progress)
+            return await handle.export_file(file, snapshot=moment, progress=progress)
 
-    done = client.run(work)
-    text = f"exported {done.bytes} bytes ({size_text(done.bytes)}) of {space} at lvc {done.lvc}"
-    if piped:
+    outcome = client.run(export_content)
+    text = f"exported {outcome.bytes} bytes ({size_text(outcome.bytes)}) of {space} at lvc {outcome.lvc}"
+    if to_stdout:
         click.echo(text, err=True)
     else:
-        client.out.line(done, f"{text} to {file}")
+        client.out.line(outcome, f"{text} to {file}")
 
 
-async def _pour(handle: lastgood.Space, ref: str | None) -> lastgood.Exported:
-    async with held_snapshot(handle, ref) as (source, held), contextlib.aclosing(stream_out(held)) as pieces:
-        async for piece in pieces:
-            sys.stdout.buffer.write(piece)
+async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:
+    async with (
+        held_snapshot(handle, moment) as (snapshot, held_source),
+        contextlib.aclosing(stream_out(held_source)) as chunks,
+    ):
+        async for chunk in chunks:
+            sys.stdout.buffer.write(chunk)
         sys.stdout.buffer.flush()
-    return lastgood.Exported(bytes=source.size, lvc=source.lvc, root=source.root)
+    return lastgood.Exported(bytes=snapshot.size, lvc=snapshot.lvc, root=snapshot.root)

@@ -1,4 +1,4 @@
-"""`lastgood diagnose`: collects facts about the cluster in one file, to send to somebody who helps."""
+"""`lastgood diagnose`: collects information about a cluster in one file, for a support request."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from lastgood_server.cluster.telemetry.logs import plain
 from lastgood_server.cluster.units import decode_text
 from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
-from lastgood_server.tools.cli.node import UNIT_CONFIG
+from lastgood_server.tools.cli.node import UNIT_CONFIG_PATH
 from lastgood_server.tools.cli.output import announced
 from lastgood_server.tools.local import FATAL_LINE_PREFIX
 from lastgood_server.tools.local_secrets import Secrets
@@ -32,9 +32,9 @@ from lastgood_server.tools.localfiles import default_folder, last_cluster
 from lastgood_server.tools.probe import fetch
 
 T = TypeVar("T")
-TAIL_BYTES: Final = 1 << 20
+LOG_TAIL_BYTES: Final = 1 << 20
 PACKAGES: Final = ("aiohttp", "lmdb", "msgspec", "numpy", "pysyncobj", "uvloop")
-SPACE_FACTS: Final = (
+SPACE_FIELDS: Final = (
     "name uid page_size size pages lvc epoch state dirty_pages last_snapshot undo_from_lvc policy max_pages created"
 )
 
@@ -60,66 +60,66 @@ def diagnose(
     now = datetime.now(UTC)
     with announced(client.waiting), ThreadPoolExecutor(len(client.endpoints)) as threads:
         nodes = dict(
-            zip(client.endpoints, threads.map(lambda url: _node_facts(client, url), client.endpoints), strict=True)
+            zip(client.endpoints, threads.map(lambda url: _describe_node(client, url), client.endpoints), strict=True)
         )
     if client.local and (cluster := last_cluster()) is not None:
-        folders = [default_folder() / node.id for node in cluster.nodes]
-        configs += tuple(folder / "node.toml" for folder in folders)
-        logs += tuple(path.open("rb") for folder in folders if (path := folder / "node.log").exists())
-    elif not configs and os.access(UNIT_CONFIG, os.R_OK):
-        configs = (Path(UNIT_CONFIG),)
-    found: Any = {
+        directories = [default_folder() / node.id for node in cluster.nodes]
+        configs += tuple(directory / "node.toml" for directory in directories)
+        logs += tuple(path.open("rb") for directory in directories if (path := directory / "node.log").exists())
+    elif not configs and os.access(UNIT_CONFIG_PATH, os.R_OK):
+        configs = (Path(UNIT_CONFIG_PATH),)
+    report: Any = {
         "made": now.isoformat(timespec="seconds"),
-        "here": _host_facts(),
+        "here": _describe_host(),
         "nodes": nodes,
         "settings": {
             str(path): _result_or_problem(lambda path: clean_settings(path.read_bytes()), path) for path in configs
         },
-        "logs": {log.name: _tail(log) for log in logs},
+        "logs": {log.name: _read_log_tail(log) for log in logs},
     }
-    found = without_secrets(found)
+    report = without_secrets(report)
     if hide_names:
-        spaces = [one["name"] for node in nodes.values() for one in node.get("spaces") or []]
-        found = without_names(found, [*spaces, *names_in(found)])
+        space_names = [space["name"] for node in nodes.values() for space in node.get("spaces") or []]
+        report = without_names(report, [*space_names, *names_in(report)])
     path = file or Path(f"lastgood-diagnose-{now:%Y%m%dT%H%M%SZ}.json")
-    text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as written:
-        written.write(text)
+    text = json.dumps(report, indent=1, ensure_ascii=False) + "\n"
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as report_file:
+        report_file.write(text)
     client.out.line({"file": str(path), "bytes": len(text.encode())}, f"wrote {path}; review it before sending")
 
 
-def _result_or_problem(read: Callable[[T], Any], what: T) -> Any:
+def _result_or_problem(read: Callable[[T], Any], source: T) -> Any:
     try:
-        return read(what)
+        return read(source)
     except (OSError, ValueError) as error:
         return {"problem": plain(error) if isinstance(error, OSError) else type(error).__name__}
 
 
-def _host_facts() -> dict[str, Any]:
+def _describe_host() -> dict[str, Any]:
     """Describes this machine, without its name."""
-    pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
+    page_count, page_bytes = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {
         "lastgood": RELEASE,
         "python": platform.python_version(),
         "packages": {name: _result_or_problem(importlib.metadata.version, name) for name in PACKAGES},
         "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
         "cores": os.cpu_count(),
-        "memory_bytes": pages * size,
+        "memory_bytes": page_count * page_bytes,
         "load": os.getloadavg(),
     }
 
 
-def _node_facts(client: Client, url: str) -> dict[str, Any]:
-    """Collects what a node reports about itself and the cluster, as far as it answers."""
+def _describe_node(client: Client, url: str) -> dict[str, Any]:
+    """Collects what a node reports about itself and the cluster. A section is None if its request fails."""
     trust = Secrets(client.cacert, client.token)
-    asked_s = time.time()
-    ready = fetch(url, "/readyz", trust=trust)
-    if ready is None:
+    sent_s = time.time()
+    readiness = fetch(url, "/readyz", trust=trust)
+    if readiness is None:
         return {"answers": False}
-    found: dict[str, Any] = {"answers": True, "clock_ahead_s": None, "ready": _json(ready.body)}
-    if date := ready.headers["Date"]:  # cut to whole seconds, so half a second behind on average
-        ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - (asked_s + time.time()) / 2
-        found["clock_ahead_s"] = round(ahead_s, 1)
+    sections: dict[str, Any] = {"answers": True, "clock_ahead_s": None, "ready": _parse_json(readiness.body)}
+    if date := readiness.headers["Date"]:  # cut to whole seconds, so half a second behind on average
+        ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - (sent_s + time.time()) / 2
+        sections["clock_ahead_s"] = round(ahead_s, 1)
     for name, path in (
         ("cluster", "/v1/cluster"),
         ("transfers", "/v1/transfers"),
@@ -127,34 +127,34 @@ def _node_facts(client: Client, url: str) -> dict[str, Any]:
         ("spaces", "/v1/spaces?limit=1000&consistency=stale"),
         ("metrics", "/metrics"),
     ):
-        answer = fetch(url, path, trust=trust)
-        if answer is None or answer.status != 200:
-            found[name] = None
+        response = fetch(url, path, trust=trust)
+        if response is None or response.status != 200:
+            sections[name] = None
         elif name == "metrics":
-            lines = answer.body.decode().splitlines()
-            found[name] = [line for line in lines if not line.startswith("#") and "_created" not in line]
+            lines = response.body.decode().splitlines()
+            sections[name] = [line for line in lines if not line.startswith("#") and "_created" not in line]
         else:
-            found[name] = _json(answer.body)
-    if found["spaces"]:
-        found["spaces"] = [{name: one.get(name) for name in SPACE_FACTS.split()} for one in found["spaces"]]
-    return found
+            sections[name] = _parse_json(response.body)
+    if sections["spaces"]:
+        sections["spaces"] = [{name: space.get(name) for name in SPACE_FIELDS.split()} for space in sections["spaces"]]
+    return sections
 
 
-def _json(body: bytes) -> Any:
+def _parse_json(body: bytes) -> Any:
     try:
         return json.loads(body)
     except ValueError:
         return None
 
 
-def _tail(log: Any) -> dict[str, Any]:
+def _read_log_tail(log: Any) -> dict[str, Any]:
     """Returns the newest lines of a log, which may be a pipe."""
     if log.seekable():
-        log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
+        log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
     with log:
-        lines = log.read()[-TAIL_BYTES:].decode(errors="replace").splitlines()
-    kept, left_out = clean_log(lines)
-    return {"lines": kept, "left_out": left_out}
+        lines = log.read()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
+    records, omitted_count = clean_log(lines)
+    return {"lines": records, "left_out": omitted_count}
 
 
 # ------------------------------------------------------------------
@@ -165,9 +165,9 @@ def _tail(log: Any) -> dict[str, Any]:
 
 LINES_MAX: Final = 1_000
 TEXT_CHARS_MAX: Final = 400
-OWN_ERRORS: Final = frozenset({"Corrupt", "FailStop", "StaysHalted", "ConfigError", "FolderBusy", "NewerLevel"})
+SAFE_ERROR_TYPES: Final = frozenset({"Corrupt", "FailStop", "StaysHalted", "ConfigError", "FolderBusy", "NewerLevel"})
 SAFE_LOG_FIELDS: Final = frozenset({"at", "level", "log", "event", "node", "op", "space", "by"})
-SECRETS: Final = re.compile(
+SECRET_PATTERN: Final = re.compile(
     r"""lg_[A-Za-z0-9_-]{16,}              # a token of ours
     | (?<=://)[^/@\s"]+@                   # user and password in a URL
     | (?i:bearer|basic)\s+[^\s"]{8,}
@@ -178,72 +178,69 @@ SECRETS: Final = re.compile(
     """,
     re.VERBOSE,
 )
-FRAME: Final = re.compile(r'^ *File "[^"]*?([^/"]+/[^/"]+)", line (\d+), in (\S+)', re.MULTILINE)
+TRACEBACK_FRAME: Final = re.compile(r'^ *File "[^"]*?([^/"]+/[^/"]+)", line (\d+), in (\S+)', re.MULTILINE)
 
 
 def clean_log(lines: Iterable[str]) -> tuple[list[dict[str, Any]], int]:
-    """Returns the newest lines of a node's log, and how many lines were dropped because they are not in the node's
-    format."""
-    kept, left_out = [], 0
+    """Returns the safe fields of the newest log records, and the number of lines omitted as unrecognized."""
+    records, omitted_count = [], 0
     for line in lines:
         if line.startswith(FATAL_LINE_PREFIX):
-            kept.append({"ended": line.strip()[:TEXT_CHARS_MAX]})
+            records.append({"ended": line.strip()[:TEXT_CHARS_MAX]})
             continue
         try:
-            found = json.loads(line)
+            record = json.loads(line)
         except ValueError:
-            found = None
-        if isinstance(found, dict) and "event" in found:
-            kept.append(dict(_facts(found)))
+            record = None
+        if isinstance(record, dict) and "event" in record:
+            records.append(dict(_safe_fields(record)))
         else:
-            left_out += bool(line.strip())
-    return kept[-LINES_MAX:], left_out
+            omitted_count += bool(line.strip())
+    return records[-LINES_MAX:], omitted_count
 
 
-def _facts(line: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yields the harmless facts of a line: numbers, words that nodes chose, names of spaces, and errors of the
-    system."""
-    quotes_users = line.get("log") == "cluster.changes" or line["event"] == "library.message"
-    for name, value in line.items():
+def _safe_fields(record: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yields the fields that are safe to share: numbers, node-generated text, space names and cleaned errors."""
+    may_contain_user_data = record.get("log") == "cluster.changes" or record["event"] == "library.message"
+    for name, value in record.items():
         if name == "error" and isinstance(value, dict):
-            yield name, _error(value)
+            yield name, _clean_error(value)
         elif value is None or isinstance(value, bool | int | float):
             yield name, value
-        elif isinstance(value, str) and (name in SAFE_LOG_FIELDS or not quotes_users):
+        elif isinstance(value, str) and (name in SAFE_LOG_FIELDS or not may_contain_user_data):
             yield name, value[:TEXT_CHARS_MAX]
 
 
-def _error(error: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns type and place of an error. Its text is only included if it can't quote users' data."""
-    kind = str(error.get("type"))
-    known = getattr(builtins, kind, None)
-    is_safe = kind in OWN_ERRORS or (isinstance(known, type) and issubclass(known, OSError))
-    frames = [f"{path}:{line} {name}" for path, line, name in FRAME.findall(str(error.get("trace")))]
+def _clean_error(error: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the type and stack frames of an error. Its message is included only if it cannot contain user data."""
+    type_name = str(error.get("type"))
+    builtin_type = getattr(builtins, type_name, None)
+    is_safe = type_name in SAFE_ERROR_TYPES or (isinstance(builtin_type, type) and issubclass(builtin_type, OSError))
+    frames = [f"{path}:{line} {name}" for path, line, name in TRACEBACK_FRAME.findall(str(error.get("trace")))]
     return {
-        "type": kind,
+        "type": type_name,
         **({"text": str(error.get("text"))[:TEXT_CHARS_MAX]} if is_safe else {}),
         "frames": frames[-12:],
     }
 
 
 def clean_settings(raw: bytes) -> dict[str, Any]:
-    """Returns the settings of a `node.toml`. Paths, except `data`, become "set": somebody may have pasted a token
-    there.
+    """Returns the recognized settings of a `node.toml`. Raises ValueError if it cannot be parsed.
 
-    Raises ValueError.
+    All paths except `data` are replaced with "set", because someone may have pasted a token in place of a path.
     """
     values = tomllib.loads(decode_text(raw))
-    known = {name: value for name, value in values.items() if name in NodeConfig.__dataclass_fields__}
-    return {name: "set" if name in PATHS and name != "data" else value for name, value in known.items()}
+    settings = {name: value for name, value in values.items() if name in NodeConfig.__dataclass_fields__}
+    return {name: "set" if name in PATHS and name != "data" else value for name, value in settings.items()}
 
 
 def without_secrets(value: Any) -> Any:
-    """Returns the document without anything in its strings that looks like a secret."""
+    """Returns a copy of a document in which anything that resembles a secret is redacted."""
     if isinstance(value, str):
-        return SECRETS.sub("[redacted]", value)
+        return SECRET_PATTERN.sub("[redacted]", value)
     if isinstance(value, dict):
-        return {without_secrets(name): without_secrets(each) for name, each in value.items()}
-    return [without_secrets(each) for each in value] if isinstance(value, list) else value
+        return {without_secrets(name): without_secrets(child) for name, child in value.items()}
+    return [without_secrets(child) for child in value] if isinstance(value, list) else value
 
 
 def without_names(value: Any, names: Iterable[str]) -> Any:
@@ -254,25 +251,25 @@ def without_names(value: Any, names: Iterable[str]) -> Any:
     longest_first = sorted(aliases, key=len, reverse=True)
     pattern = re.compile(rf"(?<![\w.-])(?:{'|'.join(map(re.escape, longest_first))})(?![\w-])")
 
-    def hide(value: Any) -> Any:
+    def replace_names(value: Any) -> Any:
         if isinstance(value, str):
-            return pattern.sub(lambda found: aliases[found[0]], value)
+            return pattern.sub(lambda match: aliases[match[0]], value)
         if isinstance(value, dict):
-            return {name: hide(each) for name, each in value.items()}
-        return [hide(each) for each in value] if isinstance(value, list) else value
+            return {name: replace_names(child) for name, child in value.items()}
+        return [replace_names(child) for child in value] if isinstance(value, list) else value
 
-    return hide(value)
+    return replace_names(value)
 
 
 def names_in(value: Any) -> Iterator[str]:
-    """Yields names and prefixes of spaces that a document has under `space`, `prefix` or `spaces`."""
+    """Yields the space names and prefixes in all `space`, `prefix` and `spaces` fields of a document."""
     if isinstance(value, dict):
-        for name, each in value.items():
-            if name in ("space", "prefix") and isinstance(each, str):
-                yield each
-            elif name == "spaces" and isinstance(each, list):
-                yield from (one for one in each if isinstance(one, str))
-            yield from names_in(each)
+        for name, child in value.items():
+            if name in ("space", "prefix") and isinstance(child, str):
+                yield child
+            elif name == "spaces" and isinstance(child, list):
+                yield from (item for item in child if isinstance(item, str))
+            yield from names_in(child)
     elif isinstance(value, list):
-        for each in value:
-            yield from names_in(each)
+        for child in value:
+            yield from names_in(child)

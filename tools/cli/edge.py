@@ -1,6 +1,11 @@
-"""`lastgood watch --exec`: runs a command with each new state of a space, on a small machine with a bad connection.
+"""`lastgood watch --exec`: runs a command with each new state of a space.
 
-It is a process of its own, and only imports the standard library: the client would triple its memory.
+It is designed for small machines with unreliable connections. It runs as a separate process that uses the standard
+library instead of the SDK, which would triple its memory usage.
+
+A state is first *downloading* into a `.part` file, from which an interrupted download can resume. It is *downloaded*
+once that file has been renamed, so the command never sees a partial state. It is *delivered* once the command has
+succeeded. Until then, the command is retried with exponential backoff.
 """
 
 from __future__ import annotations
@@ -25,17 +30,17 @@ from urllib.parse import urlencode, urlsplit
 
 from lastgood_server.cluster.units import decode_text
 
-PIECE_BYTES: Final = 1024 * 1024  # the most that nodes send in one answer, and so with a digest
+RANGE_BYTES: Final = 1024 * 1024  # the most that nodes send in one answer, and so with a digest
 CHUNK_BYTES: Final = 64 * 1024
-RETRY_S_MAX: Final = 300.0
+RETRY_DELAY_S_MAX: Final = 300.0
 STALL_S: Final = 3.0  # silence after which a node is probed, and the time limit of the probe
-SAVED: Final = (b"LGST", b"LGMM")  # first bytes of saved objects (lastgood/memento)
-BUSY: Final = frozenset({429, 500, 502, 503, 504})
-ELSEWHERE: Final = frozenset({307, 421})
+SAVED_OBJECT_MAGICS: Final = (b"LGST", b"LGMM")  # first bytes of saved objects (lastgood/memento)
+RETRYABLE_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
+REDIRECT_STATUSES: Final = frozenset({307, 421})
 
 
 class Job(NamedTuple):
-    """Options of `lastgood watch`. Files are read again for each connection, so that they can be replaced."""
+    """The options of `lastgood watch`. The token and CA files are reread for each connection, to allow rotation."""
 
     space: str
     command: list[str]
@@ -57,24 +62,24 @@ class Version(NamedTuple):
     snapshot: int | None = None
 
 
-class NoLink(Exception):
-    """No node gave a usable answer."""
+class NoUsableNode(Exception):
+    """No node returned a usable response."""
 
 
 class Refused(Exception):
     """A node refused the request."""
 
     def __init__(self, status: int, detail: str, nodes: Sequence[str] = ()) -> None:
-        """`nodes`: in a fleet, those of the cluster that has the space."""
+        """If the space is in another cluster of a fleet, `nodes` contains the URLs of that cluster."""
         super().__init__(detail)
         self.status, self.nodes = status, nodes
 
 
-class _PatientReader(io.RawIOBase):
-    """Reads a response, and waits beyond the timeout of the socket for as long as `is_slow(silent_s)` is true."""
+class _ExtendedTimeoutReader(io.RawIOBase):
+    """Reads a response, ignoring socket timeouts for as long as `should_keep_waiting(silent_s)` is true."""
 
-    def __init__(self, sock: socket.socket, is_slow: Callable[[float], bool]) -> None:
-        self._sock, self._is_slow = sock, is_slow
+    def __init__(self, sock: socket.socket, should_keep_waiting: Callable[[float], bool]) -> None:
+        self._sock, self._should_keep_waiting = sock, should_keep_waiting
         self._file = sock.makefile("rb", 0)  # keeps the socket open until the response is closed
 
     def makefile(self, mode: str) -> io.BufferedReader[Any]:
@@ -84,12 +89,12 @@ class _PatientReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         while True:
             try:
                 return self._sock.recv_into(buffer)
             except TimeoutError:
-                if not self._is_slow(time.monotonic() - began_s):
+                if not self._should_keep_waiting(time.monotonic() - started_s):
                     raise
 
     def close(self) -> None:
@@ -97,112 +102,114 @@ class _PatientReader(io.RawIOBase):
         super().close()
 
 
-class Link:
-    """Connects to one node at a time, whichever answers. Leaves a hung node and waits for a slow one, with the policy
-    of `lastgood/connection/liveness.py`."""
+class FailoverClient:
+    """Sends HTTP requests about the watched space to one node at a time, and fails over to the next.
+
+    It abandons a hung node but waits for a slow one, following the policy in `lastgood/connection/liveness.py`.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._urls, self._at = job.endpoints, 0
-        self._open: http.client.HTTPConnection | None = None
+        self._urls, self._url_index = job.endpoints, 0
+        self._connection: http.client.HTTPConnection | None = None
         self._stall_s = min(STALL_S, job.timeout_s)
 
-    def ask(self, path: str, **query: object) -> Any:
-        """Requests a JSON document. Raises NoLink, Refused."""
+    def get_json(self, path: str, **query: object) -> Any:
+        """Requests a JSON document at a path relative to the URL of the space. Raises NoUsableNode or Refused."""
         body = io.BytesIO()
         self.fetch(body, hashlib.sha256(), path, **query)
         return json.loads(body.getvalue())
 
-    def fetch(self, into: IO[bytes], whole: Any, path: str, **query: object) -> tuple[str, Any]:
+    def fetch(self, file: IO[bytes], running_digest: Any, path: str, **query: object) -> tuple[str, Any]:
         """Appends the content of an answer to a file, after checking its digest. Returns its ETag, and `whole` updated
         with the content.
 
         Raises NoLink, Refused.
         """
-        start, target = into.tell(), f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
+        start, target = file.tell(), f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
         why: Exception | None = None
         left, followed = len(self._urls) + 1, False
         while left:
-            left, fresh = left - 1, self._open is None
+            left, fresh = left - 1, self._connection is None
             try:
-                began_s = time.monotonic()
-                fetched = self._once(into, whole.copy(), target)
+                started_s = time.monotonic()
+                fetched = self._fetch_once(file, running_digest.copy(), target)
                 if fresh:  # a slow network keeps the time that it needs
-                    self._stall_s = min(self._stall_s, max(STALL_S, 2 * (time.monotonic() - began_s)))
+                    self._stall_s = min(self._stall_s, max(STALL_S, 2 * (time.monotonic() - started_s)))
                 return fetched
             except Refused as error:
-                nodes = [url for url in error.nodes if self._may_ask(url)]
-                if not nodes and error.status not in BUSY:
+                nodes = [url for url in error.nodes if self._may_contact(url)]
+                if not nodes and error.status not in RETRYABLE_STATUSES:
                     raise
                 why, fresh = error, True
                 if nodes and not followed:  # the endpoints stay, to tell of new addresses
-                    self._urls, self._at = [*nodes, *self._job.endpoints], 0
+                    self._urls, self._url_index = [*nodes, *self._job.endpoints], 0
                     left, followed, fresh = len(nodes), True, False
             except (OSError, http.client.HTTPException) as error:
-                into.seek(start)
-                into.truncate()
+                file.seek(start)
+                file.truncate()
                 why, fresh = error, fresh or isinstance(error, TimeoutError)
             self.close()
             if fresh:  # a connection that was kept may have been closed
-                self._at += 1
+                self._url_index += 1
         if isinstance(why, TimeoutError):  # if all nodes seem to hang, the network may be slow
             self._stall_s = min(2 * self._stall_s, self._job.timeout_s)
-        raise NoLink(f"{self._url}: {str(why) or type(why).__name__}")
+        raise NoUsableNode(f"{self._url}: {str(why) or type(why).__name__}")
 
     @property
     def _url(self) -> str:
-        return self._urls[self._at % len(self._urls)]
+        return self._urls[self._url_index % len(self._urls)]
 
-    def _may_ask(self, url: str) -> bool:
-        """Without TLS a token goes only to hosts that the user has named, as in the SDK (`may_get_token`)."""
-        named = {urlsplit(one).hostname for one in self._job.endpoints}
-        return self._job.token_file is None or url.startswith("https:") or urlsplit(url).hostname in named
+    def _may_contact(self, url: str) -> bool:
+        """Without TLS, a token may be sent only to hosts that the user specified, as in the SDK's `may_get_token`."""
+        configured_hosts = {urlsplit(endpoint).hostname for endpoint in self._job.endpoints}
+        return self._job.token_file is None or url.startswith("https:") or urlsplit(url).hostname in configured_hosts
 
     def close(self) -> None:
-        if self._open is not None:
-            self._open.close()
-            self._open = None
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
-    def _once(self, into: IO[bytes], whole: Any, target: str) -> tuple[str, Any]:
-        self._open = self._open or self._connection()
-        self._open.response_class = self._response  # type: ignore[assignment]
+    def _fetch_once(self, file: IO[bytes], running_digest: Any, target: str) -> tuple[str, Any]:
+        self._connection = self._connection or self._new_connection()
+        self._connection.response_class = self._new_response  # type: ignore[assignment]
         headers = {"Want-Content-Digest": "sha-256=1"}
         if self._job.token_file is not None:
-            with open(self._job.token_file, "rb") as file:
-                headers["Authorization"] = f"Bearer {decode_text(file.read()).strip()}"
-        self._open.request("GET", target, headers=headers)
-        answer = self._open.getresponse()
-        if answer.status not in (200, 206):
-            raise _refusal(answer.status, answer.read())
-        digest = hashlib.sha256()
-        while chunk := answer.read(CHUNK_BYTES):
-            into.write(chunk)
-            digest.update(chunk)
-            whole.update(chunk)
-        told = answer.getheader("Content-Digest", "")
-        if told != f"sha-256=:{base64.b64encode(digest.digest()).decode()}:":
+            with open(self._job.token_file, "rb") as token_file:
+                headers["Authorization"] = f"Bearer {decode_text(token_file.read()).strip()}"
+        self._connection.request("GET", target, headers=headers)
+        response = self._connection.getresponse()
+        if response.status not in (200, 206):
+            raise _parse_refusal(response.status, response.read())
+        body_digest = hashlib.sha256()
+        while chunk := response.read(CHUNK_BYTES):
+            file.write(chunk)
+            body_digest.update(chunk)
+            running_digest.update(chunk)
+        reported_digest = response.getheader("Content-Digest", "")
+        if reported_digest != f"sha-256=:{base64.b64encode(body_digest.digest()).decode()}:":
             raise http.client.HTTPException(
                 "the node reported a different digest"
-                if told
+                if reported_digest
                 else "the node reported no digest; it may run an older release"
             )
-        return answer.getheader("ETag", ""), whole
+        return response.getheader("ETag", ""), running_digest
 
-    def _response(self, sock: socket.socket, method: str) -> http.client.HTTPResponse:
-        return http.client.HTTPResponse(_PatientReader(sock, self._is_slow), method=method)  # type: ignore[arg-type]
+    def _new_response(self, sock: socket.socket, method: str) -> http.client.HTTPResponse:
+        return http.client.HTTPResponse(_ExtendedTimeoutReader(sock, self._should_keep_waiting), method=method)  # type: ignore[arg-type]
 
-    def _is_slow(self, silent_s: float) -> bool:
-        """Tells whether to keep waiting for a silent node: the timeout has not passed, and it responds to a probe."""
+    def _should_keep_waiting(self, silent_s: float) -> bool:
+        """Returns whether a silent node is merely slow: the timeout has not passed, and it responds to a probe."""
         if silent_s >= self._job.timeout_s:
             return False
         try:
-            with closing(self._connection()) as probe:
+            with closing(self._new_connection()) as probe:
                 probe.request("GET", "/livez")
-                return probe.getresponse().status not in BUSY
+                return probe.getresponse().status not in RETRYABLE_STATUSES
         except (OSError, http.client.HTTPException):
             return False
 
-    def _connection(self) -> http.client.HTTPConnection:
+    def _new_connection(self) -> http.client.HTTPConnection:
         parts = urlsplit(self._url)
         host, port, timeout_s = parts.hostname or "", parts.port, self._stall_s
         if parts.scheme == "http":
@@ -211,16 +218,16 @@ class Link:
         return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=trusted)
 
 
-def _refusal(status: int, body: bytes) -> Refused:
+def _parse_refusal(status: int, body: bytes) -> Refused:
     try:
-        told = json.loads(body)
-        return Refused(status, str(told["detail"]), told.get("nodes", ()) if status in ELSEWHERE else ())
+        problem = json.loads(body)
+        return Refused(status, str(problem["detail"]), problem.get("nodes", ()) if status in REDIRECT_STATUSES else ())
     except (ValueError, KeyError, TypeError):
         return Refused(status, "no reason was given")
 
 
-class Part(NamedTuple):
-    """Partly received state: `file` up to its present position, and the digest of that."""
+class PartialDownload(NamedTuple):
+    """A download in progress. `digest` covers the content of `file` up to its current position."""
 
     version: Version
     file: IO[bytes]
@@ -228,103 +235,108 @@ class Part(NamedTuple):
 
 
 class Watcher:
-    """Keeps the newest state in a file, and remembers which one the command got."""
+    """Keeps the newest state in a file, and runs the command until it has succeeded with that state."""
 
-    def __init__(self, job: Job, folder: str) -> None:
+    def __init__(self, job: Job, directory: str) -> None:
         self._job = job
-        self._path = os.path.join(folder, job.space)
-        self._link = Link(job)
-        self._part: Part | None = None
-        self._seen: Version | None = None
-        self._digest: str | None = None  # digest of the file
-        self._handed: str | None = None
-        self._failures = 0
-        self._again_s = 0.0
+        self._path = os.path.join(directory, job.space)
+        self._client = FailoverClient(job)
+        self._partial: PartialDownload | None = None
+        self._downloaded_version: Version | None = None
+        self._downloaded_digest: str | None = None  # digest of the file
+        self._delivered_digest: str | None = None
+        self._failure_count = 0
+        self._retry_at_s = 0.0
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Fetches the state if it is new, and runs the command. Raises NoLink, Refused."""
-        if self._digest != self._handed and not os.path.exists(self._path):  # a command that failed has moved it
-            self._seen = None
-        newest = self._newest()
-        if newest is not None and newest != self._seen:
-            digest = self._get(newest)
-            self._seen = newest
-            if digest != self._digest:
-                self._digest, self._failures, self._again_s = digest, 0, 0.0
-        if self._digest not in (None, self._handed) and time.monotonic() >= self._again_s:
-            self._run()
+        if self._downloaded_digest != self._delivered_digest and not os.path.exists(
+            self._path
+        ):  # a command that failed has moved it
+            self._downloaded_version = None
+        newest = self._target_version()
+        if newest is not None and newest != self._downloaded_version:
+            digest = self._download(newest)
+            self._downloaded_version = newest
+            if digest != self._downloaded_digest:
+                self._downloaded_digest, self._failure_count, self._retry_at_s = digest, 0, 0.0
+        if self._downloaded_digest not in (None, self._delivered_digest) and time.monotonic() >= self._retry_at_s:
+            self._run_command()
 
-    def _newest(self) -> Version | None:
+    def _target_version(self) -> Version | None:
         """Returns the version to fetch, None if nothing was written yet. During an update that is the version before
         it, unless the command is to try unconfirmed states."""
-        found = self._link.ask("")
+        found = self._client.get_json("")
         uid, lvc = found["uid"], found["lvc"]
         if found["state"] == "active" or self._job.unconfirmed:
             return Version(uid, lvc, f'"{uid}-{found["epoch"]}-{lvc}"') if lvc or found["size"] else None
-        for update in self._link.ask("/updates", limit=1):
+        for update in self._client.get_json("/updates", limit=1):
             if update["state"] == "open":
-                before = self._before(update)
-                taken = self._link.ask(f"/snapshots/{before}")
-                if self._seen is None or (uid, taken["lvc"]) != (self._seen.uid, self._seen.lvc):
+                before = self._snapshot_before(update)
+                taken = self._client.get_json(f"/snapshots/{before}")
+                if self._downloaded_version is None or (uid, taken["lvc"]) != (
+                    self._downloaded_version.uid,
+                    self._downloaded_version.lvc,
+                ):
                     return Version(uid, taken["lvc"], f'"{taken["root"]}"', before)
-        return self._seen
+        return self._downloaded_version
 
-    def _before(self, update: Any) -> int:
+    def _snapshot_before(self, update: Any) -> int:
         """Returns the snapshot from before an update. One of very many spaces does not list them."""
         listed = (part for part in update["spaces"] if part["space"] == self._job.space)
-        found = next(listed, None) or self._link.ask("/moment", at=f"update:{update['label']}")
+        found = next(listed, None) or self._client.get_json("/moment", at=f"update:{update['label']}")
         return int(found["snapshot"])
 
-    def _get(self, version: Version) -> str:
-        """Fetches that state into the file, and continues an interrupted attempt. Returns the digest of the whole."""
-        staged = f"{self._path}.part"
-        if self._part is None or self._part.version != version:
-            self._drop()
-            fd = os.open(staged, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-            self._part = Part(version, os.fdopen(fd, "w+b"), hashlib.sha256())
-        _, file, digest = self._part
-        whole = self._saved(version, file) if file.tell() == 0 else None
-        while whole is None:
-            start = file.tell()
-            digest = self._read(version, file, digest, start, PIECE_BYTES)
-            self._part = Part(version, file, digest)
-            whole = digest if file.tell() < start + PIECE_BYTES else None
-        self._drop()
-        os.replace(staged, self._path)
-        return str(whole.hexdigest())
+    def _download(self, version: Version) -> str:
+        """Downloads a version into the file, resuming an interrupted attempt. Returns the digest of the file."""
+        partial_path = f"{self._path}.part"
+        if self._partial is None or self._partial.version != version:
+            self._close_partial()
+            fd = os.open(partial_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            self._partial = PartialDownload(version, os.fdopen(fd, "w+b"), hashlib.sha256())
+        _, file, digest = self._partial
+        final_digest = self._fetch_as_json(version, file) if file.tell() == 0 else None
+        while final_digest is None:
+            offset = file.tell()
+            digest = self._fetch_range(version, file, digest, offset, RANGE_BYTES)
+            self._partial = PartialDownload(version, file, digest)
+            final_digest = digest if file.tell() < offset + RANGE_BYTES else None
+        self._close_partial()
+        os.replace(partial_path, self._path)
+        return str(final_digest.hexdigest())
 
-    def _saved(self, version: Version, file: IO[bytes]) -> Any:
+    def _fetch_as_json(self, version: Version, file: IO[bytes]) -> Any:
         """Fetches a saved object as JSON. Returns its digest, None if the space has other content."""
-        self._read(version, start := io.BytesIO(), hashlib.sha256(), 0, 4)
-        if start.getvalue() not in SAVED:
+        self._fetch_range(version, start := io.BytesIO(), hashlib.sha256(), 0, 4)
+        if start.getvalue() not in SAVED_OBJECT_MAGICS:
             return None
         at = f"lvc:{version.lvc}" if version.snapshot is None else version.snapshot
         try:
-            return self._link.fetch(file, hashlib.sha256(), "/state", at=at)[1]
+            return self._client.fetch(file, hashlib.sha256(), "/state", at=at)[1]
         except Refused as error:
             if error.status != 415:  # its codec is only known to the program
                 raise
             return None
 
-    def _read(self, version: Version, into: IO[bytes], digest: Any, offset: int, length: int) -> Any:
-        """Appends bytes of that version to a file. Returns `digest` updated with them."""
-        path, moment = f"/snapshots/{version.snapshot}/data", {}
+    def _fetch_range(self, version: Version, file: IO[bytes], digest: Any, offset: int, length: int) -> Any:
+        """Appends a byte range of a version to a file, and returns a copy of `digest` that includes the range."""
+        path, version_query = f"/snapshots/{version.snapshot}/data", {}
         if version.snapshot is None:
-            path, moment = "/data", {"at_lvc": version.lvc}
-        etag, digest = self._link.fetch(into, digest, path, offset=offset, length=length, **moment)
+            path, version_query = "/data", {"at_lvc": version.lvc}
+        etag, digest = self._client.fetch(file, digest, path, offset=offset, length=length, **version_query)
         if etag != version.etag:
             raise Refused(404, "the space changed during the download")
         return digest
 
-    def _drop(self) -> None:
-        if self._part is not None:
-            self._part.file.close()
-            self._part = None
+    def _close_partial(self) -> None:
+        if self._partial is not None:
+            self._partial.file.close()
+            self._partial = None
 
-    def _run(self) -> None:
+    def _run_command(self) -> None:
         """Runs the command, with the name of the file as last argument, and waits for its end."""
-        job, seen, began_s = self._job, self._seen, time.monotonic()
-        self._handed = None  # a failed run may have done half: then even the last state counts as new
+        job, version, started_s = self._job, self._downloaded_version, time.monotonic()
+        self._delivered_digest = None  # a failed run may have done half: then even the last state counts as new
         size = os.path.getsize(self._path)
         process = subprocess.Popen(
             [*job.command, self._path], stdin=subprocess.DEVNULL, stdout=sys.stderr if job.as_json else None
@@ -336,41 +348,43 @@ class Watcher:
             process.wait()
             raise
         if status == 0:
-            self._handed, self._failures = self._digest, 0
+            self._delivered_digest, self._failure_count = self._downloaded_digest, 0
         else:
-            self._failures += 1
-            self._again_s = time.monotonic() + min(RETRY_S_MAX, job.every_s * 2.0 ** min(self._failures, 16))
-        took_s = round(time.monotonic() - began_s, 3)
-        facts = {"space": job.space, "lvc": seen and seen.lvc, "size": size, "sha256": self._digest}
+            self._failure_count += 1
+            self._retry_at_s = time.monotonic() + min(
+                RETRY_DELAY_S_MAX, job.every_s * 2.0 ** min(self._failure_count, 16)
+            )
+        elapsed_s = round(time.monotonic() - started_s, 3)
+        document = {"space": job.space, "lvc": version and version.lvc, "size": size, "sha256": self._downloaded_digest}
         if job.as_json:
-            say(json.dumps({**facts, "exit_status": status, "took_s": took_s}))
+            print_line(json.dumps({**document, "exit_status": status, "took_s": elapsed_s}))
         else:
-            ending = "done" if status == 0 else f"exit status {status}, will retry"
-            say(f"{job.space}: lvc {facts['lvc']}, {size} bytes: {ending}")
+            outcome = "done" if status == 0 else f"exit status {status}, will retry"
+            print_line(f"{job.space}: lvc {document['lvc']}, {size} bytes: {outcome}")
 
 
-def say(text: str, to: IO[str] | None = None) -> None:
-    print(text, file=to or sys.stdout, flush=True)
+def print_line(text: str, stream: IO[str] | None = None) -> None:
+    print(text, file=stream or sys.stdout, flush=True)
 
 
 def watch(job: Job) -> None:
-    """Watches without end. Reports a problem once, and again only if it was solved in between: it may last for days."""
-    trouble = ""
-    with tempfile.TemporaryDirectory(prefix="lastgood-") as folder:
-        watcher = Watcher(job, folder)
+    """Polls the space forever. A persistent problem is reported only once, because it may last for days."""
+    reported_problem = ""
+    with tempfile.TemporaryDirectory(prefix="lastgood-") as directory:
+        watcher = Watcher(job, directory)
         while True:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             try:
-                watcher.look()
+                watcher.poll()
                 now, why = "", ""
-            except NoLink as error:  # each node may have another reason
+            except NoUsableNode as error:  # each node may have another reason
                 now, why = "no connection, retrying", f": {error}"
             except (Refused, OSError) as error:  # an OSError is of the command or the disk
                 now, why = f"waits: {error}", ""
-            if now != trouble:
-                say(now + why or "resumed", sys.stderr)
-                trouble = now
-            time.sleep(max(0.0, began_s + job.every_s - time.monotonic()))
+            if now != reported_problem:
+                print_line(now + why or "resumed", sys.stderr)
+                reported_problem = now
+            time.sleep(max(0.0, started_s + job.every_s - time.monotonic()))
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""`lastgood fleet create`: makes one fleet of several clusters."""
+"""`lastgood fleet create`: combines several clusters into a fleet."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION
 from lastgood_server.tools.cli.client import Client, failure, make_client, raw_client_options, wrong_usage
 from lastgood_server.tools.cli.output import announced
 
-SPLIT: Final = "fleet/split"  # key that says `b of a, b, c` once the copies were compared
-AT_ONCE: Final = 32  # spaces
+SPLIT_KEY: Final = "fleet/split"  # key that says `b of a, b, c` once the copies were compared
+SPACE_CONCURRENCY: Final = 32  # spaces
 READ_BYTES: Final = 1 << 20
 T = TypeVar("T")
-Stray = lastgood.SpaceInfo | DeletedSpace
+MisplacedSpace = lastgood.SpaceInfo | DeletedSpace
 _EXAMPLE = "lastgood fleet create a=http://10.0.0.1:7801 b=http://10.0.0.4:7801"
 
 
@@ -56,57 +56,60 @@ def create(
     NAME is a single letter. One node per cluster is enough; the others are discovered. Run the command again to change
     addresses.
     """
-    given = dict(text.partition("=")[::2] for text in clusters)
+    urls_by_name = dict(text.partition("=")[::2] for text in clusters)
     with wrong_usage(ValueError):
-        found = new_map(given)
-    if len(given) < len(clusters):
+        requested_map = new_map(urls_by_name)
+    if len(urls_by_name) < len(clusters):
         raise click.UsageError("two clusters have the same name")
-    client = make_client(",".join(found.clusters.values()), token_file, cacert, timeout_s, as_json)
+    client = make_client(",".join(requested_map.clusters.values()), token_file, cacert, timeout_s, as_json)
     try:
         with announced("comparing and splitting the copies" if split else client.waiting):
-            made = asyncio.run(make_fleet(client, found.clusters, split=split))
+            fleet_map = asyncio.run(make_fleet(client, requested_map.clusters, split=split))
     except lastgood.LastgoodError as error:
         raise failure(error) from None
-    rows = [{"cluster": name, "nodes": urls} for name, urls in made.clusters.items()]
+    rows = [{"cluster": name, "nodes": urls} for name, urls in fleet_map.clusters.items()]
     client.out.document(rows, lambda: client.out.show(rows, "cluster nodes"))
 
 
 async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool = False) -> Map:
-    """Writes the same map into all clusters. If it is interrupted, the same call finishes it. Raises LastgoodError."""
+    """Writes the same fleet map to all clusters. Repeating an interrupted call completes it. Raises LastgoodError."""
     stores = {name: client.connect(urls.split(",")) for name, urls in sorted(clusters.items())}
     try:
         await asyncio.gather(*(store.open() for store in stores.values()))
-        looked = await asyncio.gather(*(_look(name, store) for name, store in stores.items()))
+        looked = await asyncio.gather(*(_inspect_cluster(name, store) for name, store in stores.items()))
         keys = [key for key, _, _ in looked]
         if twice := next((name for name, key in zip(stores, keys, strict=True) if keys.count(key) > 1), None):
             raise lastgood.Conflict(f"{clusters[twice]} belongs to a cluster that is listed twice")
-        made = new_map({name: urls for name, (_, urls, _) in zip(stores, looked, strict=True)})
+        fleet_map = new_map({name: urls for name, (_, urls, _) in zip(stores, looked, strict=True)})
         known = max((old for _, _, old in looked if old is not None), key=lambda old: old.version, default=None)
         if known is not None:
-            if known.clusters.keys() != made.clusters.keys():
+            if known.clusters.keys() != fleet_map.clusters.keys():
                 names = ", ".join(known.clusters)
                 raise lastgood.Conflict(
                     f"these clusters already form a fleet of {names}, and its membership cannot be changed"
                 )
-            made = msgspec.structs.replace(known, version=known.version + 1, clusters=made.clusters)
+            fleet_map = msgspec.structs.replace(known, version=known.version + 1, clusters=fleet_map.clusters)
         elif split:
-            made = msgspec.structs.replace(made, copied=await _split(stores, made))
+            fleet_map = msgspec.structs.replace(fleet_map, copied=await _split(stores, fleet_map))
         for (name, store), (_, _, old) in zip(stores.items(), looked, strict=True):
-            if old is None and (stray := await anext(_strays(name, store, made), None)) is not None:
+            if old is None and (stray := await anext(misplaced_spaces(name, store, fleet_map), None)) is not None:
                 what = "deleted space" if isinstance(stray, DeletedSpace) else "space"
                 raise lastgood.Conflict(
-                    f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {made.home(stray.name)}; "
+                    f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {fleet_map.home(stray.name)}; "
                     "use empty clusters, or use --split with copies of one cluster"
                 )
         for name, store in stores.items():
-            steps = [KeyStep("set", FLEET_NAME, name.encode()), KeyStep("set", FLEET_MAP, msgspec.json.encode(made))]
+            steps = [
+                KeyStep("set", FLEET_NAME, name.encode()),
+                KeyStep("set", FLEET_MAP, msgspec.json.encode(fleet_map)),
+            ]
             await store.stream.ask(requests.PostKeys(steps=steps))
-        return made
+        return fleet_map
     finally:
         await asyncio.gather(*(store.close() for store in stores.values()))
 
 
-async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]:
+async def _inspect_cluster(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]:
     """Returns the key of a cluster, the addresses of its nodes and the map that it has.
 
     Raises Conflict if it can't be in a fleet.
@@ -119,7 +122,7 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     urls.urls += [node.http for node in cluster.nodes if node.http and urls.find(node.http) is None]
     own = {one.key: one.value for one in (await store.stream.ask(requests.ListKeys(prefix=FLEET_KEYS))).entries}
     old = read_map(own.get(FLEET_MAP))
-    if old is None and (taken := min(own.keys() - {SPLIT}, default=None)):
+    if old is None and (taken := min(own.keys() - {SPLIT_KEY}, default=None)):
         raise lastgood.Conflict(
             f"cluster {name} has the key {taken!r}, but a fleet reserves all keys under {FLEET_KEYS}"
         )
@@ -128,11 +131,11 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     return key, ",".join(urls.urls), old
 
 
-async def _strays(name: str, store: lastgood.Store, made: Map) -> AsyncIterator[Stray]:
+async def misplaced_spaces(name: str, store: lastgood.Store, fleet_map: Map) -> AsyncIterator[MisplacedSpace]:
     """Yields the spaces of a cluster that belong in another one, then the deleted ones, which a rollback restores."""
     for spaces in (store.spaces(), store.deleted_spaces()):
         async for one in spaces:
-            if made.home(one.name) != name:
+            if fleet_map.home(one.name) != name:
                 yield one
 
 
@@ -141,65 +144,73 @@ async def _strays(name: str, store: lastgood.Store, made: Map) -> AsyncIterator[
 # removed from the cluster that it belongs in. The map comes last, so a split that was interrupted begins again.
 
 
-async def _split(stores: Mapping[str, lastgood.Store], made: Map) -> int:
+async def _split(stores: Mapping[str, lastgood.Store], fleet_map: Map) -> int:
     """Leaves each space only in its own cluster, and the keys only in the first. Returns `copied` for the map.
 
     Raises Conflict if the copies differ.
     """
-    first, roles = stores[made.first], {name: f"{name} of {', '.join(stores)}" for name in stores}
-    begun = any([await _has_role(store, roles[name]) for name, store in stores.items()])
-    keys, copied = await _keys(first), await _newest_update(made.first, first)
-    strays, deleted = dict[str, list[Stray]](), set[tuple[str, int]]()
+    first, roles = stores[fleet_map.first], {name: f"{name} of {', '.join(stores)}" for name in stores}
+    begun = any([await _has_split_started(store, roles[name]) for name, store in stores.items()])
+    keys, copied = await _read_keys(first), await _newest_update(fleet_map.first, first)
+    strays, deleted = dict[str, list[MisplacedSpace]](), set[tuple[str, int]]()
     for name, store in stores.items():
         if await _newest_update(name, store) != copied:
-            raise _differ(f"clusters {made.first} and {name} have different update histories")
-        if other := min(await _keys(store) - keys, default=None):
-            raise _differ(f"key {other[0]!r} of cluster {name} is not the same in cluster {made.first}")
-        strays[name] = [one async for one in _strays(name, store, made)]
-        deleted |= {(one.name, one.uid) async for one in store.deleted_spaces() if made.home(one.name) == name}
+            raise _copies_differ_error(f"clusters {fleet_map.first} and {name} have different update histories")
+        if other := min(await _read_keys(store) - keys, default=None):
+            raise _copies_differ_error(
+                f"key {other[0]!r} of cluster {name} is not the same in cluster {fleet_map.first}"
+            )
+        strays[name] = [one async for one in misplaced_spaces(name, store, fleet_map)]
+        deleted |= {(one.name, one.uid) async for one in store.deleted_spaces() if fleet_map.home(one.name) == name}
 
-    async def compare(name: str, stray: Stray) -> None:
+    async def compare(name: str, stray: MisplacedSpace) -> None:
         is_deleted = isinstance(stray, DeletedSpace)
         if (stray.name, stray.uid) in deleted and (is_deleted or begun):  # `_remove` restores it for a moment
             return
-        home = made.home(stray.name)
+        home = fleet_map.home(stray.name)
         own = await if_there(stores[home].space_info(stray.name))
         if own is None or not isinstance(stray, lastgood.SpaceInfo):
             had = "has deleted the" if is_deleted else "has the"
-            raise _differ(f"cluster {name} {had} space {stray.name!r}, but its home cluster {home} does not match")
-        if not await _same(lastgood.Space(stores[name], stray), stray, lastgood.Space(stores[home], own), own):
-            raise _differ(f"space {stray.name!r} of cluster {name} is not the same in cluster {home}, where it belongs")
+            raise _copies_differ_error(
+                f"cluster {name} {had} space {stray.name!r}, but its home cluster {home} does not match"
+            )
+        if not await _are_identical(lastgood.Space(stores[name], stray), stray, lastgood.Space(stores[home], own), own):
+            raise _copies_differ_error(
+                f"space {stray.name!r} of cluster {name} is not the same in cluster {home}, where it belongs"
+            )
 
     for name, some in strays.items():
-        await _each(some, partial(compare, name))
+        await _run_in_batches(some, partial(compare, name))
     for name, store in stores.items():  # or a split with other names could remove what this one keeps
-        if not await store.kv.put(SPLIT, roles[name], cas=0):
-            await _has_role(store, roles[name])
+        if not await store.kv.put(SPLIT_KEY, roles[name], cas=0):
+            await _has_split_started(store, roles[name])
     for name, store in stores.items():
-        await _each([one for one in strays[name] if isinstance(one, lastgood.SpaceInfo)], partial(_remove, store))
+        await _run_in_batches(
+            [one for one in strays[name] if isinstance(one, lastgood.SpaceInfo)], partial(_remove, store)
+        )
         for one in strays[name]:
             if isinstance(one, DeletedSpace):  # one by one: several may have had the same name
                 await _remove(store, await store.ask(requests.RestoreSpace(space=one.name, uid=one.uid)))
         if store is not first:
-            await store.kv.txn([KeyStep("delete-tree", ""), KeyStep("set", SPLIT, roles[name].encode())])
+            await store.kv.txn([KeyStep("delete-tree", ""), KeyStep("set", SPLIT_KEY, roles[name].encode())])
     return copied[0]
 
 
-async def _has_role(store: lastgood.Store, role: str) -> bool:
+async def _has_split_started(store: lastgood.Store, role: str) -> bool:
     """Tells whether a split has begun in this cluster. Raises Conflict if that was with other names."""
-    found = await store.kv.get(SPLIT)
+    found = await store.kv.get(SPLIT_KEY)
     if found is not None and found.value.decode() != role:
         told = f"{store.endpoints.urls[0]} is already being converted to cluster {found.value.decode()}, not {role}"
         raise lastgood.Conflict(f"{told}: repeat the split with the same names")
     return found is not None
 
 
-def _differ(how: str) -> lastgood.Conflict:
-    return lastgood.Conflict(f"the clusters are not copies of one cluster: {how}. Nothing was changed")
+def _copies_differ_error(difference: str) -> lastgood.Conflict:
+    return lastgood.Conflict(f"the clusters are not copies of one cluster: {difference}. Nothing was changed")
 
 
-async def _keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
-    return {(one.key, one.value, one.flags) for one in (await store.kv.list("")).entries if one.key != SPLIT}
+async def _read_keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
+    return {(one.key, one.value, one.flags) for one in (await store.kv.list("")).entries if one.key != SPLIT_KEY}
 
 
 async def _newest_update(name: str, store: lastgood.Store) -> tuple[int, str]:
@@ -211,12 +222,19 @@ async def _newest_update(name: str, store: lastgood.Store) -> tuple[int, str]:
     return next(((one.id, one.opened) for one in await store.updates.list(limit=1)), (0, ""))
 
 
-async def _same(copy: lastgood.Space, a: lastgood.SpaceInfo, own: lastgood.Space, b: lastgood.SpaceInfo) -> bool:
+async def _are_identical(
+    copy: lastgood.Space, copy_info: lastgood.SpaceInfo, original: lastgood.Space, original_info: lastgood.SpaceInfo
+) -> bool:
     """Compares the content too: both may have had the same number of other writes."""
-    if (a.uid, a.created, a.lvc, a.size) != (b.uid, b.created, b.lvc, b.size):
+    if (copy_info.uid, copy_info.created, copy_info.lvc, copy_info.size) != (
+        original_info.uid,
+        original_info.created,
+        original_info.lvc,
+        original_info.size,
+    ):
         return False
-    for offset in range(0, a.size, READ_BYTES):
-        if await copy.read(offset, READ_BYTES) != await own.read(offset, READ_BYTES):
+    for offset in range(0, copy_info.size, READ_BYTES):
+        if await copy.read(offset, READ_BYTES) != await original.read(offset, READ_BYTES):
             return False
     return True
 
@@ -241,8 +259,11 @@ async def _remove(store: lastgood.Store, compared: lastgood.SpaceInfo) -> None:
         await delete()
 
 
-async def _each(strays: Sequence[T], do: Callable[[T], Awaitable[None]]) -> None:
-    for start in range(0, len(strays), AT_ONCE):
-        for error in await asyncio.gather(*map(do, strays[start : start + AT_ONCE]), return_exceptions=True):
+async def _run_in_batches(items: Sequence[T], process: Callable[[T], Awaitable[None]]) -> None:
+    """Processes the items in concurrent batches. An error is raised only after its whole batch has finished."""
+    for start in range(0, len(items), SPACE_CONCURRENCY):
+        for error in await asyncio.gather(
+            *map(process, items[start : start + SPACE_CONCURRENCY]), return_exceptions=True
+        ):
             if error is not None:
                 raise error

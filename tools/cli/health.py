@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 import lastgood
 
-PROBLEMS: Final = {
+PROBLEM_BY_STATE: Final = {
     "disk full": "out of disk space",
     "installing": "receiving a snapshot transfer",
     "repairing": "repairing corrupt pages",
@@ -29,7 +29,10 @@ def unreachable_ids(cluster: lastgood.ClusterStatus) -> list[str]:
 
 
 def with_readiness(cluster: lastgood.ClusterStatus, *, is_forming: bool = False) -> lastgood.ClusterStatus:
-    """Nodes report `ready` for their own storage, but they cannot serve requests without a leader and a quorum."""
+    """Marks ready nodes as down if the cluster cannot serve requests.
+
+    A node reports `ready` based only on its own storage, but it also needs a leader and a quorum.
+    """
     if cluster.leader is not None and _has_quorum(cluster, "unreachable") and not is_forming:
         return cluster
     nodes = [replace(node, state="down") if node.state == "ready" else node for node in cluster.nodes]
@@ -37,27 +40,27 @@ def with_readiness(cluster: lastgood.ClusterStatus, *, is_forming: bool = False)
 
 
 def waiting_text(cluster: lastgood.ClusterStatus) -> str:
-    missing = _joined(unreachable_ids(cluster), "and") or "the nodes to connect"
-    return f"Waiting for {missing}: a new cluster needs all its nodes."
+    missing_nodes = _join_names(unreachable_ids(cluster), "and") or "the nodes to connect"
+    return f"Waiting for {missing_nodes}: a new cluster needs all its nodes."
 
 
 def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
     """Says whether writes work, which nodes have problems, and which must keep running."""
-    problems = _problems(cluster)
+    problems = _describe_problems(cluster)
     if not _has_quorum(cluster, "unreachable"):  # the others may still have one, across a partition
-        reachable = _joined([node.id for node in cluster.nodes if node.reachable], "and")
-        return f"Unavailable: {problems}. Without a quorum, writes to {reachable} fail."
+        reachable_nodes = _join_names([node.id for node in cluster.nodes if node.reachable], "and")
+        return f"Unavailable: {problems}. Without a quorum, writes to {reachable_nodes} fail."
     if cluster.leader is None:
         return f"Unavailable: {problems + '; ' if problems else ''}there is no leader. Writes wait for an election."
     if not _has_quorum(cluster, "unreachable", "not ready", "disk full", "installing"):
         return f"Unavailable: {problems}. Too few nodes can store writes."
     if problems:
-        essential = [node.id for node in cluster.nodes if node.reachable and node.safe_to_restart is False]
-        advice = f"; do not restart {_joined(essential, 'or')}" if essential else ""
+        essential_ids = [node.id for node in cluster.nodes if node.reachable and node.safe_to_restart is False]
+        advice = f"; do not restart {_join_names(essential_ids, 'or')}" if essential_ids else ""
         return f"Degraded: {problems}. Writes work{advice}."
     count = len(cluster.nodes)
-    ready = {1: "the only node is ready", 2: "both nodes are ready"}.get(count, f"all {count} nodes are ready")
-    return f"Needs attention: {ready}, but see the warnings below." if has_warnings else f"Healthy: {ready}."
+    readiness = {1: "the only node is ready", 2: "both nodes are ready"}.get(count, f"all {count} nodes are ready")
+    return f"Needs attention: {readiness}, but see the warnings below." if has_warnings else f"Healthy: {readiness}."
 
 
 def _has_quorum(cluster: lastgood.ClusterStatus, *excluded_states: str) -> bool:
@@ -65,16 +68,17 @@ def _has_quorum(cluster: lastgood.ClusterStatus, *excluded_states: str) -> bool:
     return 2 * sum(node_state(node) not in excluded_states for node in voters) > len(voters)
 
 
-def _problems(cluster: lastgood.ClusterStatus) -> str:
+def _describe_problems(cluster: lastgood.ClusterStatus) -> str:
     ids_by_problem: dict[str, list[str]] = {}
     for node in cluster.nodes:
         state = node_state(node) or "in an unknown state"
         if state != "ready":
-            ids_by_problem.setdefault(PROBLEMS.get(state, state), []).append(node.id)
+            ids_by_problem.setdefault(PROBLEM_BY_STATE.get(state, state), []).append(node.id)
     return "; ".join(
-        f"{_joined(ids, 'and')} {'is' if len(ids) == 1 else 'are'} {problem}" for problem, ids in ids_by_problem.items()
+        f"{_join_names(ids, 'and')} {'is' if len(ids) == 1 else 'are'} {problem}"
+        for problem, ids in ids_by_problem.items()
     )
 
 
-def _joined(names: Sequence[str], conjunction: str) -> str:
+def _join_names(names: Sequence[str], conjunction: str) -> str:
     return f"{', '.join(names[:-1])} {conjunction} {names[-1]}" if len(names) > 1 else "".join(names)

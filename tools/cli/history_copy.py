@@ -1,4 +1,4 @@
-"""Describes and follows the copying of history between members, for `lastgood status` and `lastgood members`."""
+"""Reports and tracks the copying of history between members, for `lastgood status` and `lastgood members`."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class CopyProgress:
 
     def __init__(self) -> None:
         self._counters: object = None
-        self._advanced_s = 0.0
+        self._last_progress_s = 0.0
 
-    def continues(self, nodes: Iterable[lastgood.NodeStatus]) -> bool:
+    def is_progressing(self, nodes: Iterable[lastgood.NodeStatus]) -> bool:
         counters = [
             (node.id, node.history.gaps, node.history.copied_bytes, node.copy and node.copy.done_bytes)
             for node in nodes
             if node.history is not None and is_copying(node)
         ]
         if counters != self._counters:
-            self._counters, self._advanced_s = counters, time.monotonic()
-        return bool(counters) and time.monotonic() - self._advanced_s < STALL_S
+            self._counters, self._last_progress_s = counters, time.monotonic()
+        return bool(counters) and time.monotonic() - self._last_progress_s < STALL_S

@@ -14,7 +14,7 @@ from lastgood_server.tools.cli.output import author, counted, moment, shell_word
 from lastgood_server.tools.cli.refs import NATURAL, TIME, Integer
 
 VALUE_CHARS_SHOWN: Final = 60
-CAS: Final = click.option(
+cas_option: Final = click.option(
     "--cas", type=NATURAL, default=None, help="Require this modify index; 0 means that the key must not exist."
 )
 
@@ -29,20 +29,23 @@ def kv() -> None:
 @client_options
 def get(client: Client, key: str) -> None:
     """Write the raw value of a key to stdout. With --json, also show its indexes."""
-    found = client.run(lambda store: store.kv.get(key))
-    if found is None:
+    entry = client.run(lambda store: store.kv.get(key))
+    if entry is None:
         raise Failure(f"there is no key {key!r}")
-    value = found.value + (b"\n" if client.out.terminal else b"")
+    value = entry.value + (b"\n" if client.out.terminal else b"")
 
-    def human() -> None:
+    def print_text() -> None:
         sys.stdout.buffer.write(value)
         sys.stdout.buffer.flush()
 
-    client.out.document(found, human)
+    client.out.document(entry, print_text)
 
 
-class _TakesDashes(click.Command):
-    """A command whose arguments may begin with a dash, as -5 and -1h do. Click would take any h in them for -h."""
+class _DashArgumentsCommand(click.Command):
+    """A command whose arguments may begin with a dash, such as -5 or -1h.
+
+    Click would interpret the h in such an argument as -h, so only a separate -h is treated as a request for help.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.ignore_unknown_options, ctx.help_option_names = True, ["--help"]
@@ -52,13 +55,13 @@ class _TakesDashes(click.Command):
 
 @kv.command(
     "put",
-    cls=_TakesDashes,
+    cls=_DashArgumentsCommand,
     epilog="\b\nExample:\n  lastgood kv put route/shop/current v2.3.1\n  lastgood kv put rules - < rules.json",
 )
 @click.argument("key")
 @click.argument("value")
 @click.option("--flags", type=Integer(0, FLAGS_MAX), default=0, help="A number to store with the value.")
-@CAS
+@cas_option
 @client_options
 def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> None:
     """Write a key. VALUE is text, or - for stdin."""
@@ -71,22 +74,24 @@ def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> No
 @kv.command("delete", epilog="\b\nExample:\n  lastgood kv delete route/shop/ --recurse")
 @click.argument("key")
 @click.option("--recurse", is_flag=True, help="Delete all keys that begin with KEY.")
-@CAS
+@cas_option
 @client_options
 def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
     """Delete a key. Succeeds even if the key does not exist."""
     if recurse and cas is not None:
         raise click.UsageError("--cas applies to a single key and cannot be combined with --recurse")
 
-    async def remove(store: lastgood.Store) -> tuple[bool, bool]:
-        known = bool((await store.kv.list(key)).entries) if recurse else await store.kv.get(key) is not None
-        return known, await store.kv.delete(key, recurse, cas)
+    async def delete_keys(store: lastgood.Store) -> tuple[bool, bool]:
+        key_existed = bool((await store.kv.list(key)).entries) if recurse else await store.kv.get(key) is not None
+        return key_existed, await store.kv.delete(key, recurse, cas)
 
-    known, removed = client.run(remove)
-    if not removed:
+    key_existed, succeeded = client.run(delete_keys)
+    if not succeeded:
         raise Failure(f"the modify index of {key!r} is not {cas}: nothing was removed")
-    shown = f"{key}{'…' if recurse else ''}"
-    client.out.line({"deleted": key}, f"removed {shown}" if known else f"nothing to remove: there is no key {shown}")
+    key_text = f"{key}{'…' if recurse else ''}"
+    client.out.line(
+        {"deleted": key}, f"removed {key_text}" if key_existed else f"nothing to remove: there is no key {key_text}"
+    )
 
 
 @kv.command("list", epilog="\b\nExample:\n  lastgood kv list\n  lastgood kv list route/shop/")
@@ -94,14 +99,17 @@ def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
 @client_options
 def list_(client: Client, prefix: str) -> None:
     """List all keys that begin with PREFIX, followed by an index that you can roll back to later."""
-    found = client.run(lambda store: store.kv.list(prefix))
+    listing = client.run(lambda store: store.kv.list(prefix))
 
-    def human() -> None:
-        rows = [(one.key, _shown(one.value), size_text(len(one.value)), one.modify_index) for one in found.entries]
+    def print_text() -> None:
+        rows = [
+            (entry.key, _preview(entry.value), size_text(len(entry.value)), entry.modify_index)
+            for entry in listing.entries
+        ]
         client.out.table(["key", "value", "size", "modify index"], rows)
-        client.out.say(f"index {found.index}")
+        client.out.say(f"index {listing.index}")
 
-    client.out.document(found, human)
+    client.out.document(listing, print_text)
 
 
 @kv.command("history", epilog="\b\nExample:\n  lastgood kv history route/shop/ --limit 5")
@@ -116,9 +124,9 @@ def list_(client: Client, prefix: str) -> None:
 @client_options
 def history(client: Client, prefix: str, limit: int) -> None:
     """List the retained changes to keys that begin with PREFIX, newest first."""
-    found = client.run(lambda store: store.kv.history(prefix, limit=limit))
-    rows = [(one.index, moment(one.at), one.key, _shown(one.value), author(one)) for one in found]
-    client.out.document(found, lambda: client.out.table(["index", "at", "key", "became", "by"], rows))
+    changes = client.run(lambda store: store.kv.history(prefix, limit=limit))
+    rows = [(change.index, moment(change.at), change.key, _preview(change.value), author(change)) for change in changes]
+    client.out.document(changes, lambda: client.out.table(["index", "at", "key", "became", "by"], rows))
 
 
 @kv.command(
@@ -149,42 +157,42 @@ def rollback(
     dry_run: bool,
 ) -> None:
     """Roll all keys that begin with PREFIX back to a time: 14:05, 'yesterday 18:00', '5m ago'."""
-    then = time or index or undo
-    if then is None or [time, index, undo].count(None) != 2:
+    target = time or index or undo
+    if target is None or [time, index, undo].count(None) != 2:
         raise click.UsageError("specify a TIME, or an index with --to or --undo")
     if undo and dry_run:
-        done = client.run(lambda store: store.kv.undo_dry_run(prefix, undo))
+        response = client.run(lambda store: store.kv.undo_dry_run(prefix, undo))
     elif undo:
-        done = client.run(lambda store: store.kv.undo(prefix, undo, reason=reason))
+        response = client.run(lambda store: store.kv.undo(prefix, undo, reason=reason))
     elif dry_run:
-        done = client.run(lambda store: store.kv.rollback_dry_run(prefix, then))
+        response = client.run(lambda store: store.kv.rollback_dry_run(prefix, target))
     else:
-        done = client.run(lambda store: store.kv.rollback(prefix, then, reason=reason))
+        response = client.run(lambda store: store.kv.rollback(prefix, target, reason=reason))
 
-    def human() -> None:
+    def print_text() -> None:
         out = client.out
-        if not done.keys:
+        if not response.keys:
             out.say(f"nothing to roll back: no key under {prefix!r} differs from the target state")
         elif dry_run:
-            rows = [(one.key, _shown(one.value), _shown(one.then)) for one in done.changes or []]
+            rows = [(change.key, _preview(change.value), _preview(change.then)) for change in response.changes or []]
             out.table(["key", "is", "was"], rows)
-            if done.keys > len(rows):
-                out.say(f"… ({len(rows):,} of {done.keys:,})")
+            if response.keys > len(rows):
+                out.say(f"… ({len(rows):,} of {response.keys:,})")
         else:
             if out.terminal:
-                out.say(f"{counted(done.keys, 'key')} rolled back to index {done.to_index}")
+                out.say(f"{counted(response.keys, 'key')} rolled back to index {response.to_index}")
             else:
-                out.show(done, "index to_index keys")
-            if done.undo:
-                which, undo = shell_word(prefix), f"--undo {done.undo}"
+                out.show(response, "index to_index keys")
+            if response.undo:
+                which, undo = shell_word(prefix), f"--undo {response.undo}"
                 words = f"{undo} -- {which}" if prefix.startswith("-") else f"{which} {undo}"
                 out.say(f"undo it: lastgood kv rollback {words}")
 
-    client.out.document(done, human)
+    client.out.document(response, print_text)
 
 
-def _shown(value: bytes | None) -> str | None:
-    """Returns the beginning of a value, as far as it is text; None for a deleted key."""
+def _preview(value: bytes | None) -> str | None:
+    """Returns the beginning of a value as text, with invalid UTF-8 escaped. Returns None for a deleted key."""
     if value is None:
         return None
     text = value.decode("utf-8", "backslashreplace")

@@ -40,8 +40,8 @@ from lastgood_server.tools.localfiles import (
 from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
 
 READY_TIMEOUT_S = 60.0
-HALTED_S = 10.0  # for a node that has halted at an entry to hear of a skip
-HTTP_PORT, RAFT_PORT, TRANSFER_PORT, NODES = 7801, 7811, 7821, 3
+HALT_GRACE_S = 10.0  # for a node that has halted at an entry to hear of a skip
+DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT, DEFAULT_NODE_COUNT = 7801, 7811, 7821, 3
 
 UP_EXAMPLE = """
 \b
@@ -52,26 +52,26 @@ Example:
 """
 
 
-def _folder_option(default: str) -> Callable[[FC], FC]:
-    kind = click.Path(file_okay=False, path_type=Path)
-    return click.option("--data", "folder", type=kind, help=f"Directory of the cluster.  [default: {default}]")
+def _directory_option(default: str) -> Callable[[FC], FC]:
+    path_type = click.Path(file_okay=False, path_type=Path)
+    return click.option("--data", "directory", type=path_type, help=f"Directory of the cluster.  [default: {default}]")
 
 
-existing_folder_option = _folder_option("the most recently started local cluster")
+existing_directory_option = _directory_option("the most recently started local cluster")
 
 
-def _port_option(what: str, default: int) -> Callable[[FC], FC]:
-    text = f"First {what} port.  [default: {default}]"
-    return click.option(f"--{what.lower()}-port", type=Integer(1, 65535), help=text)
+def _port_option(protocol: str, default: int) -> Callable[[FC], FC]:
+    help_text = f"First {protocol} port.  [default: {default}]"
+    return click.option(f"--{protocol.lower()}-port", type=Integer(1, 65535), help=help_text)
 
 
 @click.command("up", epilog=UP_EXAMPLE)
-@click.option("--nodes", type=Integer(1, 9), default=None, help=f"Number of nodes.  [default: {NODES}]")
+@click.option("--nodes", type=Integer(1, 9), default=None, help=f"Number of nodes.  [default: {DEFAULT_NODE_COUNT}]")
 @click.option("--clusters", type=Integer(2, 9), default=None, help="Start a fleet of N single-node clusters.")
-@_folder_option("~/.local/state/lastgood")
-@_port_option("HTTP", HTTP_PORT)
-@_port_option("Raft", RAFT_PORT)
-@_port_option("bulk", TRANSFER_PORT)
+@_directory_option("~/.local/state/lastgood")
+@_port_option("HTTP", DEFAULT_HTTP_PORT)
+@_port_option("Raft", DEFAULT_RAFT_PORT)
+@_port_option("bulk", DEFAULT_BULK_PORT)
 @click.option("--secure", is_flag=True, help="Enable TLS and authentication with generated certificates and tokens.")
 @click.option("--chaos", is_flag=True, help="Connect the nodes through proxies, for `lastgood chaos partition`.")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; the nodes keep running.")
@@ -79,7 +79,7 @@ def _port_option(what: str, default: int) -> Callable[[FC], FC]:
 def up(
     nodes: int | None,
     clusters: int | None,
-    folder: Path | None,
+    directory: Path | None,
     http_port: int | None,
     raft_port: int | None,
     bulk_port: int | None,
@@ -104,159 +104,166 @@ def up(
 
     --chaos applies to a new or stopped cluster, and stays in effect until `lastgood down`.
     """
-    stop = _asked_to_stop()
+    stop_requested = _install_stop_handlers()
     ports = http_port, raft_port, bulk_port
-    made: list[LocalCluster] = []
-    started: dict[LocalCluster, list[str]] = {}
+    local_clusters: list[LocalCluster] = []
+    started_ids: dict[LocalCluster, list[str]] = {}
     try:
-        places = list(_places((folder or state_folder()).absolute(), clusters, nodes, ports))
-        if chaos and len(places) > 1:
-            raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(places)}")
-        for root, own in places:
-            like = made[0].folder if made else None
-            made.append(_open_or_create(root, nodes or (1 if clusters else None), own, secure=secure, like=like))
-        for cluster in made:
-            started[cluster] = cluster.start(chaos=chaos)
+        layout = list(_plan_layout((directory or state_folder()).absolute(), clusters, nodes, ports))
+        if chaos and len(layout) > 1:
+            raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(layout)}")
+        for root, own in layout:
+            secrets_directory = local_clusters[0].folder if local_clusters else None
+            local_clusters.append(
+                _open_or_create(
+                    root, nodes or (1 if clusters else None), own, secure=secure, secrets_directory=secrets_directory
+                )
+            )
+        for cluster in local_clusters:
+            started_ids[cluster] = cluster.start(chaos=chaos)
             if cluster.proxies.is_partitioned():  # waiting for readiness would only time out
                 raise Failure("all nodes are started, but the cluster is partitioned; run `lastgood chaos heal`")
     except OptionsDiffer as error:
         raise Failure(str(error), exit_code=USAGE) from None
     except (LocalClusterError, BadClusterFile, ConfigError, CertsError, OSError) as error:
-        for cluster, new in started.items():
-            cluster.stop(new)
+        for cluster, node_ids in started_ids.items():
+            cluster.stop(node_ids)
         raise Failure(plain(error)) from None
-    for cluster, new in started.items():
-        if new and sys.stderr.isatty():
-            click.echo(f"starting {', '.join(new)} in {cluster.folder} …", err=True)
-    for cluster in made:
-        _make_ready(cluster, stop, started[cluster], detach=detach)
-    if len(made) > 1:
-        _make_fleet(made)
+    for cluster, node_ids in started_ids.items():
+        if node_ids and sys.stderr.isatty():
+            click.echo(f"starting {', '.join(node_ids)} in {cluster.folder} …", err=True)
+    for cluster in local_clusters:
+        _wait_and_upgrade(cluster, stop_requested, started_ids[cluster], detach=detach)
+    if len(local_clusters) > 1:
+        _form_fleet(local_clusters)
     try:
-        note_last(made[0].folder)
+        note_last(local_clusters[0].folder)
     except OSError as error:
         text = f"cannot record this cluster ({plain(error)}); other commands need --endpoints, and `down` needs --data"
         click.echo(text, err=True)
-    endpoints = [url for cluster in made for url in cluster.endpoints]
-    rows = [node for cluster in made for node in cluster.nodes]
-    place = made[0].folder if len(made) == 1 else made[0].folder.parent
-    document = {"ready": endpoints, "folder": str(place), "nodes": rows}
+    endpoints = [url for cluster in local_clusters for url in cluster.endpoints]
+    all_nodes = [node for cluster in local_clusters for node in cluster.nodes]
+    place = local_clusters[0].folder if len(local_clusters) == 1 else local_clusters[0].folder.parent
+    document = {"ready": endpoints, "folder": str(place), "nodes": all_nodes}
     Output(as_json=as_json).line(document, f"ready {','.join(endpoints)}")
     if sys.stderr.isatty():
         click.echo(f"console {endpoints[0]}/ui/", err=True)
     if not detach:
-        _stay(made, stop)
+        _run_in_foreground(local_clusters, stop_requested)
 
 
 Ports = tuple[int | None, int | None, int | None]
 
 
-def _places(root: Path, clusters: int | None, nodes: int | None, ports: Ports) -> Iterator[tuple[Path, Ports]]:
-    """Yields the folder of each cluster and its first ports. Raises OptionsDiffer."""
-    there = clusters_in(root)
-    if clusters and (root / CLUSTER_FILE).exists():
+def _plan_layout(
+    root: Path, cluster_count: int | None, node_count: int | None, ports: Ports
+) -> Iterator[tuple[Path, Ports]]:
+    """Yields the directory and first ports of each cluster. Raises OptionsDiffer if `root` has a different layout."""
+    fleet_directories = clusters_in(root)
+    if cluster_count and (root / CLUSTER_FILE).exists():
         raise OptionsDiffer(f"{root} holds a single cluster; use another --data")
-    if there and clusters not in (None, len(there)):
-        raise OptionsDiffer(f"{root} holds {len(there)} clusters, not {clusters}; use another --data")
-    if there and ports == (None, None, None):
-        yield from ((folder, ports) for folder in there)
+    if fleet_directories and cluster_count not in (None, len(fleet_directories)):
+        raise OptionsDiffer(f"{root} holds {len(fleet_directories)} clusters, not {cluster_count}; use another --data")
+    if fleet_directories and ports == (None, None, None):
+        yield from ((directory, ports) for directory in fleet_directories)
         return
-    if not clusters and not there:
+    if not cluster_count and not fleet_directories:
         yield root, ports
         return
-    usual = HTTP_PORT, RAFT_PORT, TRANSFER_PORT
-    for number, letter in enumerate(ascii_lowercase[: clusters or len(there)]):
+    usual = DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT
+    for number, letter in enumerate(ascii_lowercase[: cluster_count or len(fleet_directories)]):
         firsts = [first if given is None else given for given, first in zip(ports, usual, strict=True)]
-        http, raft, bulk = (first + number * (nodes or 1) for first in firsts)
+        http, raft, bulk = (first + number * (node_count or 1) for first in firsts)
         yield root / letter, (http, raft, bulk)
 
 
-def _make_ready(cluster: LocalCluster, stop: threading.Event, started: list[str], *, detach: bool) -> None:
-    """Waits until the cluster is ready, and upgrades nodes of another release."""
+def _wait_and_upgrade(
+    cluster: LocalCluster, stop_requested: threading.Event, starting_ids: list[str], *, detach: bool
+) -> None:
+    """Waits until the cluster is ready, and then upgrades any nodes that run a different release."""
     try:
-        _wait(cluster, stop, started if detach else cluster.ids)
-        started = []
-        _upgrade(cluster, stop, [] if detach else cluster.ids)
+        _wait_until_ready(cluster, stop_requested, starting_ids if detach else cluster.ids)
+        starting_ids = []
+        _upgrade(cluster, stop_requested, [] if detach else cluster.ids)
     except NotReady as error:
         raise Failure(str(error), exit_code=NO_ANSWER, lines=True) from None
     except LocalClusterError as error:
-        cluster.stop(started)  # not all were ready yet
+        cluster.stop(starting_ids)  # not all were ready yet
         raise Failure(str(error), lines=True) from None
 
 
-def _make_fleet(made: list[LocalCluster]) -> None:
-    """Makes the clusters a fleet. One that exists gets their present addresses."""
-    trust = made[0].trust()
-    clusters = {cluster.folder.name: ",".join(cluster.endpoints) for cluster in made}
-    client = Client(made[0].endpoints, trust.token, trust.cafile, READY_TIMEOUT_S, Output(as_json=False))
+def _form_fleet(clusters: list[LocalCluster]) -> None:
+    """Combines the clusters into a fleet, or updates their addresses if they already form one."""
+    trust = clusters[0].trust()
+    urls_by_name = {cluster.folder.name: ",".join(cluster.endpoints) for cluster in clusters}
+    client = Client(clusters[0].endpoints, trust.token, trust.cafile, READY_TIMEOUT_S, Output(as_json=False))
     try:
-        asyncio.run(make_fleet(client, clusters))
+        asyncio.run(make_fleet(client, urls_by_name))
     except lastgood.LastgoodError as error:
         raise failure(error) from None
 
 
 @click.command("down", epilog="\b\nExample:\n  lastgood down --data /tmp/try")
-@existing_folder_option
+@existing_directory_option
 @json_option
-def down(folder: Path | None, as_json: bool) -> None:
+def down(directory: Path | None, as_json: bool) -> None:
     """Stop a local cluster and keep its data.
 
     Returns when all nodes, and the proxies of `lastgood up --chaos`, have exited. Without --data, the command stops the
     most recently started cluster, and fails if LASTGOOD_ENDPOINTS points to a different one.
     """
     try:
-        root, clusters = find_clusters(folder)
-        running = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
-        where = "" if folder else f" in {root}"
-        with announced(f"stopping {', '.join(running)}{where}"):
-            killed = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.stop()]
+        root, clusters = find_clusters(directory)
+        running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
+        location = "" if directory else f" in {root}"
+        with announced(f"stopping {', '.join(running_nodes)}{location}"):
+            killed_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.stop()]
     except (LocalClusterError, BadClusterFile, ConfigError, OSError) as error:
         raise Failure(plain(error)) from None
-    text = f"stopped {', '.join(running)}{where}" if running else f"nothing was running{where}"
-    hurt = f" (had to kill {', '.join(killed)})" if killed else ""
-    Output(as_json=as_json).line({"stopped": running, "killed": killed}, text + hurt)
+    text = f"stopped {', '.join(running_nodes)}{location}" if running_nodes else f"nothing was running{location}"
+    kill_note = f" (had to kill {', '.join(killed_nodes)})" if killed_nodes else ""
+    Output(as_json=as_json).line({"stopped": running_nodes, "killed": killed_nodes}, text + kill_note)
 
 
-def find_clusters(folder: Path | None) -> tuple[Path, list[LocalCluster]]:
+def find_clusters(directory: Path | None) -> tuple[Path, list[LocalCluster]]:
     """Returns the directory that --data selects, and the cluster or the clusters of the fleet in it."""
-    root = (folder or default_folder()).absolute()
-    if folder is None and root in clusters_in(root.parent):
+    root = (directory or default_folder()).absolute()
+    if directory is None and root in clusters_in(root.parent):
         root = root.parent
-    clusters = [LocalCluster(each) for each in clusters_in(root) or [root]]
-    if folder is None:
-        _require_meant(clusters, os.environ.get("LASTGOOD_ENDPOINTS"))
+    clusters = [LocalCluster(path) for path in clusters_in(root) or [root]]
+    if directory is None:
+        _require_matching_endpoints(clusters, os.environ.get("LASTGOOD_ENDPOINTS"))
     return root, clusters
 
 
-def _named(cluster: LocalCluster, node: str, clusters: list[LocalCluster]) -> str:
-    return node if len(clusters) == 1 else f"{cluster.folder.name}/{node}"
+def _node_label(cluster: LocalCluster, node_id: str, clusters: list[LocalCluster]) -> str:
+    return node_id if len(clusters) == 1 else f"{cluster.folder.name}/{node_id}"
 
 
-def _require_meant(clusters: list[LocalCluster], named: str | None) -> None:
-    """Refuses to use the cluster started last if LASTGOOD_ENDPOINTS names another one: the user may not know of the
-    former."""
-    if not named:
+def _require_matching_endpoints(clusters: list[LocalCluster], env_value: str | None) -> None:
+    """Fails if LASTGOOD_ENDPOINTS points to other nodes, because the user may not be aware of the local cluster."""
+    if not env_value:
         return
     try:
-        given = parse_endpoints(named)
+        env_endpoints = parse_endpoints(env_value)
     except ValueError as error:
         raise Failure(f"LASTGOOD_ENDPOINTS: {error}", exit_code=USAGE) from None
     endpoints = [url for cluster in clusters for url in cluster.endpoints]
-    if not {*map(_place, given)} <= {*map(_place, endpoints)}:
-        folder = clusters[0].folder if len(clusters) == 1 else clusters[0].folder.parent
+    if not {*map(_normalized_address, env_endpoints)} <= {*map(_normalized_address, endpoints)}:
+        directory = clusters[0].folder if len(clusters) == 1 else clusters[0].folder.parent
         raise Failure(
-            f"the local cluster started last is {','.join(endpoints)} in {folder}, but "
-            f"LASTGOOD_ENDPOINTS names {','.join(given)}; to select the local cluster, pass --data "
-            f"{shlex.quote(str(folder))}",
+            f"the local cluster started last is {','.join(endpoints)} in {directory}, but "
+            f"LASTGOOD_ENDPOINTS names {','.join(env_endpoints)}; to select the local cluster, pass --data "
+            f"{shlex.quote(str(directory))}",
             exit_code=USAGE,
         )
 
 
-def _place(url: str) -> str:
+def _normalized_address(url: str) -> str:
     return url.partition("://")[2].replace("localhost:", "127.0.0.1:")
 
 
-def _asked_to_stop() -> threading.Event:
+def _install_stop_handlers() -> threading.Event:
     """Returns an event that Ctrl-C, SIGTERM and a closed terminal set, so that they never interrupt a start half
     way. A closed terminal does not under `nohup`."""
     asked = threading.Event()
@@ -267,37 +274,51 @@ def _asked_to_stop() -> threading.Event:
 
 
 def _open_or_create(
-    root: Path, nodes: int | None, ports: Ports, *, secure: bool, like: Path | None = None
+    root: Path, node_count: int | None, ports: Ports, *, secure: bool, secrets_directory: Path | None = None
 ) -> LocalCluster:
-    """`like`: folder of the first cluster of the fleet, whose certificates and tokens all have."""
+    """Opens or creates the cluster in `root`. Raises OptionsDiffer if the options contradict an existing cluster.
+
+    In a fleet, `secrets_directory` is the directory of the first cluster, whose certificates and tokens all share.
+    """
     if read_cluster(root) is None:
         http, raft, bulk = (
-            given or usual for given, usual in zip(ports, (HTTP_PORT, RAFT_PORT, TRANSFER_PORT), strict=True)
+            requested_value or usual
+            for requested_value, usual in zip(
+                ports, (DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT), strict=True
+            )
         )
         return LocalCluster.create(
-            root, nodes=nodes or NODES, http_port=http, raft_port=raft, bulk_port=bulk, secure=secure, secure_like=like
+            root,
+            nodes=node_count or DEFAULT_NODE_COUNT,
+            http_port=http,
+            raft_port=raft,
+            bulk_port=bulk,
+            secure=secure,
+            secure_like=secrets_directory,
         )
     cluster = LocalCluster(root)
     if secure and not is_secured(root):
         raise OptionsDiffer(f"{root} holds a cluster that was created without --secure; use another --data")
-    first = cluster.nodes[0]
-    have = {
+    first_node = cluster.nodes[0]
+    existing_options = {
         "--nodes": len(cluster.nodes),
-        "--http-port": int(first.http.rpartition(":")[2]),
-        "--raft-port": int(first.raft.rpartition(":")[2]),
-        "--bulk-port": int(first.bulk.rpartition(":")[2]),
+        "--http-port": int(first_node.http.rpartition(":")[2]),
+        "--raft-port": int(first_node.raft.rpartition(":")[2]),
+        "--bulk-port": int(first_node.bulk.rpartition(":")[2]),
     }
-    for (option, value), given in zip(have.items(), (nodes, *ports), strict=True):
-        if given is not None and given != value:
-            raise OptionsDiffer(f"{root} holds a cluster with {option} {value}, not {given}; use another --data")
+    for (option, value), requested_value in zip(existing_options.items(), (node_count, *ports), strict=True):
+        if requested_value is not None and requested_value != value:
+            raise OptionsDiffer(
+                f"{root} holds a cluster with {option} {value}, not {requested_value}; use another --data"
+            )
     return cluster
 
 
-def _upgrade(cluster: LocalCluster, stop: threading.Event, ours: list[str]) -> None:
-    """Restarts nodes of another release with the installed one: one at a time and the leader last, so that clients
-    don't notice.
+def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop_on_abort: list[str]) -> None:
+    """Restarts the nodes that run a different release than the installed one.
 
-    Raises as `_wait` does, and leaves the remaining nodes as they are.
+    They are restarted one at a time, with the leader last, so that the cluster stays available. If `_wait_until_ready`
+    raises an error, the remaining nodes are not upgraded.
     """
     trust = cluster.trust()
     view = next(filter(None, (cluster_view(url, trust=trust) for url in cluster.endpoints)), None)
@@ -306,61 +327,71 @@ def _upgrade(cluster: LocalCluster, stop: threading.Event, ours: list[str]) -> N
     if "cluster_version" not in view:
         click.echo("to upgrade nodes of this old release run `lastgood down`, then `lastgood up`", err=True)
         return
-    releases = {row["id"]: row["version"] for row in view["nodes"]}
-    others = [node_id for node_id in cluster.ids if releases.get(node_id) not in (None, RELEASE)]
-    if not others:
+    releases = {node["id"]: node["version"] for node in view["nodes"]}
+    ids_to_restart = [node_id for node_id in cluster.ids if releases.get(node_id) not in (None, RELEASE)]
+    if not ids_to_restart:
         return
     try:
         require_level(Build(view["cluster_version"], releases.get(view["leader"]) or ""), THIS)
     except NewerLevel as error:
         click.echo(f"the nodes keep running their current release: {error}", err=True)
         return
-    others.sort(key=lambda node_id: node_id == view["leader"])
-    for node_id in others:
-        _wait(cluster, stop, ours, installed=True)
+    ids_to_restart.sort(key=lambda node_id: node_id == view["leader"])
+    for node_id in ids_to_restart:
+        _wait_until_ready(cluster, stop_requested, ids_to_stop_on_abort, installed=True)
         click.echo(f"node {node_id} changes from {releases[node_id]} to {RELEASE}", err=True)
         cluster.stop([node_id])  # it hands over the leadership first
         cluster.start([node_id])
-    _wait(cluster, stop, ours, installed=True)
+    _wait_until_ready(cluster, stop_requested, ids_to_stop_on_abort, installed=True)
 
 
-def _wait(cluster: LocalCluster, stop: threading.Event, ours: list[str], *, installed: bool = False) -> None:
-    """Waits for readiness in short steps, so that Ctrl-C during the start stops our nodes at once.
+def _wait_until_ready(
+    cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop_on_abort: list[str], *, installed: bool = False
+) -> None:
+    """Waits for readiness in short steps, so that Ctrl-C takes effect immediately.
 
-    Shows errors of links as they occur: the nodes keep trying, but such an error rarely goes away.
+    Errors in the connections between nodes are printed as they occur. The nodes keep retrying, but such errors are
+    rarely temporary.
     """
-    began, shown = time.monotonic(), set[str]()
+    started_s, reported_ids = time.monotonic(), set[str]()
     while True:
         try:
             cluster.wait_ready(timeout_s=0.5, installed=installed)
             return
-        except NotReady as late:
-            if stop.is_set():
-                cluster.stop(ours)
+        except NotReady as not_ready:
+            if stop_requested.is_set():
+                cluster.stop(ids_to_stop_on_abort)
                 raise click.Abort from None
-            if time.monotonic() > began + READY_TIMEOUT_S:
-                raise NotReady(f"after {READY_TIMEOUT_S:g} s {late}") from None
+            if time.monotonic() > started_s + READY_TIMEOUT_S:
+                raise NotReady(f"after {READY_TIMEOUT_S:g} s {not_ready}") from None
             for node in cluster.nodes:
-                if time.monotonic() > began + HALTED_S and "halted" in ready_checks(node.http, trust=cluster.trust()):
+                if time.monotonic() > started_s + HALT_GRACE_S and "halted" in ready_checks(
+                    node.http, trust=cluster.trust()
+                ):
                     raise
-                if node.id not in shown and (error := link_error(node.http, trust=cluster.trust())):
-                    shown.add(node.id)
+                if node.id not in reported_ids and (error := link_error(node.http, trust=cluster.trust())):
+                    reported_ids.add(node.id)
                     click.echo(f"node {node.id}: {error}; see {cluster.folder}/{node.id}/node.log", err=True)
 
 
-def _stay(clusters: list[LocalCluster], stop: threading.Event) -> None:
-    """Waits for Ctrl-C, or until no node runs (after `lastgood down` in another terminal). Restarts nothing."""
+def _run_in_foreground(clusters: list[LocalCluster], stop_requested: threading.Event) -> None:
+    """Waits for a stop signal, and then stops the nodes. Nodes that exit are reported but not restarted.
+
+    It also returns when no node is left, for example after `lastgood down` in another terminal.
+    """
 
     def look() -> list[str]:
-        return [_named(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
+        return [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
 
-    running = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.ids]  # all were ready
-    while running and not stop.wait(0.5):
-        before, running = running, look()
-        for node in set(before) - set(running):
+    running_nodes = [
+        _node_label(cluster, node, clusters) for cluster in clusters for node in cluster.ids
+    ]  # all were ready
+    while running_nodes and not stop_requested.wait(0.5):
+        before, running_nodes = running_nodes, look()
+        for node in set(before) - set(running_nodes):
             click.echo(f"node {node} has exited; run `lastgood up` to restart it", err=True)
     for cluster in clusters:
-        if running:
+        if running_nodes:
             cluster.stop()
         elif cluster.proxies.configured:
             cluster.stop([])  # only the proxies: another `lastgood up` may have started nodes by now

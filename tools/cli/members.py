@@ -1,4 +1,4 @@
-"""`lastgood members` and `lastgood leader`: lists and changes the members of the cluster and its leader."""
+"""`lastgood members` and `lastgood leader`: shows and changes the membership and leadership of a cluster."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ LOOK_S: Final = 0.1
 
 MEMBER: Final = Word("id", when(ID.match), "is not a valid ID; use up to 64 letters, digits, '.', '_' or '-'")
 # The node checks them more strictly.
-_ADDRESS: Final = when(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
-HOST_PORT: Final = Word("HOST:PORT", _ADDRESS, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
+_parse_address: Final = when(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
+HOST_PORT: Final = Word("HOST:PORT", _parse_address, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
 URL: Final = Word(
     "URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is not a URL, such as https://10.0.0.4:7801"
 )
@@ -88,27 +88,27 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     incomplete, the command prints a warning and exits with 0.
     """
 
-    async def work(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
+    async def add_and_wait(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
         member = await store.add_member(member_id, raft=raft, bulk=bulk, http=http)
-        already = member.role == "voter"
-        deadline = time.monotonic() + wait_s
-        while member.role == "learner" and time.monotonic() < deadline:
+        was_already_voter = member.role == "voter"
+        deadline_s = time.monotonic() + wait_s
+        while member.role == "learner" and time.monotonic() < deadline_s:
             await asyncio.sleep(LOOK_S)
-            found = await if_there(store.member(member_id))
-            if found is None:
+            current_member = await if_there(store.member(member_id))
+            if current_member is None:
                 raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
-            member = found
+            member = current_member
         if wait_s and member.role == "voter":
-            await _wait_for_history(store, member_id, deadline - time.monotonic())
-        return member, already
+            await _wait_for_history(store, member_id, deadline_s - time.monotonic())
+        return member, was_already_voter
 
-    member, already = client.run(work)
+    member, was_already_voter = client.run(add_and_wait)
 
     if wait_s and member.role != "voter":
         text = f"{member.id} was added, but is not yet a voter after {wait_s:g} s; `lastgood status` shows its progress"
         raise Failure(text, code="not_yet")
     state = "is a learner and is catching up; it becomes a voter automatically"
-    if already:
+    if was_already_voter:
         state = "is already a voter; if it has lost its disk, remove it first"
     elif member.role == "voter":
         state = "is a voter"
@@ -122,7 +122,9 @@ async def _wait_for_history(store: lastgood.Store, member_id: str, wait_s: float
     progress, nodes = CopyProgress(), [lastgood.NodeStatus(member_id, reachable=False)]
     with suppress(TimeoutError, lastgood.LastgoodError):
         async with asyncio.timeout(wait_s):
-            while progress.continues(nodes := [node for node in (await store.cluster()).nodes if node.id == member_id]):
+            while progress.is_progressing(
+                nodes := [node for node in (await store.cluster()).nodes if node.id == member_id]
+            ):
                 await asyncio.sleep(LOOK_S)
     for node in nodes:
         if not node.reachable or state_of(node) not in (None, "complete", "disabled"):
@@ -145,11 +147,13 @@ def update(client: Client, member_id: str, raft: str | None, bulk: str | None, h
     if raft is bulk is http is None:
         raise click.UsageError("specify --raft, --bulk or --http")
 
-    async def work(store: lastgood.Store) -> lastgood.Member:
-        old = await store.member(member_id)
-        return await store.update_member(member_id, raft=raft or old.raft, bulk=bulk or old.bulk, http=http or old.http)
+    async def update_addresses(store: lastgood.Store) -> lastgood.Member:
+        current = await store.member(member_id)
+        return await store.update_member(
+            member_id, raft=raft or current.raft, bulk=bulk or current.bulk, http=http or current.http
+        )
 
-    member = client.run(work)
+    member = client.run(update_addresses)
     client.out.line(member, f"{member.id} is at {member.raft}, {member.bulk} and {member.http}")
 
 
@@ -164,29 +168,29 @@ def remove(client: Client, member_id: str, force: bool) -> None:
     If the copy stops progressing, the command exits with 1 and the member is not removed.
     """
 
-    async def work(store: lastgood.Store) -> bool:
+    async def remove_member(store: lastgood.Store) -> bool:
         """Returns whether history may have been lost."""
         progress, has_waited = CopyProgress(), False
         while True:
             nodes = (await store.cluster()).nodes
             try:
                 await store.remove_member(member_id)  # first without `force`, which older leaders reject
-            except lastgood.Conflict as refused:
-                if "history_needed_by" not in refused.extra:
+            except lastgood.Conflict as error:
+                if "history_needed_by" not in error.extra:
                     raise
                 if force:
                     await store.remove_member(member_id, force=True)
                     return True
                 if not has_waited:
                     click.echo(f"waiting for another member to copy the history of {member_id} …", err=True)
-                elif not progress.continues(node for node in nodes if node.id != member_id):
+                elif not progress.is_progressing(node for node in nodes if node.id != member_id):
                     raise
                 has_waited = True
                 await asyncio.sleep(LOOK_S)
             else:
                 return _may_lose_history(nodes, member_id)
 
-    if client.run(work):
+    if client.run(remove_member):
         warn(
             f"no remaining member is known to have the full history, so history that only {member_id} had may be "
             "lost; keep its data directory if you still have it"
@@ -195,15 +199,15 @@ def remove(client: Client, member_id: str, force: bool) -> None:
 
 
 def _may_lose_history(nodes: list[lastgood.NodeStatus], member_id: str) -> bool:
-    """Judges a removal that the leader has accepted, by the status from just before it."""
-    removed = next((node for node in nodes if node.id == member_id), None)
-    others = [node for node in nodes if node is not removed and node.state != "down"]
-    if removed is None or removed.role == "learner" or state_of(removed) == "disabled":
+    """Returns whether an accepted removal may have lost history. `nodes` is the status from just before it."""
+    removed_node = next((node for node in nodes if node.id == member_id), None)
+    remaining_nodes = [node for node in nodes if node is not removed_node and node.state != "down"]
+    if removed_node is None or removed_node.role == "learner" or state_of(removed_node) == "disabled":
         return False
-    if removed.history is not None and removed.state != "down" and any(map(is_copying, others)):
+    if removed_node.history is not None and removed_node.state != "down" and any(map(is_copying, remaining_nodes)):
         return False  # the leader has waited for that copy
     has_archives = any(state_of(node) not in (None, "disabled") for node in nodes)
-    return has_archives and "complete" not in map(state_of, others)
+    return has_archives and "complete" not in map(state_of, remaining_nodes)
 
 
 @click.group(epilog="\b\nExample:\n  lastgood leader show")
@@ -225,5 +229,5 @@ def show(client: Client) -> None:
 @client_options
 def move(client: Client, member_id: str | None) -> None:
     """Transfer leadership to ID, or to any member that has caught up. Writes pause for a few milliseconds."""
-    done = client.run(lambda store: store.move_leader(member_id))
-    client.out.result(done, f"{done.leader} is the leader", lambda: client.out.show(done, "leader term"))
+    response = client.run(lambda store: store.move_leader(member_id))
+    client.out.result(response, f"{response.leader} is the leader", lambda: client.out.show(response, "leader term"))

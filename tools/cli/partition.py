@@ -12,7 +12,7 @@ import click
 
 from lastgood_server.cluster.telemetry.logs import plain
 from lastgood_server.tools.cli.client import USAGE, Failure, json_option
-from lastgood_server.tools.cli.local import existing_folder_option, find_clusters
+from lastgood_server.tools.cli.local import existing_directory_option, find_clusters
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.localfiles import BadClusterFile
@@ -24,47 +24,49 @@ DETECTION_TIMEOUT_S: Final = 30.0
 
 @click.command("partition", epilog=EXAMPLE)
 @click.argument("node_ids", metavar="NODE...", nargs=-1, required=True)
-@existing_folder_option
+@existing_directory_option
 @json_option
-def partition(node_ids: tuple[str, ...], folder: Path | None, as_json: bool) -> None:
+def partition(node_ids: tuple[str, ...], directory: Path | None, as_json: bool) -> None:
     """Isolate nodes of a cluster started with `lastgood up --chaos`.
 
     The named nodes can reach each other, but not the remaining nodes. Clients can still reach every node. A new
     partition replaces the previous one. The command returns when the nodes without a quorum have lost their leader.
     """
-    with _proxied_cluster(folder) as cluster:
-        if unknown := [node_id for node_id in node_ids if node_id not in cluster.ids]:
-            raise Failure(f"unknown node {unknown[0]!r}: the nodes are {', '.join(cluster.ids)}", exit_code=USAGE)
-        isolated = [node_id for node_id in cluster.ids if node_id in node_ids]
-        others = [node_id for node_id in cluster.ids if node_id not in node_ids]
-        if not others:
-            raise Failure(f"cannot isolate {', '.join(isolated)}: no node would be on the other side", exit_code=USAGE)
-        cluster.proxies.partition(isolated, cluster.ids)
-        for side in (isolated, others):
+    with _proxied_cluster(directory) as cluster:
+        if unknown_ids := [node_id for node_id in node_ids if node_id not in cluster.ids]:
+            raise Failure(f"unknown node {unknown_ids[0]!r}: the nodes are {', '.join(cluster.ids)}", exit_code=USAGE)
+        isolated_ids = [node_id for node_id in cluster.ids if node_id in node_ids]
+        other_ids = [node_id for node_id in cluster.ids if node_id not in node_ids]
+        if not other_ids:
+            raise Failure(
+                f"cannot isolate {', '.join(isolated_ids)}: no node would be on the other side", exit_code=USAGE
+            )
+        cluster.proxies.partition(isolated_ids, cluster.ids)
+        for side in (isolated_ids, other_ids):
             if 2 * len(side) <= len(cluster.ids):
                 _wait_until_leaderless(cluster, side)
-    text = f"isolated {', '.join(isolated)} from {', '.join(others)}"
-    Output(as_json=as_json).line({"isolated": isolated, "others": others}, text)
+    text = f"isolated {', '.join(isolated_ids)} from {', '.join(other_ids)}"
+    Output(as_json=as_json).line({"isolated": isolated_ids, "others": other_ids}, text)
 
 
 @click.command("heal", epilog=EXAMPLE)
-@existing_folder_option
+@existing_directory_option
 @json_option
-def heal(folder: Path | None, as_json: bool) -> None:
+def heal(directory: Path | None, as_json: bool) -> None:
     """Reconnect the nodes after `lastgood chaos partition`.
 
     The command does not wait for the nodes to catch up. `lastgood status` shows their progress.
     """
-    with _proxied_cluster(folder) as cluster:
+    with _proxied_cluster(directory) as cluster:
         cluster.proxies.partition((), cluster.ids)
     Output(as_json=as_json).line({"connected": cluster.ids}, f"connected {', '.join(cluster.ids)}")
 
 
 @contextmanager
-def _proxied_cluster(folder: Path | None) -> Iterator[LocalCluster]:
+def _proxied_cluster(directory: Path | None) -> Iterator[LocalCluster]:
     """Finds the cluster as `lastgood down` does, and turns the errors of the block into messages."""
     try:
-        root, clusters = find_clusters(folder)
+        root, clusters = find_clusters(directory)
         if len(clusters) > 1:
             raise Failure(f"{root} holds a fleet, but partitions need a single cluster from `lastgood up --chaos`")
         if not clusters[0].proxies.configured:

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.cluster.storage.folder_lock import holder
-from lastgood_server.tools.cli.local import _stay
+from lastgood_server.tools.cli.local import _run_in_foreground
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, _is_free, free_ports
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, note_last, write_cluster
@@ -179,7 +179,7 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
 
 
 def test_in_the_foreground_a_node_is_named_that_ends_right_after_ready(folder, capsys):
-    _stay([LocalCluster.create(folder, nodes=1)], threading.Event())
+    _run_in_foreground([LocalCluster.create(folder, nodes=1)], threading.Event())
     assert capsys.readouterr().err == "node n1 has exited; run `lastgood up` to restart it\n"
 
 

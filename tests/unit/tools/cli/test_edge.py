@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lastgood_server.tools.cli.edge import Job, Link, Watcher
+from lastgood_server.tools.cli.edge import FailoverClient, Job, Watcher
 
 SPACE = {"uid": 1, "lvc": 2, "epoch": 1, "size": 3, "state": "active"}
 DATA = {"/data": (b"new", '"1-1-2"'), "/snapshots/7/data": (b"old", '"root"')}
@@ -20,14 +20,14 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The documents that the link answers with, by path."""
     answers: dict[str, Any] = {"": SPACE}
 
-    def fetch(_: Link, into: IO[bytes], whole: Any, path: str, **query: object) -> tuple[str, Any]:
+    def fetch(_: FailoverClient, into: IO[bytes], whole: Any, path: str, **query: object) -> tuple[str, Any]:
         content, etag = DATA[path]
         into.write(content)
         whole.update(content)
         return etag, whole
 
-    monkeypatch.setattr(Link, "ask", lambda _, path, **query: answers[path])
-    monkeypatch.setattr(Link, "fetch", fetch)
+    monkeypatch.setattr(FailoverClient, "get_json", lambda _, path, **query: answers[path])
+    monkeypatch.setattr(FailoverClient, "fetch", fetch)
     return answers
 
 
@@ -41,7 +41,7 @@ def test_an_update_that_lists_no_spaces(answers: dict[str, Any], tmp_path: Path)
     answers["/updates"] = [{"state": "open", "label": "v2", "spaces": []}]
     answers["/moment"] = {"snapshot": 7}
     answers["/snapshots/7"] = {"lvc": 1, "root": "root"}
-    watcher(tmp_path, 'cp "$1" "$0/got"').look()
+    watcher(tmp_path, 'cp "$1" "$0/got"').poll()
     assert (tmp_path / "got").read_text() == "old"
 
 
@@ -49,8 +49,8 @@ def test_an_update_that_lists_no_spaces(answers: dict[str, Any], tmp_path: Path)
 @pytest.mark.parametrize(("status", "got"), [(0, "new"), (1, "newnew")])
 def test_a_command_that_takes_the_file_away(tmp_path: Path, status: int, got: str) -> None:
     one = watcher(tmp_path, f'cat "$1" >> "$0/got"; rm "$1"; exit {status}')
-    one.look()
-    one.look()
+    one.poll()
+    one.poll()
     assert (tmp_path / "got").read_text() == got
 
 
@@ -60,5 +60,5 @@ def test_a_command_that_fails_for_days(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(subprocess, "Popen", start)
     one = watcher(tmp_path, "")
     for _ in range(1100):
-        one.look()
+        one.poll()
     assert start.call_count == 1100

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lastgood_server.tools.cli.local import _asked_to_stop
+from lastgood_server.tools.cli.local import _install_stop_handlers
 
 
 @pytest.mark.parametrize("nohup", [False, True])
@@ -14,7 +14,7 @@ def test_a_closed_terminal_stops_the_nodes_except_under_nohup(nohup: bool) -> No
     before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     try:
         signal.signal(signal.SIGHUP, signal.SIG_IGN if nohup else signal.SIG_DFL)
-        stop = _asked_to_stop()
+        stop = _install_stop_handlers()
         signal.raise_signal(signal.SIGHUP)
         assert stop.is_set() != nohup
     finally:
