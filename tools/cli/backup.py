@@ -39,8 +39,11 @@ T = TypeVar("T")
 
 
 def _parse_backup_ref(text: str) -> tuple[str, str | None] | None:
-    space, at, identity = text.partition("@")
-    return (space, identity or None) if is_space_name(space) and bool(at) == bool(identity) else None
+    """Splits SPACE or SPACE@BACKUP into the space name and the backup ID. Returns None if the text is invalid."""
+    space, separator, backup_id = text.partition("@")
+    if not is_space_name(space) or (separator and not backup_id):
+        return None
+    return space, backup_id or None
 
 
 BACKUP_REF: Final = Word("space[@backup]", _parse_backup_ref, "is neither SPACE nor SPACE@BACKUP")
@@ -126,7 +129,7 @@ def run(
         except click.UsageError as error:
             if not has_run:
                 raise
-            failure = Failure(error.message)  # the file with credentials is being replaced
+            failure = Failure(error.message)  # may be temporary, as when the credentials file is being replaced
         has_run = True
         if every_s is None:
             if failure is not None:
@@ -167,7 +170,7 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
             out.say("Packed backups are not shown. To list them, specify a space or pipe the output.")
         if space is not None and not backups_by_space:
             raise NoBackup(f"{location} has no backup of {space}")
-        # A bucket has answered at least. A folder may have been misspelled.
+        # An empty result from a bucket at least shows that the bucket exists, but a directory may be misspelled.
         if not (backups_by_space or hides_packed or is_bucket(location) or await repository.spaces()):
             raise NoBackup(f"{location} has no backup")
         if space is None and not as_json:
@@ -180,32 +183,34 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
                 )
         return list(backups_by_space.items())
 
-    found = _run_without_cluster(location, bucket, read_listing)
-    good = [one for _, shelf in found for one in shelf.backups]
-    unknown = dict.fromkeys(Backup.__struct_fields__)
-    bad = [
-        unknown | {"space": name, "id": one, "problem": str(error)}
-        for name, shelf in found
-        for one, error in shelf.damaged.items()
+    listing = _run_without_cluster(location, bucket, read_listing)
+    readable_backups = [entry for _, backup_list in listing for entry in backup_list.backups]
+    null_fields = dict.fromkeys(Backup.__struct_fields__)
+    corrupt_documents = [
+        null_fields | {"space": name, "id": backup_id, "problem": str(error)}
+        for name, backup_list in listing
+        for backup_id, error in backup_list.damaged.items()
     ]
 
-    def show() -> None:
-        members = "space backup=id builds_on=base size pages stored=bytes created root"
+    def print_text() -> None:
+        columns = "space backup=id builds_on=base size pages stored=bytes created root"
         if out.terminal:
-            members = "space backup=id stored=bytes created"
-        out.show(good, members, size=size_text, bytes=size_text)
-        for one in bad:
-            out.say(f"{one['space']}@{one['id']} can't be read: {one['problem']}")
+            columns = "space backup=id stored=bytes created"
+        out.show(readable_backups, columns, size=size_text, bytes=size_text)
+        for document in corrupt_documents:
+            out.say(f"{document['space']}@{document['id']} can't be read: {document['problem']}")
         if run_rows:
             out.say("")
             out.table(["run", "cluster", "over", "spaces", "keys"], sorted(run_rows))
 
-    out.document([*({**asdict(one), "problem": None} for one in good if as_json), *bad], show)
+    documents = [{**asdict(entry), "problem": None} for entry in readable_backups] if as_json else []
+    out.document([*documents, *corrupt_documents], print_text)
 
 
 def _run_row(run: Run) -> tuple[str, str, str, int, str]:
     scope = "named spaces" if run.prefix is None else f"--prefix {run.prefix!r}"
-    return run.id, str(run.owner), scope, len(run.spaces), run.keys if isinstance(run.keys, str) else ""
+    keys_backup_id = run.keys if isinstance(run.keys, str) else ""
+    return run.id, str(run.owner), scope, len(run.spaces), keys_backup_id
 
 
 @backup.command(
@@ -249,19 +254,20 @@ def delete(
     """
     if cluster == "":
         raise click.UsageError("--cluster is empty; specify the name or key of a cluster")
+    space, backup_id = ref
 
     async def delete_backups(repository: Repository) -> list[str]:
-        space, backup_id = ref
         deleted_ids = await deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too, cluster=cluster)
         if cluster is not None and backup_id is None:
-            for owner in dict.fromkeys(other.owner for other in (await repository.whole_shelf(space)).backups):
+            remaining_backups = (await repository.whole_shelf(space)).backups
+            for owner in dict.fromkeys(entry.owner for entry in remaining_backups):
                 source = f"cluster {owner}" if owner else "a release before 0.5.0"
                 option = f"with --cluster {owner.folder}" if owner else "without --cluster"
                 warn(f"{space} still has backups from {source}; to delete them, repeat the command {option}")
         return deleted_ids
 
-    gone = _run_without_cluster(location, bucket, delete_backups)
-    Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
+    deleted_ids = _run_without_cluster(location, bucket, delete_backups)
+    Output(as_json=as_json).line({"space": space, "deleted": deleted_ids}, f"{space}: deleted {len(deleted_ids)}")
 
 
 @backup.command(
@@ -318,7 +324,10 @@ def restore(
         raise click.UsageError("--drill cannot be combined with --space or --replace")
     if [all_, ref is not None, key_prefix is not None].count(True) != 1:
         raise click.UsageError("specify one space, --all or --keys")
-    if (ref is None and name is not None) or (not all_ and prefix is not None) or (ref and (cluster or at)):
+    name_without_space = name is not None and ref is None
+    prefix_without_all = prefix is not None and not all_
+    selects_run_for_single_space = ref and (cluster or at)
+    if name_without_space or prefix_without_all or selects_run_for_single_space:
         raise click.UsageError("--space applies to a single space; --prefix, --at and --cluster require --all")
     job = RestoreJob(client, location, cluster, name, replace=replace, drill=drill)
 

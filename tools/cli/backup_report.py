@@ -30,7 +30,7 @@ REPORTED_ERRORS: Final[tuple[type[Exception], ...]] = (*CAUGHT, lastgood.Lastgoo
 
 async def with_repository(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
     """Opens the backup repository in a directory or bucket, runs `work` on it, and closes it."""
-    objects = await asyncio.to_thread(open_objects, location, bucket)  # credentials may come over the network
+    objects = await asyncio.to_thread(open_objects, location, bucket)  # may block while it fetches credentials
     try:
         return await work(Repository(objects))
     finally:
@@ -41,7 +41,9 @@ class SpaceReport:
     """Prints the result for each space and collects failures. For many spaces, a terminal gets only a summary."""
 
     def __init__(self, out: Output) -> None:
-        self._out, self._counts, self._summary_only = out, Counter[str](), False
+        self._out = out
+        self._counts = Counter[str]()  # by summary label
+        self._summary_only = False
         self.failures: list[Failure] = []
 
     def set_space_count(self, space_count: int) -> None:
@@ -70,5 +72,6 @@ class SpaceReport:
             self.add_failure(subject, error)
 
     def add_failure(self, subject: str, error: Exception) -> None:
-        self.failures.append(stopped(error))
-        click.echo(f"{subject}: {self.failures[-1].message}", err=True)
+        failure = stopped(error)
+        self.failures.append(failure)
+        click.echo(f"{subject}: {failure.message}", err=True)

@@ -26,8 +26,9 @@ from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.restoring import restore as restore_backup
 from lastgood_server.tools.backups.unpacking import SMALL_AT_ONCE, Unpacking, content_of
 from lastgood_server.tools.cli.backup_report import LARGE_SPACE_BYTES, LARGE_SPACE_CONCURRENCY, SpaceReport
+from lastgood_server.tools.cli.byte_progress import paced
 from lastgood_server.tools.cli.client import Client, Failure
-from lastgood_server.tools.cli.output import paced, size_text, warn
+from lastgood_server.tools.cli.output import size_text, warn
 from lastgood_server.tools.cli.send import made_of, way_back
 from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.incoming import Received
@@ -36,6 +37,23 @@ from lastgood_server.tools.streams.sinks import Progress
 
 def _summarize_names(names: list[str]) -> str:
     return f"{len(names)} spaces, such as {names[0]}" if len(names) > 1 else names[0]
+
+
+def _warn_of_omitted_spaces(moment: runs.OneMoment, prefix: str) -> None:
+    """Warns about backups that the user may expect, but that the selected run does not contain."""
+    for other_run, names in moment.elsewhere:
+        advice = f"add --prefix {other_run.prefix}" if other_run.prefix else "restore each by its name"
+        spaces = _summarize_names(names)
+        click.echo(
+            f"warning: another run ({other_run.id}) has the only or a newer backup of {spaces}: {advice}", err=True
+        )
+    run = moment.run
+    if run is None:
+        return
+    if deleted_names := [name for name in run.deleted if name.startswith(prefix)]:
+        click.echo(f"warning: the run's backup of {_summarize_names(deleted_names)} was deleted on request", err=True)
+    if not run.spaces:
+        click.echo(f"warning: run {run.id} contains no spaces; use --at to select an earlier run", err=True)
 
 
 class RestoreJob:
@@ -55,19 +73,26 @@ class RestoreJob:
         replace: bool,
         drill: bool,
     ) -> None:
-        self._out, self._location, self._cluster = client.out, location, cluster
-        self.at: datetime | None = None
-        self._target_name, self._replace, self._drill = target_name, replace, drill
+        self._out = client.out
+        self._location = location
+        self._cluster = cluster  # the cluster whose backups were selected with --cluster
+        self.at: datetime | None = None  # selects the last run that finished by this time
+        self._target_name = target_name
+        self._replace = replace
+        self._drill = drill
         self.report = SpaceReport(client.out)
-        self._existing_lvcs: dict[Origin, int] = {}  # LVCs of the spaces that the cluster has
+        self._existing_lvcs: dict[Origin, int] = {}  # the versions of the spaces that the cluster already has
         self._has_restored = False
 
     async def restore_space(self, store: lastgood.Store, repository: Repository, ref: tuple[str, str | None]) -> None:
         """Restores one backup of a space, by default the newest."""
-        last = await runs.last_runs(repository) if ref[1] is None else []
-        backup = await repository.backup(*ref, await living(store, ref[0]), owner=await owner_of(store), runs=last)
-        for run in last:
-            if backup.owner and backup.owner.is_namesake_of(run.owner) and (run_entry := run.spaces.get(backup.space)):
+        space, backup_id = ref
+        last_runs = await runs.last_runs(repository) if backup_id is None else []
+        existing_space = await living(store, space)
+        backup = await repository.backup(space, backup_id, existing_space, owner=await owner_of(store), runs=last_runs)
+        for run in last_runs:
+            shares_cluster_name = backup.owner and backup.owner.is_namesake_of(run.owner)
+            if shares_cluster_name and (run_entry := run.spaces.get(backup.space)):
                 warn(
                     f"using the backup of cluster {backup.owner}; to restore that of cluster {run.owner} instead, "
                     f"specify {backup.space}@{run_entry.backup}"
@@ -83,55 +108,68 @@ class RestoreJob:
             await self._restore_stream(store, repository, backup, progress)
 
     async def restore_all(self, store: lastgood.Store, repository: Repository, prefix: str | None) -> None:
-        """Restores the spaces of one run; without a prefix its keys too."""
+        """Restores the spaces of one run. Without a prefix, it also restores the keys."""
         owner = await owner_of(store)
         moment = await runs.consistent(repository, prefix or "", self._cluster, owner, self.at)
-        chosen, run, elsewhere, _ = moment
-        found: dict[str, Backup] = {}
-        saved: KeysBackup | None = None
+        backup_ids = moment.backups
+        run = moment.run
 
-        async def find(space: str) -> None:
-            with self.report.catch_failures(space):
-                found[space] = (await repository.whole_lineage(space, chosen[space]))[-1]
-
-        packed = {name: one for name, one in chosen.items() if run is not None and not run.spaces[name].depth}
-        await in_parallel([name for name in chosen if name not in packed], AT_ONCE, find)
-        packs, packed_bytes = await repository.packs(run.space) if run is not None else None, 0
+        # Look for missing and corrupt backups before changing anything.
+        packed_ids: dict[str, str] = {}
+        if run is not None:  # a run records packed backups with a chain depth of 0
+            packed_ids = {name: backup_id for name, backup_id in backup_ids.items() if not run.spaces[name].depth}
+        stream_ids = {name: backup_id for name, backup_id in backup_ids.items() if name not in packed_ids}
+        stream_backups = await self._find_streams(repository, stream_ids)
+        packs = await repository.packs(run.space) if run is not None else None
+        packed_bytes = 0
         if packs is not None:
-            packed_bytes = sum([one.size async for items in self._read_packed(packs, packed) for one, _ in items])
-        with self.report.catch_failures("keys"):
-            saved = await keys.of_run(repository, run) if run is not None and prefix is None else None
-        if self.report.failures and self._replace:  # or the cluster would have a mix of two moments
-            how = "select spaces by name or with --prefix, or select an earlier run with --at"
+            packed_bytes = sum(
+                [backup.size async for items in self._read_packed(packs, packed_ids) for backup, _ in items]
+            )
+        keys_backup: KeysBackup | None = None
+        if run is not None and prefix is None:
+            with self.report.catch_failures("keys"):
+                keys_backup = await keys.of_run(repository, run)
+        if self.report.failures and self._replace:  # a partial replacement would mix the states of two moments
+            advice = "select spaces by name or with --prefix, or select an earlier run with --at"
             raise NoBackup(
                 f"nothing was restored, because {len(self.report.failures)} backups of the run are missing or damaged: "
-                f"{how}"
+                f"{advice}"
             )
+
         self._existing_lvcs = {
-            Origin(one.name, one.uid, one.created): one.lvc async for one in store.spaces(prefix or "")
+            Origin(info.name, info.uid, info.created): info.lvc async for info in store.spaces(prefix or "")
         }
-        self.report.set_space_count(len(chosen))
-        with paced(self._out, f"restore {len(found) + len(packed)} spaces") as report:
-            progress = CombinedProgress(report)
-            if packs is not None and packed:
-                await self._restore_packed(store, packs, packed, packed_bytes, progress.part(""))
-            await self._restore_streams(store, repository, found, progress)
+        self.report.set_space_count(len(backup_ids))
+        with paced(self._out, f"restore {len(stream_backups) + len(packed_ids)} spaces") as report_progress:
+            progress = CombinedProgress(report_progress)
+            if packs is not None and packed_ids:
+                await self._restore_packed(store, packs, packed_ids, packed_bytes, progress.part(""))
+            await self._restore_streams(store, repository, stream_backups, progress)
         self.report.print_summary()
-        for other, names in elsewhere:
-            how = f"add --prefix {other.prefix}" if other.prefix else "restore each by its name"
-            which = _summarize_names(names)
-            click.echo(f"warning: another run ({other.id}) has the only or a newer backup of {which}: {how}", err=True)
-        if run is not None and (deleted := [name for name in run.deleted if name.startswith(prefix or "")]):
-            click.echo(f"warning: the run's backup of {_summarize_names(deleted)} was deleted on request", err=True)
-        if run is not None and not run.spaces:
-            click.echo(f"warning: run {run.id} contains no spaces; use --at to select an earlier run", err=True)
-        if saved is not None:
-            await self._restore_keys_backup(store, repository, saved, "")
-        elif run and run.keys is UNSET and prefix is None and any(map(run.owner.has, await keys.owners(repository))):
-            click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
+        _warn_of_omitted_spaces(moment, prefix or "")
+
+        if keys_backup is not None:
+            await self._restore_keys_backup(store, repository, keys_backup, "")
+        elif run and run.keys is UNSET and prefix is None:
+            has_other_key_backups = any(map(run.owner.has, await keys.owners(repository)))
+            if has_other_key_backups:
+                click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
         if run is not None:
-            self._warn_of_other_clusters(run.owner, (other.owner for other in moment.foreign))
+            self._warn_of_other_clusters(run.owner, (other_run.owner for other_run in moment.foreign))
         self._fail_if_reinstalled(moment, prefix or "")
+
+    async def _find_streams(self, repository: Repository, ids_by_space: dict[str, str]) -> dict[str, Backup]:
+        """Looks up backups by ID. Those whose chain of base backups is incomplete are reported and omitted."""
+        backups: dict[str, Backup] = {}
+
+        async def find_backup(space: str) -> None:
+            with self.report.catch_failures(space):
+                chain = await repository.whole_lineage(space, ids_by_space[space])
+                backups[space] = chain[-1]
+
+        await in_parallel(list(ids_by_space), AT_ONCE, find_backup)
+        return backups
 
     def _warn_of_other_clusters(self, selected_owner: Owner, owners: Iterable[Owner]) -> None:
         other_owners = sorted({owner for owner in owners if not selected_owner.has(owner)})
@@ -162,7 +200,9 @@ class RestoreJob:
             del ids_by_space[name]
 
     async def _skip_if_identical(self, store: lastgood.Store, backup: Backup) -> bool:
-        if self._drill or self._existing_lvcs.get(backup.origin) != backup.lvc or not await has_state_of(store, backup):
+        """Reports a space that already matches its backup, and returns whether it is skipped. Drills skip nothing."""
+        has_same_version = self._existing_lvcs.get(backup.origin) == backup.lvc
+        if self._drill or not has_same_version or not await has_state_of(store, backup):
             return False
         self.report.add_result(
             None, f"{backup.space} already matches backup {backup.id}", "spaces equal to their backups"
@@ -217,9 +257,8 @@ class RestoreJob:
     ) -> None:
         outcome = await keys.restore(store, repository, keys_backup, prefix, replace=self._replace, drill=self._drill)
         self._has_restored |= outcome.written > 0
-        text = (
-            f"{'drill: would restore' if self._drill else 'restored'} {outcome.written} keys (backup {keys_backup.id})"
-        )
+        verb = "drill: would restore" if self._drill else "restored"
+        text = f"{verb} {outcome.written} keys (backup {keys_backup.id})"
         document = {"backup": keys_backup.id, "keys": outcome.written, "differ": outcome.differ, "drill": self._drill}
         self._out.line(document, text)
         if outcome.differ:
@@ -232,11 +271,16 @@ class RestoreJob:
     async def _restore_stream(
         self, store: lastgood.Store, repository: Repository, backup: Backup, progress: Progress
     ) -> None:
-        name, replace, drill = self._target_name, self._replace, self._drill
-        await self._await_and_report(
+        pending_restore = restore_backup(
+            store,
+            repository,
             backup,
-            restore_backup(store, repository, backup, name=name, replace=replace, drill=drill, progress=progress),
+            name=self._target_name,
+            replace=self._replace,
+            drill=self._drill,
+            progress=progress,
         )
+        await self._await_and_report(backup, pending_restore)
 
     async def _await_and_report(
         self, backup: Backup, pending_restore: Awaitable[tuple[lastgood.Snapshot, Received | None]]
@@ -252,13 +296,13 @@ class RestoreJob:
             "drill": self._drill,
             "took_s": round(time.monotonic() - started_s, 3),
         }
-        what = (
-            f"drill: all of {backup.space} came back"
-            if self._drill
-            else f"restored {document['space']}@{document['snapshot']}"
-        )
-        text = f"{what}, root {snapshot.root}, {size_text(snapshot.size)} in {document['took_s']:.1f} s (backup {backup.id})"
-        summary_label = "spaces came back in the drill" if self._drill else "spaces restored"
+        if self._drill:
+            text = f"drill: all of {backup.space} came back"
+            summary_label = "spaces came back in the drill"
+        else:
+            text = f"restored {document['space']}@{document['snapshot']}"
+            summary_label = "spaces restored"
+        text += f", root {snapshot.root}, {size_text(snapshot.size)} in {document['took_s']:.1f} s (backup {backup.id})"
         if document["left_snapshot"] is not None:
             summary_label = "spaces replaced (each has a snapshot of its state before)"
         self.report.add_result(document, text + way_back(document), summary_label)

@@ -41,8 +41,9 @@ from lastgood_server.tools.cli.backup_report import (
     SpaceReport,
     with_repository,
 )
+from lastgood_server.tools.cli.byte_progress import paced
 from lastgood_server.tools.cli.client import Client, Failure
-from lastgood_server.tools.cli.output import paced, readable, size_text
+from lastgood_server.tools.cli.output import readable, size_text
 from lastgood_server.tools.cli.send import (
     CAUGHT,
     BucketOptions,
@@ -51,7 +52,7 @@ from lastgood_server.tools.cli.send import (
 from lastgood_server.tools.cli.update import tell_on_trial
 from lastgood_server.tools.streams.outgoing import WrongPage
 
-PASSES_MAX: Final = 3  # of one run: each finishes what killed runs have begun, and the last one saves the present
+PASSES_MAX: Final = 3  # earlier passes complete interrupted backups, and the last one saves the current state
 
 
 class SpaceSelection(NamedTuple):
@@ -68,7 +69,7 @@ class BackupPolicy(NamedTuple):
     full_every: int
     keep_deleted_s: int | None
     purge_deleted_s: int | None
-    anew: bool
+    force_full: bool  # back up everything again, even if it has not changed
 
 
 class BackupJob:
@@ -77,10 +78,14 @@ class BackupJob:
     def __init__(
         self, client: Client, location: str, selection: SpaceSelection, policy: BackupPolicy, codec: PageCodec
     ) -> None:
-        self._client, self._out, self._location = client, client.out, location
-        self._selection, self._policy, self._codec = selection, policy, codec
+        self._client = client
+        self._out = client.out
+        self._location = location
+        self._selection = selection
+        self._policy = policy
+        self._codec = codec
         self.report = SpaceReport(client.out)
-        self._use_undo_log = True
+        self._use_undo_log = True  # read small spaces at the backup time from the undo log, instead of from snapshots
 
     def run(self, bucket: BucketOptions) -> Failure | None:
         """Runs the backup. Returns the last failure, or None on success."""
@@ -98,40 +103,48 @@ class BackupJob:
         return self.report.failures[-1] if self.report.failures else None
 
     async def _back_up_and_prune(self, store: lastgood.Store, repository: Repository) -> None:
-        prefix, policy = self._selection.prefix, self._policy
+        prefix = self._selection.prefix
+        policy = self._policy
         scope = Scope(await owner_of(store), prefix, self._selection.spaces)
-        last_run, infos = await runs.last_run(repository, scope), await scope.infos(store)
+        last_run = await runs.last_run(repository, scope)
+        infos = await scope.infos(store)
+        is_first_run = last_run is None or last_run.space != scope.folder
         if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
-            # The run must not count, or the spaces of that cluster would seem to be deleted.
-            self.report.failures.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
-            click.echo(self.report.failures[-1].message, err=True)
-        elif not infos and prefix is not None and (last_run is None or last_run.space != scope.folder):
-            # Without an earlier run, the prefix may be misspelled. Otherwise all its spaces have been deleted.
+            # The run must not be recorded, or the spaces of that cluster would appear to be deleted.
+            failure = stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}"))
+            self.report.failures.append(failure)
+            click.echo(failure.message, err=True)
+        elif not infos and prefix is not None and is_first_run:
+            # The prefix may be misspelled. In a later run, an empty result means that all its spaces were deleted.
             if not prefix and (saved_keys := await self._save_keys(store, repository, scope.cluster)):
                 await self._prune_keys(repository, saved_keys, Named(repository), retention_changed=False)
                 await tell_backed_up(store, scope, repository.objects.place)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
+
         await tell_on_trial(store, self._selection.spaces, prefix, self._out.say)
         self.report.set_space_count(len(infos))
         results = await self._back_up_current_state(store, repository, scope, infos, last_run)
         saved_keys = await self._save_keys(store, repository, scope.cluster)
         backups = {name: result.backup for name, result in results.items()}
+
         retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)
         spaces_to_prune = {name for name, result in results.items() if retention_changed or not result.unchanged}
         packs = await repository.packs(scope.folder)
         pruning = Pruning(repository, packs, scope.cluster, policy.keep, backups)
-        await pruning.point(spaces_to_prune)
+        await pruning.point(spaces_to_prune)  # keeps older releases from mistaking an outdated backup for the newest
         retire_before = ""
         if not self.report.failures:
             await self._record_run(repository, scope, last_run, backups, infos, saved_keys)
             retire_before = "" if last_run is None else last_run.id
             await self._expire_deleted_spaces(repository, scope, backups)
-        del results, infos, last_run  # the rules need their memory
-        if policy.keep.everything and not retention_changed:  # only leftovers are removed, and histories are long
+
+        del results, infos, last_run  # frees memory for pruning
+        if policy.keep.everything and not retention_changed:
+            # Only leftovers can be removed, and the histories are long, so scan them only after a full backup.
             spaces_to_prune = {name for name in spaces_to_prune if backups[name].base is None}
         await self._prune(pruning, spaces_to_prune, retire_before)
-        if policy.anew:
+        if policy.force_full:
             await retiring.repair_indexes(repository, scope.folder)
         for error in packs.damaged.values():
             click.echo(readable(f"warning: {error}; this run does not need it"), err=True)
@@ -164,14 +177,13 @@ class BackupJob:
                 infos |= await scope.infos(store)
                 pass_results = await self._run_pass(store, repository, scope, infos, last_run, pass_number)
             results = {name: result for name, result in results.items() if name in infos} | pass_results
-            resumed = [
+            resumed_backups = [
                 result.backup
                 for result in pass_results.values()
                 if result.went_on and not isinstance(result.backup, Packed)
             ]
-            if not any([await _has_changed(store, result) for result in resumed]) or (
-                pass_number and self.report.failures
-            ):
+            has_outdated_backup = any([await _has_changed(store, backup) for backup in resumed_backups])
+            if not has_outdated_backup or (pass_number > 0 and self.report.failures):
                 return results
         self.report.failures.append(Failure("other runs keep starting backups of these spaces; run the command again"))
         return results
@@ -185,73 +197,83 @@ class BackupJob:
         last_run: Run | None,
         pass_number: int,
     ) -> dict[str, Made]:
-        """Makes a backup of each space, unless its last one has the same state."""
-        unfinished = await runs.begun(repository)
-        packing = Packing(store, repository, await repository.packs(scope.folder), scope, infos)
-        await packing.choose(last_run, unfinished, Random(), anew=self._policy.anew)
-        names = [name for name in self._selection.spaces or infos if name not in packing.spaces]
-        last_run = None if pass_number or self._policy.anew else last_run
-        same = await runs.unchanged(
-            repository, last_run, {name: infos[name] for name in (infos.keys() & names) - unfinished}
-        )
-        cutter, latest = (
-            Cutter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log),
-            last_run.spaces if last_run is not None else {},
-        )
-        begun = await begin(
-            store, repository, names, full_every=self._policy.full_every, latest=latest, same=same, cutter=cutter
-        )
-        done: dict[str, Made] = {}
-        deleted: set[str] = set()
-        large = asyncio.Semaphore(LARGE_SPACE_CONCURRENCY)
+        """Backs up each space that differs from its last backup.
 
-        def take(name: str, outcome: Outcome) -> None:
+        Spaces that are deleted before they can be backed up are removed from `infos`.
+        """
+        unfinished_names = await runs.begun(repository)
+        packing = Packing(store, repository, await repository.packs(scope.folder), scope, infos)
+        await packing.choose(last_run, unfinished_names, Random(), anew=self._policy.force_full)
+        stream_names = [name for name in self._selection.spaces or infos if name not in packing.spaces]
+        base_run = None if pass_number > 0 or self._policy.force_full else last_run
+        unchanged_spaces = await runs.unchanged(
+            repository, base_run, {name: infos[name] for name in (infos.keys() & stream_names) - unfinished_names}
+        )
+        cutter = Cutter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log)
+        latest_backups = base_run.spaces if base_run is not None else {}
+        # Each value is a backup that remains to be written, a finished result, or an error.
+        pending_outcomes = await begin(
+            store,
+            repository,
+            stream_names,
+            full_every=self._policy.full_every,
+            latest=latest_backups,
+            same=unchanged_spaces,
+            cutter=cutter,
+        )
+        results: dict[str, Made] = {}
+        deleted_names: set[str] = set()
+        large_space_slots = asyncio.Semaphore(LARGE_SPACE_CONCURRENCY)
+
+        def record_outcome(name: str, outcome: Outcome) -> None:
             if isinstance(outcome, Made):
                 self._report_backup(outcome)
-                done[name] = outcome
+                results[name] = outcome
             else:
-                begun[name] = outcome
+                pending_outcomes[name] = outcome
 
-        async def end(name: str) -> None:
-            made = begun[name]
-            snapshot = made.snapshot if isinstance(made, Begun) else cutter.snapshots.get(name)
+        async def finish_backup(name: str) -> None:
+            outcome = pending_outcomes[name]
+            snapshot = outcome.snapshot if isinstance(outcome, Begun) else cutter.snapshots.get(name)
             with self.report.catch_failures(name):
                 try:
-                    if isinstance(made, Exception):
-                        raise made
-                    if isinstance(made, Begun):
-                        async with large if made.snapshot.size > LARGE_SPACE_BYTES else nullcontext():
-                            made = await make(store, repository, made, codec=self._codec, progress=progress.part(name))
-                    take(name, made)
+                    if isinstance(outcome, Exception):
+                        raise outcome
+                    if isinstance(outcome, Begun):
+                        async with large_space_slots if outcome.snapshot.size > LARGE_SPACE_BYTES else nullcontext():
+                            outcome = await make(
+                                store, repository, outcome, codec=self._codec, progress=progress.part(name)
+                            )
+                    record_outcome(name, outcome)
                 except (lastgood.LastgoodError, WrongPage):  # reads by name may have reached a recreated space
-                    if (
-                        scope.prefix is None
-                        or name not in infos
-                        or await _exists(store, name, (snapshot or infos[name]).uid)
-                    ):
+                    tolerates_deletion = scope.prefix is not None and name in infos
+                    if not tolerates_deletion or await _exists(store, name, (snapshot or infos[name]).uid):
                         raise
-                    deleted.add(name)
+                    deleted_names.add(name)
                     await repository.discard(name, snapshot, now_utc())
 
-        with paced(self._out, f"backup {self._location}") as report:
-            progress = CombinedProgress(report)
+        with paced(self._out, f"backup {self._location}") as report_progress:
+            progress = CombinedProgress(report_progress)
             with self.report.catch_failures(f"{len(packing.spaces)} small spaces"):
-                await packing.save(cutter, now_utc(), progress.part(""), take)
-            self._use_undo_log &= not packing.needs_snapshots
-            await in_parallel(begun, AT_ONCE, end)
-        for backup in await packing.save_deleted(cutter, deleted, now_utc()):
-            take(backup.space, Made(backup, False))
-        for name in sorted(deleted - done.keys()):
+                await packing.save(cutter, now_utc(), progress.part(""), record_outcome)
+            if packing.needs_snapshots:
+                self._use_undo_log = False
+            await in_parallel(pending_outcomes, AT_ONCE, finish_backup)
+
+        for backup in await packing.save_deleted(cutter, deleted_names, now_utc()):
+            record_outcome(backup.space, Made(backup, False))
+        for name in sorted(deleted_names - results.keys()):
             del infos[name]
             text = f"{name}: skipped, because it was deleted during the run"
             self.report.add_result({"space": name, "skipped": True}, text, "deleted spaces skipped")
-        for name in unfinished - infos.keys():
-            if scope.prefix is not None and name.startswith(scope.prefix):  # a killed run had begun its backup
+        # The interrupted backup of a space that no longer exists cannot be resumed.
+        for name in unfinished_names - infos.keys():
+            if scope.prefix is not None and name.startswith(scope.prefix):
                 await repository.discard(name, None, now_utc())
-        return done
+        return results
 
     async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> Saved | None:
-        saved_keys = await keys.save(store, repository, owner, now_utc(), anew=self._policy.anew)
+        saved_keys = await keys.save(store, repository, owner, now_utc(), anew=self._policy.force_full)
         if saved_keys is not None and saved_keys.fresh:
             backup = saved_keys.backup
             self._out.line(
@@ -278,9 +300,12 @@ class BackupJob:
         for period_s, purge in ((self._policy.purge_deleted_s, True), (self._policy.keep_deleted_s, False)):
             if period_s is None:
                 continue
-            async for name, ids in deleting.Expiry(repository, scope, backups, period_s, now_utc(), purge=purge).run():
-                text = f"{name} no longer exists: deleted {len(ids)}{'' if purge else ', kept the last'}"
-                self.report.add_result({"space": name, "deleted": ids}, text, "old backups deleted", len(ids))
+            expiry = deleting.Expiry(repository, scope, backups, period_s, now_utc(), purge=purge)
+            async for name, deleted_ids in expiry.run():
+                text = f"{name} no longer exists: deleted {len(deleted_ids)}{'' if purge else ', kept the last'}"
+                self.report.add_result(
+                    {"space": name, "deleted": deleted_ids}, text, "old backups deleted", len(deleted_ids)
+                )
 
     async def _prune(self, pruning: Pruning, spaces_to_prune: set[str], retire_before: str) -> None:
         """Applies the retention policy to backups that no run references. Errors do not affect the new backups."""
@@ -309,7 +334,8 @@ class BackupJob:
     def _report_backup(self, result: Made) -> None:
         backup = result.backup
         kind = "full" if backup.base is None else "incremental"
-        text = f"{backup.space}: {kind} backup {backup.id}, {backup.pages} page{'s' * (backup.pages != 1)}, {size_text(backup.bytes)}"
+        pages = f"{backup.pages} page{'' if backup.pages == 1 else 's'}"
+        text = f"{backup.space}: {kind} backup {backup.id}, {pages}, {size_text(backup.bytes)}"
         if result.unchanged:
             text = f"{backup.space}: unchanged since backup {backup.id}"
         document = {**asdict(backup), "went_on": result.went_on, "unchanged": result.unchanged}

@@ -15,8 +15,9 @@ from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.verifying import check
+from lastgood_server.tools.cli.byte_progress import paced
 from lastgood_server.tools.cli.client import REFUSED
-from lastgood_server.tools.cli.output import Output, paced, readable
+from lastgood_server.tools.cli.output import Output, readable
 from lastgood_server.tools.cli.send import CAUGHT
 from lastgood_server.tools.streams.format import DamagedStream
 
@@ -28,7 +29,7 @@ class VerifyJob:
         self._out = out
         self._documents: list[dict[str, Any]] = []
         self._problems: list[str] = []
-        self._is_intact = defaultdict[str, dict[str, bool]](dict)  # by id and space
+        self._is_intact = defaultdict[str, dict[str, bool]](dict)  # by backup ID, then by space
 
     async def check(self, repository: Repository, ref: tuple[str, str | None] | None) -> None:
         """Checks the whole repository, the backups of one space, or one backup and its bases.
@@ -43,21 +44,24 @@ class VerifyJob:
         async for packs in repository.walk_packs():
             await self._check_packs(packs, space, backup_id)
         if ref is None:
-            damaged_keys = set()
-            async for name, wrong in keys.check(repository):
-                self._record_result(None, name, wrong)
-                damaged_keys |= {f"{name}/"} if wrong else set()
-            async for broken in runs.broken_runs(repository, self._is_intact, damaged_keys):
-                self._record_result(*broken)
+            corrupt_key_backups = set()
+            async for name, problem in keys.check(repository):
+                self._record_result(None, name, problem)
+                if problem:
+                    corrupt_key_backups.add(f"{name}/")
+            async for broken_run in runs.broken_runs(repository, self._is_intact, corrupt_key_backups):
+                self._record_result(*broken_run)
         if not self._is_intact:
             raise NoBackup(f"{repository.objects.place} has no backup" + (f" of {space}" if space else ""))
 
     async def _check_space(self, repository: Repository, space: str, selected_backup: Backup | None) -> None:
-        backups, damaged = await repository.shelf(space)
-        for backup_id, damage in damaged.items() if selected_backup is None else ():
-            self._record_result(space, backup_id, damage)
+        backups, errors_by_id = await repository.shelf(space)
+        if selected_backup is None:
+            for backup_id, metadata_error in errors_by_id.items():
+                self._record_result(space, backup_id, metadata_error)
+        backups_to_check = backups if selected_backup is None else repository.chain(selected_backup, backups)
         corrupt_ids = set[str]()
-        for backup in backups if selected_backup is None else repository.chain(selected_backup, backups):
+        for backup in backups_to_check:
             problem: Exception | None = None
             try:
                 with paced(self._out, f"verify {backup.space}@{backup.id}") as progress:
@@ -70,7 +74,8 @@ class VerifyJob:
             self._record_result(backup.space, backup.id, problem, backup.root)
 
     async def _check_packs(self, packs: Packs, space: str | None, backup_id: str | None) -> None:
-        explained, summary_only = set[object](), self._out.terminal and space is None
+        reported_errors = set[object]()
+        summary_only = self._out.terminal and space is None
         async for index in packs.indexes():
             backups = [
                 backup for backup in index.living() if space in (None, backup.space) and backup_id in (None, backup.id)
@@ -78,44 +83,59 @@ class VerifyJob:
             for backup, content in await packs.contents(index, backups):
                 problem: object = None
                 if not isinstance(content, Content):
-                    explained.add(problem := content)
+                    problem = content  # the error that prevented reading it
+                    reported_errors.add(problem)
                 elif (root := root_of_data(content.data, backup.page_size).hex()) != backup.root:
                     problem = f"its content has root {root}, expected {backup.root}"
-                if problem or backup.space not in self._is_intact[backup.id]:  # two clients may have copied it
-                    self._record_result(backup.space, backup.id, problem, backup.root, is_brief=summary_only)
+                is_duplicate = backup.space in self._is_intact[backup.id]  # two clients may each have copied it
+                if problem or not is_duplicate:
+                    self._record_result(backup.space, backup.id, problem, backup.root, quiet_if_intact=summary_only)
             if summary_only:
                 self._out.say(f"{packs.prefix}{index.pack}.pack: read {len(backups):,} backups")
-        for name, damage in packs.damaged.items():
+        for name, error in packs.damaged.items():
             is_pack = name.endswith(".pack")
-            if damage not in explained and backup_id is None and (is_pack or space is None):
-                self._record_result(
-                    None, name, damage if is_pack else f"{damage}; this alone does not affect any backup"
-                )
+            is_in_scope = backup_id is None and (is_pack or space is None)
+            if error not in reported_errors and is_in_scope:
+                self._record_result(None, name, error if is_pack else f"{error}; this alone does not affect any backup")
 
     def _record_result(
-        self, space: str | None, backup_id: str, problem: object, root: str | None = None, *, is_brief: bool = False
+        self,
+        space: str | None,
+        object_id: str,
+        problem: object,
+        root: str | None = None,
+        *,
+        quiet_if_intact: bool = False,
     ) -> None:
-        """Reports the result for one backup of a space, or for another object."""
-        name, words = backup_id if space is None else f"{space}@{backup_id}", problem and str(problem)
+        """Records and prints the result for a backup of `space`, or for another object if `space` is None."""
+        name = object_id if space is None else f"{space}@{object_id}"
+        problem_text = problem and str(problem)
+        is_intact = problem_text is None
         if self._out.as_json:
             self._documents.append(
-                {"space": space, "id": backup_id, "root": root, "ok": words is None, "problem": words}
+                {"space": space, "id": object_id, "root": root, "ok": is_intact, "problem": problem_text}
             )
-        self._is_intact[backup_id].setdefault(sys.intern(space or ""), words is None)
-        if words is not None:
-            self._problems.append(f"{name}: {words}")
-        if words or not is_brief:
-            self._out.say(f"{name}: {words or f'good, root {root}' if space else words or 'good'}")
+        self._is_intact[object_id].setdefault(sys.intern(space or ""), is_intact)
+        if not is_intact:
+            self._problems.append(f"{name}: {problem_text}")
+        if problem_text:
+            self._out.say(f"{name}: {problem_text}")
+        elif not quiet_if_intact:
+            self._out.say(f"{name}: good, root {root}" if space else f"{name}: good")
 
     def print_summary(self) -> None:
-        """Prints the result. Exits with status 1 if anything is damaged."""
-        bad, checked = self._problems, sum(map(len, self._is_intact.values()))
+        """Prints the overall result. Exits with status 1 if anything is corrupt."""
+        checked_count = sum(map(len, self._is_intact.values()))
         self._out.document(self._documents, lambda: None)
-        if bad:
-            broken = sum(backup.startswith("runs/") for backup in bad)
-            found = [f"{len(bad) - broken} of {checked - broken} backups are damaged"] if len(bad) > broken else []
-            found += [f"{broken} runs cannot be restored"] if broken else []
-            click.echo(readable(f"Error: {', '.join(found)}: {bad[0]}"), err=True)
+        if self._problems:
+            broken_run_count = sum(problem.startswith("runs/") for problem in self._problems)
+            corrupt_backup_count = len(self._problems) - broken_run_count
+            findings = []
+            if corrupt_backup_count:
+                findings.append(f"{corrupt_backup_count} of {checked_count - broken_run_count} backups are damaged")
+            if broken_run_count:
+                findings.append(f"{broken_run_count} runs cannot be restored")
+            click.echo(readable(f"Error: {', '.join(findings)}: {self._problems[0]}"), err=True)
             click.echo("`lastgood backup run … --full` creates intact backups of the cluster's current data", err=True)
             raise SystemExit(REFUSED)
-        self._out.say(f"{checked} backups are good")
+        self._out.say(f"{checked_count} backups are good")

@@ -101,7 +101,8 @@ def quantile(values: list[float], fraction: float) -> float:
 
 
 def _print_result(client: Client, name: str, description: str, calls_per_s: float, latencies_s: list[float]) -> None:
-    p50_ms, p99_ms = quantile(latencies_s, 0.5) * 1000, quantile(latencies_s, 0.99) * 1000
+    p50_ms = quantile(latencies_s, 0.5) * 1000
+    p99_ms = quantile(latencies_s, 0.99) * 1000
     client.out.say(f"{description:<42} {calls_per_s:>9,.0f}/s   p50 {p50_ms:.3g} ms, p99 {p99_ms:.3g} ms")
     _print_json_metric(client, f"{name}_per_s", calls_per_s, "1/s")
     _print_json_metric(client, f"{name}_p50", p50_ms, "ms")
@@ -187,7 +188,8 @@ async def _measure_rollbacks(client: Client, store: lastgood.Store, seconds: flo
             started_s = time.perf_counter()
             await space.rollback(snapshot)
             latencies_s.append(time.perf_counter() - started_s)
-        p50_ms, p99_ms = statistics.median(latencies_s) * 1000, quantile(latencies_s, 0.99) * 1000
+        p50_ms = statistics.median(latencies_s) * 1000
+        p99_ms = quantile(latencies_s, 0.99) * 1000
         description = f"rollback of {len(changed_pages):,} changed pages of {pages:,}"
         client.out.say(f"{description:<54} p50 {p50_ms:.3g} ms, p99 {p99_ms:.3g} ms")
         _print_json_metric(client, f"rollback_{pages}_pages_15pct_p50", p50_ms, "ms")

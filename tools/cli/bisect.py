@@ -21,7 +21,8 @@ from lastgood_server.tools.cli.state import tell_changes
 
 FILE_PLACEHOLDER: Final = "{}"
 EXIT_UNTESTABLE: Final = 125
-EXIT_SIGNAL_MIN: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
+EXIT_SIGNAL_MIN: Final = 128  # as in `git bisect run`, this and higher exit statuses indicate a signal
+VERDICT_TEXTS: Final = {True: "is good", False: "is bad", None: "cannot be checked"}
 
 
 @click.command(
@@ -65,9 +66,9 @@ def bisect(
             except lastgood.UnsupportedMediaType:
                 content = await handle.read(at=at)
             except lastgood.NotFound:
-                return None  # nothing was saved yet
+                return None  # no state had been saved at that version
             verdict = await to_thread(_run_check, check_command, content)
-            client.out.say(f"{at} {'cannot be checked' if verdict is None else 'is good' if verdict else 'is bad'}")
+            client.out.say(f"{at} {VERDICT_TEXTS[verdict]}")
             return verdict
 
         try:
@@ -81,7 +82,9 @@ def bisect(
         raise Failure(f"the oldest state that can be checked, {bad_version}, is already bad", bad=outcome.bad)
 
     def print_text() -> None:
-        client.out.say(f"the first bad state is {bad_version}{f', by {who}' if (who := author(outcome)) else ''}")
+        author_text = author(outcome)
+        attribution = f", by {author_text}" if author_text else ""
+        client.out.say(f"the first bad state is {bad_version}{attribution}")
         if outcome.changes:
             tell_changes(client.out, outcome.changes, more=outcome.more)
         else:

@@ -1,4 +1,4 @@
-"""`lastgood changed`: lists the spaces that were changed in some time, how often, and what differs."""
+"""`lastgood changed`: lists the spaces that changed during a period, with change counts and differences."""
 
 from __future__ import annotations
 
@@ -40,66 +40,81 @@ def changed(
         report = client.run(lambda store: store.changed_fields(prefix, since=since, until=until, by=by))
         show_fields(client, report, prefix, limit)
         return
-    found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
-
-    def human() -> None:
-        out = client.out
-        whose = f" by {by!r}" if by else ""
-        deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
-        changes = f"{found.count:,} change{'' if found.count == 1 else 's'}"
-        if by and found.deleted and not found.count:
-            changes = "no changes other than deletions"
-        out.say(f"{changes}{whose} in {found.changed:,} of {found.seen:,} spaces{deleted}")
-        if not found.changed:
-            tell_other_authors(out, found.other_authors or [])
-        if any(one.program or one.by or by for one in found.authors):
-            out.say("")
-            columns = ["author", "changes", "first", "last"]
-            if not out.terminal:
-                columns += ["for example", "differs"]
-            out.table(columns, [_row(author)[: len(columns)] for author in found.authors])
-        if found.spaces:
-            out.say("")
-            rows = [(_name(one), one.count, _differences(one)) for one in found.spaces[:limit]]
-            out.table(["space", "changes", "differs"], rows)
-        if found.changed > limit:
-            out.say(f"… ({limit} of {found.changed:,}; --limit shows more)")
-        if out.terminal and found.count:
-            out.say("To find out which fields were damaged, add --fields.")
-        if by:
-            _tell_moments(out, found)
-
-    client.out.document(found, human)
-    if found.incomplete:
-        for space, reason in [*found.incomplete.items()][:limit]:
+    changes = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
+    client.out.document(changes, lambda: _print_changes(client.out, changes, by, limit))
+    if changes.incomplete:
+        for space, reason in [*changes.incomplete.items()][:limit]:
             warn(f"the result for {space} is incomplete: {reason}")
-        if len(found.incomplete) > limit:
-            warn(f"the result is also incomplete for at least {len(found.incomplete) - limit:,} more; see --limit")
+        if len(changes.incomplete) > limit:
+            warn(f"the result is also incomplete for at least {len(changes.incomplete) - limit:,} more; see --limit")
         raise SystemExit(REFUSED)
 
 
-def _row(one: ChangedBy) -> tuple[str | int | None, ...]:
-    return _who(one), one.count, moment(one.first), moment(one.last), _name(one.example), _differences(one.example)
+def _print_changes(out: Output, changes: Changes, by: str | None, limit: int) -> None:
+    out.say(_summary_line(changes, by))
+    if not changes.changed:
+        tell_other_authors(out, changes.other_authors or [])
+    if any(author.program or author.by or by for author in changes.authors):
+        out.say("")
+        columns = ["author", "changes", "first", "last"]
+        if not out.terminal:
+            columns += ["for example", "differs"]
+        out.table(columns, [_author_row(author)[: len(columns)] for author in changes.authors])
+    if changes.spaces:
+        out.say("")
+        rows = [(_space_label(space), space.count, _differences_text(space)) for space in changes.spaces[:limit]]
+        out.table(["space", "changes", "differs"], rows)
+    if changes.changed > limit:
+        out.say(f"… ({limit} of {changes.changed:,}; --limit shows more)")
+    if out.terminal and changes.count:
+        out.say("To find out which fields were damaged, add --fields.")
+    if by:
+        _print_enclosing_moments(out, changes)
 
 
-def _tell_moments(out: Output, found: Changes) -> None:
-    """Prints moments around the changes. A moment includes the changes of its millisecond, so the first is earlier."""
-    authors = [one for one in found.authors if one.program or one.by]
-    times = [datetime.fromisoformat(at) for one in authors for at in (one.first, one.last) if at]
+def _summary_line(changes: Changes, by: str | None) -> str:
+    author_clause = f" by {by!r}" if by else ""
+    deleted_clause = f", {changes.deleted:,} of them deleted" if changes.deleted else ""
+    count_text = f"{changes.count:,} change{'' if changes.count == 1 else 's'}"
+    if by and changes.deleted and not changes.count:
+        count_text = "no changes other than deletions"
+    return f"{count_text}{author_clause} in {changes.changed:,} of {changes.seen:,} spaces{deleted_clause}"
+
+
+def _author_row(author: ChangedBy) -> tuple[str | int | None, ...]:
+    return (
+        _author_label(author),
+        author.count,
+        moment(author.first),
+        moment(author.last),
+        _space_label(author.example),
+        _differences_text(author.example),
+    )
+
+
+def _print_enclosing_moments(out: Output, changes: Changes) -> None:
+    """Prints the moments just before and after the changes, if each known author has a first and a last time."""
+    authors = [author for author in changes.authors if author.program or author.by]
+    times = [datetime.fromisoformat(at) for author in authors for at in (author.first, author.last) if at]
     if times and len(times) == 2 * len(authors):
-        bounds = min(times) - timedelta(milliseconds=1), max(times)
+        # A moment includes the changes made in its millisecond, so the lower bound must be one millisecond earlier.
+        bounds = (min(times) - timedelta(milliseconds=1), max(times))
         since, until = (at.astimezone().isoformat(" ", "milliseconds") for at in bounds)
         out.say("")
         out.say(f"before and after these changes: --since '{since}' --until '{until}'")
 
 
-def _who(author: ChangedBy) -> str:
+def _author_label(author: ChangedBy) -> str:
     return " ".join(filter(None, [author.program, author.by and f"({author.by})"])) or "(not known)"
 
 
-def _name(one: ChangedSpace) -> str:
-    return one.space + (" (deleted)" if one.deleted else " (restored)" if one.restored else "")
+def _space_label(entry: ChangedSpace) -> str:
+    if entry.deleted:
+        return f"{entry.space} (deleted)"
+    if entry.restored:
+        return f"{entry.space} (restored)"
+    return entry.space
 
 
-def _differences(one: ChangedSpace) -> str:
-    return ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
+def _differences_text(entry: ChangedSpace) -> str:
+    return ", ".join(map(change_text, entry.changes)) + (" …" if entry.more else "")

@@ -25,19 +25,14 @@ def _print_report(client: Client, report: ChangedFields, prefix: str, limit: int
     out = client.out
     _print_wrapped(out, report.summary)
     tell_other_authors(out, report.other_authors)
-    if rows := (report.unusual or report.changed)[:limit]:
+    if findings := (report.unusual or report.changed)[:limit]:
         out.say("")
-        counts = _count_headings(report)
-        cells = [
-            (
-                finding.path,
-                finding.change,
-                *(finding.saves, finding.baseline_saves)[: len(counts)],
-                _example_text(finding),
-            )
-            for finding in rows
-        ]
-        out.table(["field", "unusual change" if report.unusual else "change", *counts, "example"], cells)
+        count_headings = _count_headings(report)
+        rows = []
+        for finding in findings:
+            counts = (finding.saves, finding.baseline_saves)[: len(count_headings)]
+            rows.append((finding.path, finding.change, *counts, _example_text(finding)))
+        out.table(["field", "unusual change" if report.unusual else "change", *count_headings, "example"], rows)
     if report.new_fields:
         _print_wrapped(out, f"New field{'s' if len(report.new_fields) > 1 else ''}: {', '.join(report.new_fields)}")
     if report.notes:
@@ -62,7 +57,9 @@ def _suggest_rollback(client: Client, report: ChangedFields, prefix: str, findin
         command += ["--only", finding.path]
     elif not report.by:
         command.append("--keep-new")
-    command += [*(["--cluster", client.cluster] if client.cluster else []), "--dry-run"]
+    if client.cluster:
+        command += ["--cluster", client.cluster]
+    command.append("--dry-run")
     client.out.say(f"Preview a rollback: {' '.join(map(shell_word, command))}")
     if finding.where is None:
         warning = "No condition expresses this change, so undamaged values would be rolled back too."
@@ -77,7 +74,8 @@ def _count_headings(report: ChangedFields) -> list[str]:
         return ["saves"]
     if report.baseline == "versions" and len(report.baseline_programs) == 1:
         versions = [name.replace("/", " ").rpartition(" ")[2] for name in (report.by or "", *report.baseline_programs)]
-        if versions[0] != versions[1] and all(0 < len(version) <= 10 and version.isprintable() for version in versions):
+        fit_as_headings = all(0 < len(version) <= 10 and version.isprintable() for version in versions)
+        if versions[0] != versions[1] and fit_as_headings:
             return versions
     return ["saves", "baseline"]
 

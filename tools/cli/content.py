@@ -100,12 +100,12 @@ def read(
         handle = await store.space(space)
         bytes_read = 0
         json_buffer = io.BytesIO() if client.out.as_json and output is None else None
-        # Closed here, not by the garbage collector, because it keeps a pinned snapshot.
+        # The generator may pin a snapshot, so it must be closed explicitly rather than by the garbage collector.
         async with contextlib.aclosing(_read_chunks(handle, offset, length, ref or moment, at_lvc)) as chunks:
-            chunk = await anext(chunks, b"")  # before the file is truncated: this may fail
+            chunk = await anext(chunks, b"")  # may fail, so it must happen before the file is truncated
             default_sink = json_buffer if json_buffer is not None else sys.stdout.buffer
             if output is not None:
-                clear(output, chunk)
+                clear(output, chunk)  # SQLite must not apply an old journal to the new file
             with contextlib.nullcontext(default_sink) if output is None else open(output, "wb") as sink:
                 while chunk:
                     bytes_read += len(chunk)
@@ -139,15 +139,15 @@ async def _read_chunks(
         return
     if ref is None and (await handle.info()).size - offset < READ_BYTES_MAX:
         chunk = await handle.read(offset, READ_BYTES_MAX)
-        if len(chunk) < READ_BYTES_MAX:  # the end, so all was read in one request
+        if len(chunk) < READ_BYTES_MAX:  # this single request reached the end of the space
             yield chunk
             return
-    async with held_snapshot(handle, ref) as (snapshot, held_source):
+    async with held_snapshot(handle, ref) as (snapshot, held_copy):
         if offset > snapshot.size:
             raise lastgood.RangeNotSatisfiable(
                 f"offset {offset} lies outside the {snapshot.size} bytes of {handle.name}"
             )
-        async with contextlib.aclosing(stream_out(held_source, offset=offset, length=length)) as chunks:
+        async with contextlib.aclosing(stream_out(held_copy, offset=offset, length=length)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -157,7 +157,7 @@ async def _read_chunks(
 )
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
-@click.option("--create", is_flag=True, hidden=True)  # that is the default anyway
+@click.option("--create", is_flag=True, hidden=True)  # has no effect, because a missing space is always created
 @client_options
 def import_(client: Client, space: str, file: Path, create: bool) -> None:
     """Replace the content of a space with a file (or - for stdin). Creates the space if needed.
@@ -219,8 +219,8 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
 
 async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:
     async with (
-        held_snapshot(handle, moment) as (snapshot, held_source),
-        contextlib.aclosing(stream_out(held_source)) as chunks,
+        held_snapshot(handle, moment) as (snapshot, held_copy),
+        contextlib.aclosing(stream_out(held_copy)) as chunks,
     ):
         async for chunk in chunks:
             sys.stdout.buffer.write(chunk)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import builtins
 import importlib.metadata
 import json
 import os
 import platform
-import re
 import time
-import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -19,14 +16,18 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from lastgood_server.cluster.config import PATHS, NodeConfig
 from lastgood_server.cluster.telemetry.logs import plain
-from lastgood_server.cluster.units import decode_text
 from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
+from lastgood_server.tools.cli.diagnose_redaction import (
+    clean_log,
+    clean_settings,
+    names_in,
+    without_names,
+    without_secrets,
+)
 from lastgood_server.tools.cli.node import UNIT_CONFIG_PATH
 from lastgood_server.tools.cli.output import announced
-from lastgood_server.tools.local import FATAL_LINE_PREFIX
 from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.localfiles import default_folder, last_cluster
 from lastgood_server.tools.probe import fetch
@@ -59,9 +60,8 @@ def diagnose(
     """
     now = datetime.now(UTC)
     with announced(client.waiting), ThreadPoolExecutor(len(client.endpoints)) as threads:
-        nodes = dict(
-            zip(client.endpoints, threads.map(lambda url: _describe_node(client, url), client.endpoints), strict=True)
-        )
+        descriptions = threads.map(lambda url: _describe_node(client, url), client.endpoints)
+        nodes = dict(zip(client.endpoints, descriptions, strict=True))
     if client.local and (cluster := last_cluster()) is not None:
         directories = [default_folder() / node.id for node in cluster.nodes]
         configs += tuple(directory / "node.toml" for directory in directories)
@@ -97,7 +97,8 @@ def _result_or_problem(read: Callable[[T], Any], source: T) -> Any:
 
 def _describe_host() -> dict[str, Any]:
     """Describes this machine, without its name."""
-    page_count, page_bytes = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
+    page_count = os.sysconf("SC_PHYS_PAGES")
+    page_bytes = os.sysconf("SC_PAGE_SIZE")
     return {
         "lastgood": RELEASE,
         "python": platform.python_version(),
@@ -117,9 +118,11 @@ def _describe_node(client: Client, url: str) -> dict[str, Any]:
     if readiness is None:
         return {"answers": False}
     sections: dict[str, Any] = {"answers": True, "clock_ahead_s": None, "ready": _parse_json(readiness.body)}
-    if date := readiness.headers["Date"]:  # cut to whole seconds, so half a second behind on average
-        ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - (sent_s + time.time()) / 2
-        sections["clock_ahead_s"] = round(ahead_s, 1)
+    if date := readiness.headers["Date"]:
+        # The header is truncated to whole seconds, so it is half a second behind on average.
+        node_time_s = parsedate_to_datetime(date).timestamp() + 0.5
+        local_time_s = (sent_s + time.time()) / 2
+        sections["clock_ahead_s"] = round(node_time_s - local_time_s, 1)
     for name, path in (
         ("cluster", "/v1/cluster"),
         ("transfers", "/v1/transfers"),
@@ -150,126 +153,9 @@ def _parse_json(body: bytes) -> Any:
 def _read_log_tail(log: Any) -> dict[str, Any]:
     """Returns the newest lines of a log, which may be a pipe."""
     if log.seekable():
-        log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
+        size = log.seek(0, os.SEEK_END)
+        log.seek(max(0, size - LOG_TAIL_BYTES))
     with log:
         lines = log.read()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
     records, omitted_count = clean_log(lines)
     return {"lines": records, "left_out": omitted_count}
-
-
-# ------------------------------------------------------------------
-# Removes secrets and users' data from log lines, settings and answers.
-#
-# Settings, errors and log lines that may quote users keep only the fields that are known to be harmless. Then anything
-# that looks like a secret is removed from all strings, in case somebody put one in the wrong place.
-
-LINES_MAX: Final = 1_000
-TEXT_CHARS_MAX: Final = 400
-SAFE_ERROR_TYPES: Final = frozenset({"Corrupt", "FailStop", "StaysHalted", "ConfigError", "FolderBusy", "NewerLevel"})
-SAFE_LOG_FIELDS: Final = frozenset({"at", "level", "log", "event", "node", "op", "space", "by"})
-SECRET_PATTERN: Final = re.compile(
-    r"""lg_[A-Za-z0-9_-]{16,}              # a token of ours
-    | (?<=://)[^/@\s"]+@                   # user and password in a URL
-    | (?i:bearer|basic)\s+[^\s"]{8,}
-    | \b(?:AKIA|ASIA)[A-Z0-9]{16}\b        # a key of S3
-    | -----BEGIN[ ][\s\S]*                 # PEM
-    | (?i:(?:password|secret|token|signature|credential)[a-z_-]*\s*[=:]\s*)[^\s"&]+
-    | (?<![0-9a-fA-F])[0-9a-fA-F]{65,}     # bytes that were logged; digests are shorter
-    """,
-    re.VERBOSE,
-)
-TRACEBACK_FRAME: Final = re.compile(r'^ *File "[^"]*?([^/"]+/[^/"]+)", line (\d+), in (\S+)', re.MULTILINE)
-
-
-def clean_log(lines: Iterable[str]) -> tuple[list[dict[str, Any]], int]:
-    """Returns the safe fields of the newest log records, and the number of lines omitted as unrecognized."""
-    records, omitted_count = [], 0
-    for line in lines:
-        if line.startswith(FATAL_LINE_PREFIX):
-            records.append({"ended": line.strip()[:TEXT_CHARS_MAX]})
-            continue
-        try:
-            record = json.loads(line)
-        except ValueError:
-            record = None
-        if isinstance(record, dict) and "event" in record:
-            records.append(dict(_safe_fields(record)))
-        else:
-            omitted_count += bool(line.strip())
-    return records[-LINES_MAX:], omitted_count
-
-
-def _safe_fields(record: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yields the fields that are safe to share: numbers, node-generated text, space names and cleaned errors."""
-    may_contain_user_data = record.get("log") == "cluster.changes" or record["event"] == "library.message"
-    for name, value in record.items():
-        if name == "error" and isinstance(value, dict):
-            yield name, _clean_error(value)
-        elif value is None or isinstance(value, bool | int | float):
-            yield name, value
-        elif isinstance(value, str) and (name in SAFE_LOG_FIELDS or not may_contain_user_data):
-            yield name, value[:TEXT_CHARS_MAX]
-
-
-def _clean_error(error: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the type and stack frames of an error. Its message is included only if it cannot contain user data."""
-    type_name = str(error.get("type"))
-    builtin_type = getattr(builtins, type_name, None)
-    is_safe = type_name in SAFE_ERROR_TYPES or (isinstance(builtin_type, type) and issubclass(builtin_type, OSError))
-    frames = [f"{path}:{line} {name}" for path, line, name in TRACEBACK_FRAME.findall(str(error.get("trace")))]
-    return {
-        "type": type_name,
-        **({"text": str(error.get("text"))[:TEXT_CHARS_MAX]} if is_safe else {}),
-        "frames": frames[-12:],
-    }
-
-
-def clean_settings(raw: bytes) -> dict[str, Any]:
-    """Returns the recognized settings of a `node.toml`. Raises ValueError if it cannot be parsed.
-
-    All paths except `data` are replaced with "set", because someone may have pasted a token in place of a path.
-    """
-    values = tomllib.loads(decode_text(raw))
-    settings = {name: value for name, value in values.items() if name in NodeConfig.__dataclass_fields__}
-    return {name: "set" if name in PATHS and name != "data" else value for name, value in settings.items()}
-
-
-def without_secrets(value: Any) -> Any:
-    """Returns a copy of a document in which anything that resembles a secret is redacted."""
-    if isinstance(value, str):
-        return SECRET_PATTERN.sub("[redacted]", value)
-    if isinstance(value, dict):
-        return {without_secrets(name): without_secrets(child) for name, child in value.items()}
-    return [without_secrets(child) for child in value] if isinstance(value, list) else value
-
-
-def without_names(value: Any, names: Iterable[str]) -> Any:
-    """Returns the document with these names replaced by `space-1`, `space-2` …"""
-    aliases = {name: f"space-{number}" for number, name in enumerate(sorted(set(names) - {""}), 1)}
-    if not aliases:
-        return value
-    longest_first = sorted(aliases, key=len, reverse=True)
-    pattern = re.compile(rf"(?<![\w.-])(?:{'|'.join(map(re.escape, longest_first))})(?![\w-])")
-
-    def replace_names(value: Any) -> Any:
-        if isinstance(value, str):
-            return pattern.sub(lambda match: aliases[match[0]], value)
-        if isinstance(value, dict):
-            return {name: replace_names(child) for name, child in value.items()}
-        return [replace_names(child) for child in value] if isinstance(value, list) else value
-
-    return replace_names(value)
-
-
-def names_in(value: Any) -> Iterator[str]:
-    """Yields the space names and prefixes in all `space`, `prefix` and `spaces` fields of a document."""
-    if isinstance(value, dict):
-        for name, child in value.items():
-            if name in ("space", "prefix") and isinstance(child, str):
-                yield child
-            elif name == "spaces" and isinstance(child, list):
-                yield from (item for item in child if isinstance(item, str))
-            yield from names_in(child)
-    elif isinstance(value, list):
-        for child in value:
-            yield from names_in(child)

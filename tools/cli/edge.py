@@ -30,11 +30,11 @@ from urllib.parse import urlencode, urlsplit
 
 from lastgood_server.cluster.units import decode_text
 
-RANGE_BYTES: Final = 1024 * 1024  # the most that nodes send in one answer, and so with a digest
+RANGE_BYTES: Final = 1024 * 1024  # the largest range that nodes send in one piece, and therefore with a digest
 CHUNK_BYTES: Final = 64 * 1024
 RETRY_DELAY_S_MAX: Final = 300.0
 STALL_S: Final = 3.0  # silence after which a node is probed, and the time limit of the probe
-SAVED_OBJECT_MAGICS: Final = (b"LGST", b"LGMM")  # first bytes of saved objects (lastgood/memento)
+SAVED_OBJECT_MAGICS: Final = (b"LGST", b"LGMM")  # the first bytes of the formats in lastgood/memento
 RETRYABLE_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
 REDIRECT_STATUSES: Final = frozenset({307, 421})
 
@@ -72,14 +72,16 @@ class Refused(Exception):
     def __init__(self, status: int, detail: str, nodes: Sequence[str] = ()) -> None:
         """If the space is in another cluster of a fleet, `nodes` contains the URLs of that cluster."""
         super().__init__(detail)
-        self.status, self.nodes = status, nodes
+        self.status = status
+        self.nodes = nodes
 
 
 class _ExtendedTimeoutReader(io.RawIOBase):
     """Reads a response, ignoring socket timeouts for as long as `should_keep_waiting(silent_s)` is true."""
 
     def __init__(self, sock: socket.socket, should_keep_waiting: Callable[[float], bool]) -> None:
-        self._sock, self._should_keep_waiting = sock, should_keep_waiting
+        self._sock = sock
+        self._should_keep_waiting = should_keep_waiting
         self._file = sock.makefile("rb", 0)  # keeps the socket open until the response is closed
 
     def makefile(self, mode: str) -> io.BufferedReader[Any]:
@@ -110,7 +112,8 @@ class FailoverClient:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._urls, self._url_index = job.endpoints, 0
+        self._urls = job.endpoints
+        self._url_index = 0
         self._connection: http.client.HTTPConnection | None = None
         self._stall_s = min(STALL_S, job.timeout_s)
 
@@ -121,40 +124,51 @@ class FailoverClient:
         return json.loads(body.getvalue())
 
     def fetch(self, file: IO[bytes], running_digest: Any, path: str, **query: object) -> tuple[str, Any]:
-        """Appends the content of an answer to a file, after checking its digest. Returns its ETag, and `whole` updated
-        with the content.
+        """Appends the body of a response to a file, and verifies its digest.
 
-        Raises NoLink, Refused.
+        Returns the ETag, and a copy of the hash object `running_digest` that has been updated with the body. Raises
+        NoUsableNode or Refused.
         """
-        start, target = file.tell(), f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
-        why: Exception | None = None
-        left, followed = len(self._urls) + 1, False
-        while left:
-            left, fresh = left - 1, self._connection is None
+        start_offset = file.tell()
+        target = f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
+        last_error: Exception | None = None
+        attempts_left = len(self._urls) + 1
+        was_redirected = False
+        while attempts_left:
+            attempts_left -= 1
+            is_new_connection = self._connection is None
             try:
                 started_s = time.monotonic()
-                fetched = self._fetch_once(file, running_digest.copy(), target)
-                if fresh:  # a slow network keeps the time that it needs
-                    self._stall_s = min(self._stall_s, max(STALL_S, 2 * (time.monotonic() - started_s)))
-                return fetched
+                etag_and_digest = self._fetch_once(file, running_digest.copy(), target)
+                if is_new_connection:  # lower the timeout again, but not below what a slow network needs
+                    elapsed_s = time.monotonic() - started_s
+                    self._stall_s = min(self._stall_s, max(STALL_S, 2 * elapsed_s))
+                return etag_and_digest
             except Refused as error:
-                nodes = [url for url in error.nodes if self._may_contact(url)]
-                if not nodes and error.status not in RETRYABLE_STATUSES:
+                redirect_urls = [url for url in error.nodes if self._may_contact(url)]
+                if not redirect_urls and error.status not in RETRYABLE_STATUSES:
                     raise
-                why, fresh = error, True
-                if nodes and not followed:  # the endpoints stay, to tell of new addresses
-                    self._urls, self._url_index = [*nodes, *self._job.endpoints], 0
-                    left, followed, fresh = len(nodes), True, False
+                last_error = error
+                try_next_node = True
+                if redirect_urls and not was_redirected:
+                    # Keep the configured endpoints, which can redirect again if these addresses change.
+                    self._urls = [*redirect_urls, *self._job.endpoints]
+                    self._url_index = 0
+                    attempts_left = len(redirect_urls)
+                    was_redirected = True
+                    try_next_node = False
             except (OSError, http.client.HTTPException) as error:
-                file.seek(start)
+                file.seek(start_offset)
                 file.truncate()
-                why, fresh = error, fresh or isinstance(error, TimeoutError)
+                last_error = error
+                # A reused connection may simply have been closed, so its node gets another attempt.
+                try_next_node = is_new_connection or isinstance(error, TimeoutError)
             self.close()
-            if fresh:  # a connection that was kept may have been closed
+            if try_next_node:
                 self._url_index += 1
-        if isinstance(why, TimeoutError):  # if all nodes seem to hang, the network may be slow
+        if isinstance(last_error, TimeoutError):  # if all nodes seem to hang, the network may be slow
             self._stall_s = min(2 * self._stall_s, self._job.timeout_s)
-        raise NoUsableNode(f"{self._url}: {str(why) or type(why).__name__}")
+        raise NoUsableNode(f"{self._url}: {str(last_error) or type(last_error).__name__}")
 
     @property
     def _url(self) -> str:
@@ -211,11 +225,12 @@ class FailoverClient:
 
     def _new_connection(self) -> http.client.HTTPConnection:
         parts = urlsplit(self._url)
-        host, port, timeout_s = parts.hostname or "", parts.port, self._stall_s
+        host = parts.hostname or ""
+        port = parts.port
         if parts.scheme == "http":
-            return http.client.HTTPConnection(host, port, timeout=timeout_s)
-        trusted = ssl.create_default_context(cafile=self._job.cafile)
-        return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=trusted)
+            return http.client.HTTPConnection(host, port, timeout=self._stall_s)
+        tls_context = ssl.create_default_context(cafile=self._job.cafile)
+        return http.client.HTTPSConnection(host, port, timeout=self._stall_s, context=tls_context)
 
 
 def _parse_refusal(status: int, body: bytes) -> Refused:
@@ -243,49 +258,56 @@ class Watcher:
         self._client = FailoverClient(job)
         self._partial: PartialDownload | None = None
         self._downloaded_version: Version | None = None
-        self._downloaded_digest: str | None = None  # digest of the file
+        self._downloaded_digest: str | None = None
         self._delivered_digest: str | None = None
         self._failure_count = 0
         self._retry_at_s = 0.0
 
     def poll(self) -> None:
-        """Fetches the state if it is new, and runs the command. Raises NoLink, Refused."""
-        if self._downloaded_digest != self._delivered_digest and not os.path.exists(
-            self._path
-        ):  # a command that failed has moved it
-            self._downloaded_version = None
-        newest = self._target_version()
-        if newest is not None and newest != self._downloaded_version:
-            digest = self._download(newest)
-            self._downloaded_version = newest
+        """Downloads the state if it is new, and runs the command if it is due. Raises NoUsableNode or Refused."""
+        if self._downloaded_digest != self._delivered_digest and not os.path.exists(self._path):
+            self._downloaded_version = None  # a failed command has removed the file, so download it again
+        version = self._target_version()
+        if version is not None and version != self._downloaded_version:
+            digest = self._download(version)
+            self._downloaded_version = version
             if digest != self._downloaded_digest:
-                self._downloaded_digest, self._failure_count, self._retry_at_s = digest, 0, 0.0
-        if self._downloaded_digest not in (None, self._delivered_digest) and time.monotonic() >= self._retry_at_s:
+                self._downloaded_digest = digest
+                self._failure_count = 0
+                self._retry_at_s = 0.0
+        needs_delivery = self._downloaded_digest not in (None, self._delivered_digest)
+        if needs_delivery and time.monotonic() >= self._retry_at_s:
             self._run_command()
 
     def _target_version(self) -> Version | None:
-        """Returns the version to fetch, None if nothing was written yet. During an update that is the version before
-        it, unless the command is to try unconfirmed states."""
-        found = self._client.get_json("")
-        uid, lvc = found["uid"], found["lvc"]
-        if found["state"] == "active" or self._job.unconfirmed:
-            return Version(uid, lvc, f'"{uid}-{found["epoch"]}-{lvc}"') if lvc or found["size"] else None
+        """Returns the version that the command should have, or None if the space has never been written.
+
+        During an update, this is the version from before the update, unless the job accepts unconfirmed states.
+        """
+        space = self._client.get_json("")
+        uid = space["uid"]
+        lvc = space["lvc"]
+        if space["state"] == "active" or self._job.unconfirmed:
+            if not lvc and not space["size"]:
+                return None
+            return Version(uid, lvc, etag=f'"{uid}-{space["epoch"]}-{lvc}"')
+        local_version = self._downloaded_version
         for update in self._client.get_json("/updates", limit=1):
             if update["state"] == "open":
-                before = self._snapshot_before(update)
-                taken = self._client.get_json(f"/snapshots/{before}")
-                if self._downloaded_version is None or (uid, taken["lvc"]) != (
-                    self._downloaded_version.uid,
-                    self._downloaded_version.lvc,
-                ):
-                    return Version(uid, taken["lvc"], f'"{taken["root"]}"', before)
-        return self._downloaded_version
+                snapshot_id = self._snapshot_before(update)
+                snapshot = self._client.get_json(f"/snapshots/{snapshot_id}")
+                if local_version is None or (uid, snapshot["lvc"]) != (local_version.uid, local_version.lvc):
+                    return Version(uid, snapshot["lvc"], etag=f'"{snapshot["root"]}"', snapshot=snapshot_id)
+        return local_version
 
     def _snapshot_before(self, update: Any) -> int:
-        """Returns the snapshot from before an update. One of very many spaces does not list them."""
-        listed = (part for part in update["spaces"] if part["space"] == self._job.space)
-        found = next(listed, None) or self._client.get_json("/moment", at=f"update:{update['label']}")
-        return int(found["snapshot"])
+        """Returns the ID of the snapshot that was taken when an update was opened."""
+        for entry in update["spaces"]:
+            if entry["space"] == self._job.space:
+                return int(entry["snapshot"])
+        # A bulk update does not list its spaces.
+        moment = self._client.get_json("/moment", at=f"update:{update['label']}")
+        return int(moment["snapshot"])
 
     def _download(self, version: Version) -> str:
         """Downloads a version into the file, resuming an interrupted attempt. Returns the digest of the file."""
@@ -300,29 +322,35 @@ class Watcher:
             offset = file.tell()
             digest = self._fetch_range(version, file, digest, offset, RANGE_BYTES)
             self._partial = PartialDownload(version, file, digest)
-            final_digest = digest if file.tell() < offset + RANGE_BYTES else None
+            if file.tell() < offset + RANGE_BYTES:  # a short range is the last one
+                final_digest = digest
         self._close_partial()
         os.replace(partial_path, self._path)
         return str(final_digest.hexdigest())
 
     def _fetch_as_json(self, version: Version, file: IO[bytes]) -> Any:
-        """Fetches a saved object as JSON. Returns its digest, None if the space has other content."""
-        self._fetch_range(version, start := io.BytesIO(), hashlib.sha256(), 0, 4)
-        if start.getvalue() not in SAVED_OBJECT_MAGICS:
+        """Downloads a saved object as JSON and returns its digest. Returns None if the content has no JSON form."""
+        magic = io.BytesIO()
+        self._fetch_range(version, magic, hashlib.sha256(), offset=0, length=4)
+        if magic.getvalue() not in SAVED_OBJECT_MAGICS:
             return None
-        at = f"lvc:{version.lvc}" if version.snapshot is None else version.snapshot
+        moment = f"lvc:{version.lvc}" if version.snapshot is None else version.snapshot
         try:
-            return self._client.fetch(file, hashlib.sha256(), "/state", at=at)[1]
+            _, digest = self._client.fetch(file, hashlib.sha256(), "/state", at=moment)
         except Refused as error:
-            if error.status != 415:  # its codec is only known to the program
+            if error.status != http.HTTPStatus.UNSUPPORTED_MEDIA_TYPE:
                 raise
-            return None
+            return None  # only the application knows the codec
+        return digest
 
     def _fetch_range(self, version: Version, file: IO[bytes], digest: Any, offset: int, length: int) -> Any:
         """Appends a byte range of a version to a file, and returns a copy of `digest` that includes the range."""
-        path, version_query = f"/snapshots/{version.snapshot}/data", {}
         if version.snapshot is None:
-            path, version_query = "/data", {"at_lvc": version.lvc}
+            path = "/data"
+            version_query = {"at_lvc": version.lvc}
+        else:
+            path = f"/snapshots/{version.snapshot}/data"
+            version_query = {}
         etag, digest = self._client.fetch(file, digest, path, offset=offset, length=length, **version_query)
         if etag != version.etag:
             raise Refused(404, "the space changed during the download")
@@ -334,26 +362,29 @@ class Watcher:
             self._partial = None
 
     def _run_command(self) -> None:
-        """Runs the command, with the name of the file as last argument, and waits for its end."""
-        job, version, started_s = self._job, self._downloaded_version, time.monotonic()
-        self._delivered_digest = None  # a failed run may have done half: then even the last state counts as new
+        """Runs the command with the path of the file as its last argument, and waits for it to exit."""
+        job = self._job
+        version = self._downloaded_version
+        started_s = time.monotonic()
+        # A failed command may have had a partial effect, so even the previously delivered state then counts as new.
+        self._delivered_digest = None
         size = os.path.getsize(self._path)
         process = subprocess.Popen(
             [*job.command, self._path], stdin=subprocess.DEVNULL, stdout=sys.stderr if job.as_json else None
         )
         try:
             status = process.wait()
-        except BaseException:  # this process has to end, so the command too
+        except BaseException:  # this process is exiting, and the command must not outlive it
             process.terminate()
             process.wait()
             raise
         if status == 0:
-            self._delivered_digest, self._failure_count = self._downloaded_digest, 0
+            self._delivered_digest = self._downloaded_digest
+            self._failure_count = 0
         else:
             self._failure_count += 1
-            self._retry_at_s = time.monotonic() + min(
-                RETRY_DELAY_S_MAX, job.every_s * 2.0 ** min(self._failure_count, 16)
-            )
+            backoff_s = job.every_s * 2.0 ** min(self._failure_count, 16)  # a larger exponent could overflow
+            self._retry_at_s = time.monotonic() + min(RETRY_DELAY_S_MAX, backoff_s)
         elapsed_s = round(time.monotonic() - started_s, 3)
         document = {"space": job.space, "lvc": version and version.lvc, "size": size, "sha256": self._downloaded_digest}
         if job.as_json:
@@ -374,16 +405,18 @@ def watch(job: Job) -> None:
         watcher = Watcher(job, directory)
         while True:
             started_s = time.monotonic()
+            problem = ""
+            detail = ""  # is not compared, because each node may fail for a different reason
             try:
                 watcher.poll()
-                now, why = "", ""
-            except NoUsableNode as error:  # each node may have another reason
-                now, why = "no connection, retrying", f": {error}"
-            except (Refused, OSError) as error:  # an OSError is of the command or the disk
-                now, why = f"waits: {error}", ""
-            if now != reported_problem:
-                print_line(now + why or "resumed", sys.stderr)
-                reported_problem = now
+            except NoUsableNode as error:
+                problem = "no connection, retrying"
+                detail = f": {error}"
+            except (Refused, OSError) as error:  # an OSError comes from the command or the disk
+                problem = f"waits: {error}"
+            if problem != reported_problem:
+                print_line(problem + detail if problem else "resumed", sys.stderr)
+                reported_problem = problem
             time.sleep(max(0.0, started_s + job.every_s - time.monotonic()))
 
 

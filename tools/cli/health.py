@@ -47,7 +47,7 @@ def waiting_text(cluster: lastgood.ClusterStatus) -> str:
 def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
     """Says whether writes work, which nodes have problems, and which must keep running."""
     problems = _describe_problems(cluster)
-    if not _has_quorum(cluster, "unreachable"):  # the others may still have one, across a partition
+    if not _has_quorum(cluster, "unreachable"):  # the nodes on the other side of a partition may still have one
         reachable_nodes = _join_names([node.id for node in cluster.nodes if node.reachable], "and")
         return f"Unavailable: {problems}. Without a quorum, writes to {reachable_nodes} fail."
     if cluster.leader is None:

@@ -9,7 +9,7 @@ from typing import Final
 import lastgood
 from lastgood_server.tools.cli.output import size_text
 
-STALL_S: Final = 30.0  # a copy that has not advanced for this long is not waited for
+STALL_S: Final = 30.0  # commands stop waiting for a copy that has not advanced for this long
 
 
 def state_of(node: lastgood.NodeStatus) -> str | None:
@@ -47,5 +47,6 @@ class CopyProgress:
             if node.history is not None and is_copying(node)
         ]
         if counters != self._counters:
-            self._counters, self._last_progress_s = counters, time.monotonic()
+            self._counters = counters
+            self._last_progress_s = time.monotonic()
         return bool(counters) and time.monotonic() - self._last_progress_s < STALL_S

@@ -48,9 +48,11 @@ class _DashArgumentsCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.ignore_unknown_options, ctx.help_option_names = True, ["--help"]
-        end = args.index("--") if "--" in args else len(args)
-        return super().parse_args(ctx, ["--help" if word == "-h" else word for word in args[:end]] + args[end:])
+        ctx.ignore_unknown_options = True
+        ctx.help_option_names = ["--help"]
+        options_end = args.index("--") if "--" in args else len(args)
+        leading_args = ["--help" if argument == "-h" else argument for argument in args[:options_end]]
+        return super().parse_args(ctx, leading_args + args[options_end:])
 
 
 @kv.command(
@@ -82,7 +84,10 @@ def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
         raise click.UsageError("--cas applies to a single key and cannot be combined with --recurse")
 
     async def delete_keys(store: lastgood.Store) -> tuple[bool, bool]:
-        key_existed = bool((await store.kv.list(key)).entries) if recurse else await store.kv.get(key) is not None
+        if recurse:
+            key_existed = bool((await store.kv.list(key)).entries)
+        else:
+            key_existed = await store.kv.get(key) is not None
         return key_existed, await store.kv.delete(key, recurse, cas)
 
     key_existed, succeeded = client.run(delete_keys)
@@ -184,9 +189,13 @@ def rollback(
             else:
                 out.show(response, "index to_index keys")
             if response.undo:
-                which, undo = shell_word(prefix), f"--undo {response.undo}"
-                words = f"{undo} -- {which}" if prefix.startswith("-") else f"{which} {undo}"
-                out.say(f"undo it: lastgood kv rollback {words}")
+                quoted_prefix = shell_word(prefix)
+                undo_option = f"--undo {response.undo}"
+                if prefix.startswith("-"):
+                    arguments = f"{undo_option} -- {quoted_prefix}"
+                else:
+                    arguments = f"{quoted_prefix} {undo_option}"
+                out.say(f"undo it: lastgood kv rollback {arguments}")
 
     client.out.document(response, print_text)
 

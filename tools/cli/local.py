@@ -40,8 +40,14 @@ from lastgood_server.tools.localfiles import (
 from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
 
 READY_TIMEOUT_S = 60.0
-HALT_GRACE_S = 10.0  # for a node that has halted at an entry to hear of a skip
-DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT, DEFAULT_NODE_COUNT = 7801, 7811, 7821, 3
+HALT_GRACE_S = 10.0  # allows a node that has halted at a log entry to learn that the entry was skipped
+DEFAULT_NODE_COUNT = 3
+DEFAULT_HTTP_PORT = 7801
+DEFAULT_RAFT_PORT = 7811
+DEFAULT_BULK_PORT = 7821
+DEFAULT_PORTS = (DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT)
+
+Ports = tuple[int | None, int | None, int | None]  # the HTTP, Raft and bulk ports of the first node, where specified
 
 UP_EXAMPLE = """
 \b
@@ -112,13 +118,13 @@ def up(
         layout = list(_plan_layout((directory or state_folder()).absolute(), clusters, nodes, ports))
         if chaos and len(layout) > 1:
             raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(layout)}")
-        for root, own in layout:
+        node_count = nodes or (1 if clusters else None)
+        for cluster_directory, cluster_ports in layout:
             secrets_directory = local_clusters[0].folder if local_clusters else None
-            local_clusters.append(
-                _open_or_create(
-                    root, nodes or (1 if clusters else None), own, secure=secure, secrets_directory=secrets_directory
-                )
+            cluster = _open_or_create(
+                cluster_directory, node_count, cluster_ports, secure=secure, secrets_directory=secrets_directory
             )
+            local_clusters.append(cluster)
         for cluster in local_clusters:
             started_ids[cluster] = cluster.start(chaos=chaos)
             if cluster.proxies.is_partitioned():  # waiting for readiness would only time out
@@ -129,6 +135,7 @@ def up(
         for cluster, node_ids in started_ids.items():
             cluster.stop(node_ids)
         raise Failure(plain(error)) from None
+
     for cluster, node_ids in started_ids.items():
         if node_ids and sys.stderr.isatty():
             click.echo(f"starting {', '.join(node_ids)} in {cluster.folder} …", err=True)
@@ -141,10 +148,10 @@ def up(
     except OSError as error:
         text = f"cannot record this cluster ({plain(error)}); other commands need --endpoints, and `down` needs --data"
         click.echo(text, err=True)
+
     endpoints = [url for cluster in local_clusters for url in cluster.endpoints]
     all_nodes = [node for cluster in local_clusters for node in cluster.nodes]
-    place = local_clusters[0].folder if len(local_clusters) == 1 else local_clusters[0].folder.parent
-    document = {"ready": endpoints, "folder": str(place), "nodes": all_nodes}
+    document = {"ready": endpoints, "folder": str(_root_directory(local_clusters)), "nodes": all_nodes}
     Output(as_json=as_json).line(document, f"ready {','.join(endpoints)}")
     if sys.stderr.isatty():
         click.echo(f"console {endpoints[0]}/ui/", err=True)
@@ -152,7 +159,9 @@ def up(
         _run_in_foreground(local_clusters, stop_requested)
 
 
-Ports = tuple[int | None, int | None, int | None]
+def _root_directory(clusters: list[LocalCluster]) -> Path:
+    """Returns the directory that --data refers to. The clusters of a fleet are its subdirectories."""
+    return clusters[0].folder if len(clusters) == 1 else clusters[0].folder.parent
 
 
 def _plan_layout(
@@ -170,10 +179,10 @@ def _plan_layout(
     if not cluster_count and not fleet_directories:
         yield root, ports
         return
-    usual = DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT
-    for number, letter in enumerate(ascii_lowercase[: cluster_count or len(fleet_directories)]):
-        firsts = [first if given is None else given for given, first in zip(ports, usual, strict=True)]
-        http, raft, bulk = (first + number * (node_count or 1) for first in firsts)
+    base_ports = [default if port is None else port for port, default in zip(ports, DEFAULT_PORTS, strict=True)]
+    for index, letter in enumerate(ascii_lowercase[: cluster_count or len(fleet_directories)]):
+        port_offset = index * (node_count or 1)
+        http, raft, bulk = (port + port_offset for port in base_ports)
         yield root / letter, (http, raft, bulk)
 
 
@@ -183,12 +192,12 @@ def _wait_and_upgrade(
     """Waits until the cluster is ready, and then upgrades any nodes that run a different release."""
     try:
         _wait_until_ready(cluster, stop_requested, starting_ids if detach else cluster.ids)
-        starting_ids = []
+        starting_ids = []  # the nodes have started, so a failed upgrade must not stop them
         _upgrade(cluster, stop_requested, [] if detach else cluster.ids)
     except NotReady as error:
         raise Failure(str(error), exit_code=NO_ANSWER, lines=True) from None
     except LocalClusterError as error:
-        cluster.stop(starting_ids)  # not all were ready yet
+        cluster.stop(starting_ids)
         raise Failure(str(error), lines=True) from None
 
 
@@ -250,7 +259,7 @@ def _require_matching_endpoints(clusters: list[LocalCluster], env_value: str | N
         raise Failure(f"LASTGOOD_ENDPOINTS: {error}", exit_code=USAGE) from None
     endpoints = [url for cluster in clusters for url in cluster.endpoints]
     if not {*map(_normalized_address, env_endpoints)} <= {*map(_normalized_address, endpoints)}:
-        directory = clusters[0].folder if len(clusters) == 1 else clusters[0].folder.parent
+        directory = _root_directory(clusters)
         raise Failure(
             f"the local cluster started last is {','.join(endpoints)} in {directory}, but "
             f"LASTGOOD_ENDPOINTS names {','.join(env_endpoints)}; to select the local cluster, pass --data "
@@ -264,13 +273,16 @@ def _normalized_address(url: str) -> str:
 
 
 def _install_stop_handlers() -> threading.Event:
-    """Returns an event that Ctrl-C, SIGTERM and a closed terminal set, so that they never interrupt a start half
-    way. A closed terminal does not under `nohup`."""
-    asked = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, lambda *_: asked.set())
-    return asked
+    """Returns an event that is set by Ctrl-C, SIGTERM or closing the terminal.
+
+    The signals only set this event, so that they never interrupt the start of a node.
+    """
+    stop_requested = threading.Event()
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        is_ignored_by_nohup = signal_number == signal.SIGHUP and signal.getsignal(signal_number) == signal.SIG_IGN
+        if not is_ignored_by_nohup:
+            signal.signal(signal_number, lambda *_: stop_requested.set())
+    return stop_requested
 
 
 def _open_or_create(
@@ -281,12 +293,7 @@ def _open_or_create(
     In a fleet, `secrets_directory` is the directory of the first cluster, whose certificates and tokens all share.
     """
     if read_cluster(root) is None:
-        http, raft, bulk = (
-            requested_value or usual
-            for requested_value, usual in zip(
-                ports, (DEFAULT_HTTP_PORT, DEFAULT_RAFT_PORT, DEFAULT_BULK_PORT), strict=True
-            )
-        )
+        http, raft, bulk = (port or default for port, default in zip(ports, DEFAULT_PORTS, strict=True))
         return LocalCluster.create(
             root,
             nodes=node_count or DEFAULT_NODE_COUNT,
@@ -322,7 +329,7 @@ def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop
     """
     trust = cluster.trust()
     view = next(filter(None, (cluster_view(url, trust=trust) for url in cluster.endpoints)), None)
-    if view is None:  # the cluster is secured, and we can't read the token
+    if view is None:  # the cluster requires a token that this user cannot read
         return
     if "cluster_version" not in view:
         click.echo("to upgrade nodes of this old release run `lastgood down`, then `lastgood up`", err=True)
@@ -340,7 +347,7 @@ def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop
     for node_id in ids_to_restart:
         _wait_until_ready(cluster, stop_requested, ids_to_stop_on_abort, installed=True)
         click.echo(f"node {node_id} changes from {releases[node_id]} to {RELEASE}", err=True)
-        cluster.stop([node_id])  # it hands over the leadership first
+        cluster.stop([node_id])  # a leader transfers its leadership before it exits
         cluster.start([node_id])
     _wait_until_ready(cluster, stop_requested, ids_to_stop_on_abort, installed=True)
 
@@ -353,7 +360,8 @@ def _wait_until_ready(
     Errors in the connections between nodes are printed as they occur. The nodes keep retrying, but such errors are
     rarely temporary.
     """
-    started_s, reported_ids = time.monotonic(), set[str]()
+    started_s = time.monotonic()
+    reported_ids = set[str]()
     while True:
         try:
             cluster.wait_ready(timeout_s=0.5, installed=installed)
@@ -365,9 +373,8 @@ def _wait_until_ready(
             if time.monotonic() > started_s + READY_TIMEOUT_S:
                 raise NotReady(f"after {READY_TIMEOUT_S:g} s {not_ready}") from None
             for node in cluster.nodes:
-                if time.monotonic() > started_s + HALT_GRACE_S and "halted" in ready_checks(
-                    node.http, trust=cluster.trust()
-                ):
+                is_grace_over = time.monotonic() > started_s + HALT_GRACE_S
+                if is_grace_over and "halted" in ready_checks(node.http, trust=cluster.trust()):
                     raise
                 if node.id not in reported_ids and (error := link_error(node.http, trust=cluster.trust())):
                     reported_ids.add(node.id)
@@ -379,19 +386,14 @@ def _run_in_foreground(clusters: list[LocalCluster], stop_requested: threading.E
 
     It also returns when no node is left, for example after `lastgood down` in another terminal.
     """
-
-    def look() -> list[str]:
-        return [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
-
-    running_nodes = [
-        _node_label(cluster, node, clusters) for cluster in clusters for node in cluster.ids
-    ]  # all were ready
+    running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.ids]
     while running_nodes and not stop_requested.wait(0.5):
-        before, running_nodes = running_nodes, look()
-        for node in set(before) - set(running_nodes):
+        previous_nodes = running_nodes
+        running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
+        for node in set(previous_nodes) - set(running_nodes):
             click.echo(f"node {node} has exited; run `lastgood up` to restart it", err=True)
     for cluster in clusters:
         if running_nodes:
             cluster.stop()
         elif cluster.proxies.configured:
-            cluster.stop([])  # only the proxies: another `lastgood up` may have started nodes by now
+            cluster.stop([])  # stops only the proxies, because another `lastgood up` may have started nodes by now

@@ -21,7 +21,7 @@ from lastgood_server.tools.cli.refs import Duration, Word, when
 LOOK_S: Final = 0.1
 
 MEMBER: Final = Word("id", when(ID.match), "is not a valid ID; use up to 64 letters, digits, '.', '_' or '-'")
-# The node checks them more strictly.
+# These checks catch only obvious mistakes. The node validates addresses more strictly.
 _parse_address: Final = when(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
 HOST_PORT: Final = Word("HOST:PORT", _parse_address, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
 URL: Final = Word(
@@ -119,12 +119,14 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
 
 async def _wait_for_history(store: lastgood.Store, member_id: str, wait_s: float) -> None:
     """Waits while a member copies history, and warns if it has not finished. Never fails: the member already votes."""
-    progress, nodes = CopyProgress(), [lastgood.NodeStatus(member_id, reachable=False)]
+    progress = CopyProgress()
+    nodes = [lastgood.NodeStatus(member_id, reachable=False)]  # assumed until a status is received
     with suppress(TimeoutError, lastgood.LastgoodError):
         async with asyncio.timeout(wait_s):
-            while progress.is_progressing(
-                nodes := [node for node in (await store.cluster()).nodes if node.id == member_id]
-            ):
+            while True:
+                nodes = [node for node in (await store.cluster()).nodes if node.id == member_id]
+                if not progress.is_progressing(nodes):
+                    break
                 await asyncio.sleep(LOOK_S)
     for node in nodes:
         if not node.reachable or state_of(node) not in (None, "complete", "disabled"):
@@ -144,7 +146,7 @@ async def _wait_for_history(store: lastgood.Store, member_id: str, wait_s: float
 @client_options
 def update(client: Client, member_id: str, raft: str | None, bulk: str | None, http: str | None) -> None:
     """Change a member's addresses. It keeps its data, its vote and any addresses that you omit."""
-    if raft is bulk is http is None:
+    if raft is None and bulk is None and http is None:
         raise click.UsageError("specify --raft, --bulk or --http")
 
     async def update_addresses(store: lastgood.Store) -> lastgood.Member:
@@ -170,7 +172,8 @@ def remove(client: Client, member_id: str, force: bool) -> None:
 
     async def remove_member(store: lastgood.Store) -> bool:
         """Returns whether history may have been lost."""
-        progress, has_waited = CopyProgress(), False
+        progress = CopyProgress()
+        has_waited = False
         while True:
             nodes = (await store.cluster()).nodes
             try:
@@ -190,7 +193,8 @@ def remove(client: Client, member_id: str, force: bool) -> None:
             else:
                 return _may_lose_history(nodes, member_id)
 
-    if client.run(remove_member):
+    history_may_be_lost = client.run(remove_member)
+    if history_may_be_lost:
         warn(
             f"no remaining member is known to have the full history, so history that only {member_id} had may be "
             "lost; keep its data directory if you still have it"

@@ -43,7 +43,8 @@ def partition(node_ids: tuple[str, ...], directory: Path | None, as_json: bool) 
             )
         cluster.proxies.partition(isolated_ids, cluster.ids)
         for side in (isolated_ids, other_ids):
-            if 2 * len(side) <= len(cluster.ids):
+            has_quorum = 2 * len(side) > len(cluster.ids)
+            if not has_quorum:
                 _wait_until_leaderless(cluster, side)
     text = f"isolated {', '.join(isolated_ids)} from {', '.join(other_ids)}"
     Output(as_json=as_json).line({"isolated": isolated_ids, "others": other_ids}, text)

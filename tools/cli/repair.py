@@ -14,8 +14,9 @@ from lastgood.linux import reuse_buffers
 from lastgood.repair import run
 from lastgood.repair.menders import of_script
 from lastgood.repair.record import check_name
+from lastgood_server.tools.cli.byte_progress import LINE_S
 from lastgood_server.tools.cli.client import Client, client_options, failure_with_notes, wrong_usage
-from lastgood_server.tools.cli.output import LINE_S, Output, shell_word, warn
+from lastgood_server.tools.cli.output import Output, shell_word, warn
 from lastgood_server.tools.cli.refs import MOMENT, TIME
 from lastgood_server.tools.cli.rollback import names_in
 from lastgood_server.tools.cli.state import change_text

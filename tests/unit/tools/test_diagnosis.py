@@ -7,7 +7,13 @@ import traceback
 
 import pytest
 
-from lastgood_server.tools.cli.diagnose import clean_log, clean_settings, names_in, without_names, without_secrets
+from lastgood_server.tools.cli.diagnose_redaction import (
+    clean_log,
+    clean_settings,
+    names_in,
+    without_names,
+    without_secrets,
+)
 from lastgood_server.wal.checks import FailStop
 
 
