@@ -1,4 +1,4 @@
-"""A fake cluster on a thread of its own, and ways to run the command line against it."""
+"""Fixtures that run CLI commands against a fake cluster, which has its own thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every command against a fake cluster: what it does, what it prints for people and as JSON."""
+"""The effects of CLI commands on a fake cluster, and their text and JSON output."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_every_command_has_help_with_an_example(run: Run, path: tuple[str, ...])
     assert "Example" in done.text
 
 
-def test_help_has_a_whole_line_for_every_command(run: Run) -> None:
+def test_help_shows_an_untruncated_summary_of_every_command(run: Run) -> None:
     lines = run("--help").text.splitlines()
     for name in cli.list_commands(click.Context(cli)):
         (line,) = [line for line in lines if line.startswith(f"  {name} ")]
@@ -48,19 +48,19 @@ def test_label_without_at_sign_gets_a_suggestion(run: Run, command: tuple[str, .
     assert "Did you mean" not in run(*command, "room", "lvc:x").err
 
 
-def test_a_mistyped_command_is_answered_with_the_one_meant(run: Run) -> None:
+def test_mistyped_command_gets_a_suggestion(run: Run) -> None:
     assert "Did you mean 'snapshot'?" in run("snapshots", "list").err
     assert "Did you mean" not in run("xyzzy").err
     assert "after the command" in run("--endpoints", "127.0.0.1", "status").err
 
 
-def test_every_leaf_takes_json() -> None:
+def test_commands_accept_the_json_option() -> None:
     for path, command in walk(cli):
         if not isinstance(command, click.Group) and path and path[0] not in ("chaos", "demo"):
             assert any(option.name == "as_json" for option in command.params), path
 
 
-def test_spaces(run: Run) -> None:
+def test_spaces_can_be_created_listed_shown_and_deleted(run: Run) -> None:
     made = run("space", "create", "room", "--ring", 3, "--json")
     assert (made.code, made.json["name"], made.json["policy"]["ring"]) == (0, "room", 3)
     run("space", "create", "other", "--page-size", 8192)
@@ -75,7 +75,7 @@ def test_spaces(run: Run) -> None:
     assert "it cannot be restored" in run("space", "delete", "other").text  # these nodes are of an older release
 
 
-def test_write_and_read(run: Run, tmp_path: Path) -> None:
+def test_read_returns_written_bytes_and_invalid_requests_fail(run: Run, tmp_path: Path) -> None:
     run("space", "create", "room")
     (tmp_path / "f").write_bytes(b"from a file")
     assert run("write", "room", "--offset", 3, tmp_path / "f", "--json").json["lvc"] == 1
@@ -95,7 +95,7 @@ def test_write_and_read(run: Run, tmp_path: Path) -> None:
     assert run("write", "room", "--offset", 0, "-", input=b"").code == 2
 
 
-def test_a_read_that_fails_leaves_the_file_as_it_was(run: Run, tmp_path: Path) -> None:
+def test_failed_read_preserves_the_output_file(run: Run, tmp_path: Path) -> None:
     run("space", "create", "room")
     run("write", "room", "--offset", 0, "-", input=b"abc")
     kept = tmp_path / "kept"
@@ -107,14 +107,14 @@ def test_a_read_that_fails_leaves_the_file_as_it_was(run: Run, tmp_path: Path) -
     assert kept.read_bytes() == b""
 
 
-def test_verifying_no_backup_fails(run: Run, tmp_path: Path) -> None:
+def test_backup_verify_fails_if_there_are_no_backups(run: Run, tmp_path: Path) -> None:
     missing = run("backup", "verify", tmp_path / "none")
     assert missing.code == 1 and "has no backup" in missing.err and "good" not in missing.text
     mistyped = run("backup", "verify", tmp_path, "wrold", "--json")
     assert mistyped.code == 1 and "no_backup" in mistyped.text + mistyped.err
 
 
-def test_a_list_of_what_was_mistyped_fails(run: Run, tmp_path: Path) -> None:
+def test_backup_list_fails_for_an_unknown_space_or_directory(run: Run, tmp_path: Path) -> None:
     there = tmp_path / "backups" / "spaces" / "room" / "20261122T100000Z-0a1b2c3d"
     there.mkdir(parents=True)
     (there / "backup.json").write_bytes(b"rotten, but there")
@@ -125,14 +125,14 @@ def test_a_list_of_what_was_mistyped_fails(run: Run, tmp_path: Path) -> None:
     assert folder.code == 1 and "bakcups has no backup" in folder.err
 
 
-def test_backing_up_nothing_fails(run: Run, tmp_path: Path) -> None:
+def test_first_backup_fails_if_the_prefix_matches_no_space(run: Run, tmp_path: Path) -> None:
     """A timer with a mistyped prefix would say for ever that all is well."""
     run("space", "create", "room-1")
     done = run("backup", "run", tmp_path / "bk", "--prefix", "romo-")
     assert done.code == 1 and "no space begins with 'romo-'" in done.err
 
 
-def test_backups_in_turn_outlive_credentials_that_are_missing_for_a_moment(
+def test_periodic_backup_keeps_running_while_credentials_are_missing(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     credentials, turns = tmp_path / "credentials", iter(range(2))
@@ -151,7 +151,7 @@ def test_backups_in_turn_outlive_credentials_that_are_missing_for_a_moment(
     assert done.code == 0 and done.err.count("profile (default) could not be found") == 2
 
 
-def test_import_and_export(run: Run, tmp_path: Path) -> None:
+def test_export_returns_the_imported_content(run: Run, tmp_path: Path) -> None:
     run("space", "create", "room")
     content = os.urandom((2 << 20) + 5)
     (tmp_path / "in").write_bytes(content)
@@ -169,7 +169,7 @@ def test_import_and_export(run: Run, tmp_path: Path) -> None:
     assert not (tmp_path / "x").exists()
 
 
-def test_a_failed_import_names_the_lvc_to_go_back_to(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_failed_import_reports_the_lvc_to_roll_back_to(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
     run("space", "create", "room")
     run("write", "room", "--offset", 0, "-", input=b"x")
     (tmp_path / "in").write_bytes(os.urandom(3 << 20))
@@ -180,7 +180,7 @@ def test_a_failed_import_names_the_lvc_to_go_back_to(run: Run, cluster: FakeClus
     assert "roll back to LVC 1" in failed.err
 
 
-def test_a_snapshot_is_named_as_a_state_is(run: Run) -> None:
+def test_snapshot_show_accepts_an_attached_or_separate_reference(run: Run) -> None:
     run("space", "create", "world")
     run("snapshot", "create", "world", "--label", "good")
     for words in (["world", 1], ["world@1"], ["world@good"], ["world", "@good"]):
@@ -189,7 +189,7 @@ def test_a_snapshot_is_named_as_a_state_is(run: Run) -> None:
         assert run("snapshot", "show", *words).code == 2
 
 
-def test_snapshots(run: Run) -> None:
+def test_snapshots_can_be_created_compared_pinned_and_deleted(run: Run) -> None:
     run("space", "create", "room")
     made = run("snapshot", "create", "room", "--label", "v1", "--json").json
     assert (made["id"], made["label"], made["pins"]) == (1, "v1", [])
@@ -213,7 +213,7 @@ def test_snapshots(run: Run) -> None:
     assert "room-2" in run("snapshot", "create", "--prefix", "room-").text
 
 
-def test_rollback_and_wal(run: Run) -> None:
+def test_rollback_restores_content_and_wal_lists_before_images(run: Run) -> None:
     run("space", "create", "room")
     run("write", "room", "--offset", 0, "-", input=b"good")
     run("snapshot", "create", "room", "--label", "v1")
@@ -236,7 +236,7 @@ def test_rollback_and_wal(run: Run) -> None:
     assert len(run("wal", "room", "--limit", 1).text.splitlines()) == 2
 
 
-def test_status_watch_and_transfers(run: Run, cluster: FakeCluster, url: str) -> None:
+def test_status_watch_and_transfers_print_what_the_cluster_reports(run: Run, cluster: FakeCluster, url: str) -> None:
     assert run("status", "--json").json["leader"] == "n1"
     assert url in run("status").text and "quorum" not in run("status").text
     cluster.down = {0}
@@ -252,7 +252,7 @@ def test_status_watch_and_transfers(run: Run, cluster: FakeCluster, url: str) ->
     assert run("transfers", "--json").json == []
 
 
-def test_bench_prints_figures(run: Run, cluster: FakeCluster) -> None:
+def test_bench_prints_results_and_deletes_its_spaces(run: Run, cluster: FakeCluster) -> None:
     text = run("bench", "--seconds", 0.2, "--pages", 32).text
     assert "\nwrites of 256 B, 64 in flight " in text and "rollback of 5 changed pages of 32 " in text
     names = [one["name"] for one in run("bench", "--seconds", 0.2, "--pages", 32, "--json").lines]
@@ -266,11 +266,11 @@ def test_bench_prints_figures(run: Run, cluster: FakeCluster) -> None:
     assert run("bench", "--only", "nothing").code == 2
 
 
-def test_sizes_for_people() -> None:
+def test_sizes_are_formatted_in_binary_units() -> None:
     assert [size_text(n) for n in (0, 1023, 4096, 3 << 30, None)] == ["0 B", "1023 B", "4.0 KiB", "3.0 GiB", None]
 
 
-def test_updates(run: Run, cluster: FakeCluster) -> None:
+def test_updates_can_be_opened_confirmed_aborted_and_listed(run: Run, cluster: FakeCluster) -> None:
     for name in ("room", "other"):
         run("space", "create", name)
         run("write", name, "--offset", 0, "-", input=b"good")
@@ -311,7 +311,7 @@ def test_updates(run: Run, cluster: FakeCluster) -> None:
     assert table[0].split()[:4] == ["ID", "LABEL", "STATE", "SPACES"] and len(table) == 4
 
 
-def test_a_space_that_was_made_during_an_update_names_it(
+def test_update_can_be_selected_by_a_space_created_during_it(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("space", "create", "room-1")
@@ -325,7 +325,7 @@ def test_a_space_that_was_made_during_an_update_names_it(
     assert run("update", "abort", "room-2", "--json").json["state"] == "aborted"
 
 
-def test_a_label_that_two_open_updates_have_is_no_name(run: Run, cluster: FakeCluster) -> None:
+def test_label_shared_by_two_open_updates_is_rejected_as_ambiguous(run: Run, cluster: FakeCluster) -> None:
     for name in ("room", "other"):
         run("space", "create", name)
         run("update", "open", name, "--label", "v2", "--deadline", "10m")
@@ -338,17 +338,17 @@ def test_a_label_that_two_open_updates_have_is_no_name(run: Run, cluster: FakeCl
     ("written", "seconds"),
     [("30", 30), ("0.5", 0.5), ("500ms", 0.5), ("10m", 600), ("1.5h", 5400), ("2 d", 172_800), ("1D", 86_400)],
 )
-def test_times_are_written_as_people_write_them(written: str, seconds: float) -> None:
+def test_durations_accept_common_units(written: str, seconds: float) -> None:
     assert Duration().convert(written, None, None) == seconds
 
 
 @pytest.mark.parametrize("written", ["", "soon", "5x", "-1", "nan", "inf", "1e300"])
-def test_what_is_no_time_is_refused(written: str) -> None:
+def test_invalid_duration_is_rejected(written: str) -> None:
     with pytest.raises(click.BadParameter, match=r"not a valid duration|not between"):
         Duration().convert(written, None, None)
 
 
-def test_status_says_how_far_back_all_spaces_can_go(run: Run, cluster: FakeCluster) -> None:
+def test_status_shows_history_retention(run: Run, cluster: FakeCluster) -> None:
     assert "ALL SPACES HAVE" not in run("status").text
     cluster.facts = {"archive_changes_s": 0, "archive_changes_space": "world", "archive_s": 7200}
     cluster.facts["archive_minutes_s"] = 7 * 86_400
@@ -360,7 +360,7 @@ def test_status_says_how_far_back_all_spaces_can_go(run: Run, cluster: FakeClust
     ]
 
 
-def test_status_says_what_needs_attention(run: Run, cluster: FakeCluster) -> None:
+def test_status_warns_about_disk_space_and_clock_skew(run: Run, cluster: FakeCluster) -> None:
     full = {"path": "/data", "free_bytes": 1 << 20, "total_bytes": 1 << 30, "needed_bytes": 1 << 26, "full": True}
     cluster.node_facts["n1"] = {"disk": full, "clock_ahead_s": 3600.0, "safe_to_restart": False}
     text = run("status").text
@@ -372,7 +372,7 @@ def test_status_says_what_needs_attention(run: Run, cluster: FakeCluster) -> Non
     assert "n1: the disk will be full in 2 h at the current rate" in text and "clock" not in text
 
 
-def test_the_largest_and_the_busiest_spaces_come_first(run: Run, tmp_path: Path) -> None:
+def test_space_list_sorts_by_descending_size_or_writes(run: Run, tmp_path: Path) -> None:
     for name, size, writes in (("busy", 10, 3), ("large", 100_000, 1), ("quiet", 10, 2)):
         run("space", "create", name)
         (tmp_path / name).write_bytes(bytes([1]) * size)
@@ -386,13 +386,13 @@ def test_the_largest_and_the_busiest_spaces_come_first(run: Run, tmp_path: Path)
     ]
 
 
-def test_certificates_that_a_mac_refuses(run: Run, tmp_path: Path) -> None:
+def test_certs_warns_if_validity_exceeds_the_apple_limit(run: Run, tmp_path: Path) -> None:
     assert "macOS and iOS reject" in run("certs", str(tmp_path / "long"), "--days", "825").err
     assert "macOS and iOS reject" not in run("certs", str(tmp_path / "right"), "--days", "824").err
 
 
 @pytest.mark.parametrize(("text", "read"), [("10m", "10m ago"), ("5m ago", "5m ago"), ("14:05", "14:05")])
-def test_a_length_of_time_alone_is_so_long_ago(text, read):
+def test_bare_duration_is_parsed_as_a_relative_time(text, read):
     assert TIME.convert(text, None, None) == read
     with pytest.raises(click.BadParameter):
         TIME.convert("soon", None, None)

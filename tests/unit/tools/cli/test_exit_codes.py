@@ -20,7 +20,7 @@ from tests.unit.tools.cli.conftest import ROOT, Run
 from tests.waiting import until
 
 
-def test_success_is_0_and_output_is_plain_in_a_pipe(run: Run, process: Run) -> None:
+def test_success_exits_with_0_and_piped_output_is_plain(run: Run, process: Run) -> None:
     assert run("space", "create", "room").code == 0
     done = process("space", "list")
     assert done.code == 0
@@ -29,7 +29,7 @@ def test_success_is_0_and_output_is_plain_in_a_pipe(run: Run, process: Run) -> N
     assert process("read", "room").out == b"\0\xff"
 
 
-def test_refused_is_1(run: Run, process: Run) -> None:
+def test_refused_request_exits_with_1(run: Run, process: Run) -> None:
     done = process("space", "show", "nothing")
     assert (done.code, done.out) == (1, b"")
     assert "not_found" in done.err
@@ -69,19 +69,19 @@ def test_refused_is_1(run: Run, process: Run) -> None:
         ("import", "room", "/nowhere/to/be/found"),
     ],
 )
-def test_wrong_usage_is_2(run: Run, args: tuple[str, ...]) -> None:
+def test_usage_error_exits_with_2(run: Run, args: tuple[str, ...]) -> None:
     done = run(*args)
     assert (done.code, done.out) == (2, b"")
     assert "Usage:" in done.err
 
 
-def test_no_cluster_known_is_wrong_usage(process: Run) -> None:
+def test_missing_endpoints_are_a_usage_error(process: Run) -> None:
     done = process("status", env={"LASTGOOD_ENDPOINTS": ""})
     assert done.code == 2
     assert "lastgood up" in done.err
 
 
-def test_no_node_is_3(process: Run) -> None:
+def test_unreachable_cluster_exits_with_3(process: Run) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         dead = f"127.0.0.1:{taken.getsockname()[1]}"  # bound, not listening: refuses
@@ -89,7 +89,7 @@ def test_no_node_is_3(process: Run) -> None:
     assert (done.code, done.json["error"]["code"]) == (3, "unavailable")
 
 
-def test_a_local_cluster_that_is_down_is_said_to_be_so(run: Run, tmp_path: Path) -> None:
+def test_error_explains_how_to_restart_a_stopped_local_cluster(run: Run, tmp_path: Path) -> None:
     state = tmp_path / "state" / "lastgood"
     state.mkdir(parents=True)
     (state / "last").write_text(f"{state}\n")
@@ -109,13 +109,13 @@ def test_a_local_cluster_that_is_down_is_said_to_be_so(run: Run, tmp_path: Path)
     assert named.code == 3 and "lastgood up" not in named.err
 
 
-def test_an_error_of_the_system_names_the_file_and_no_number(run: Run, tmp_path: Path) -> None:
+def test_os_error_shows_the_path_without_an_errno(run: Run, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     done = run("up", "--detach", "--data", tmp_path / "file" / "cluster")
     assert (done.code, done.err) == (1, f"Error: {tmp_path}/file/cluster: Not a directory\n")
 
 
-def test_unknown_outcome_is_4(run: Run, process: Run, cluster: FakeCluster) -> None:
+def test_unknown_outcome_exits_with_4(run: Run, process: Run, cluster: FakeCluster) -> None:
     assert run("space", "create", "room").code == 0
     cluster.drop_writes = True
     done = process("write", "room", "--offset", 0, "-", "--timeout", "1.5", "--json", input=b"x")
@@ -130,7 +130,7 @@ def start(url: str, *args: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env, preexec_fn=heeded)
 
 
-def test_watch_ends_well_with_ctrl_c(url: str, cluster: FakeCluster) -> None:
+def test_watch_exits_with_0_on_ctrl_c(url: str, cluster: FakeCluster) -> None:
     cluster.events = [{"seq": 1, "index": 1, "type": "t", "space": None, "at": None}]
     with start(url, "watch", "--after", "0", "--json") as process:
         assert process.stdout is not None and process.stderr is not None
@@ -149,7 +149,9 @@ def test_ctrl_c_leaves_the_outcome_of_a_rollback_unknown(url: str, cluster: Fake
         assert process.returncode == 4
 
 
-def test_a_reader_that_goes_early_is_no_drama(url: str, run: Run, cluster: FakeCluster) -> None:
+def test_read_into_a_closed_pipe_exits_quietly_and_deletes_its_snapshot(
+    url: str, run: Run, cluster: FakeCluster
+) -> None:
     run("space", "create", "room")
     run("write", "room", "--offset", "0", "-", input=bytes(3 << 20))
     with start(url, "read", "room") as process:
@@ -161,7 +163,7 @@ def test_a_reader_that_goes_early_is_no_drama(url: str, run: Run, cluster: FakeC
     assert cluster.spaces["room"].snapshots == []  # the one that the read went through
 
 
-def test_a_label_that_the_terminal_cant_show(run: Run, process: Run) -> None:
+def test_label_that_stdout_cannot_encode_is_escaped(run: Run, process: Run) -> None:
     run("space", "create", "room")
     label = "发布-é-😀"
     assert run("snapshot", "create", "room", "--label", label).code == 0
@@ -175,7 +177,9 @@ def test_a_label_that_the_terminal_cant_show(run: Run, process: Run) -> None:
 @pytest.mark.parametrize(
     ("stdout", "code", "says"), [("/dev/full", 1, "Error: stdout: No space left on device\n"), ("&-", 0, "")]
 )
-def test_a_full_or_closed_stdout(run: Run, url: str, tmp_path: Path, stdout: str, code: int, says: str) -> None:
+def test_full_or_closed_stdout_causes_no_traceback(
+    run: Run, url: str, tmp_path: Path, stdout: str, code: int, says: str
+) -> None:
     run("space", "create", "room")
     command = f"{shlex.quote(sys.executable)} -m lastgood_server.tools.cli.main space list --endpoints {url} >{stdout}"
     environ = dict(os.environ, PYTHONPATH=os.pathsep.join([str(ROOT / "src"), str(ROOT)]))

@@ -72,7 +72,7 @@ def test_member_that_does_not_copy_is_not_awaited(run, reports, state):
     assert ("warning" in added.err) == (state not in (None, "disabled")) and "may be lost" in removed.err
 
 
-def test_force_is_not_sent_to_a_leader_that_does_not_ask_for_it(run, cluster):
+def test_force_is_sent_only_if_the_leader_requires_it(run, cluster):
     cluster.op_removeMember = lambda id: (204, None)
     assert run("members", "remove", "n1", "--force").code == 0
 

@@ -1,4 +1,4 @@
-"""What a terminal gets to see: of names that others chose, and while a command works."""
+"""Escaping of untrusted text, status messages, time formats, and retries while guards are open."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.output import Output, announced, shell_word
 
 
-def test_names_in_a_repository_do_not_steer_the_terminal(tmp_path: Path) -> None:
+def test_control_characters_in_backup_names_are_escaped(tmp_path: Path) -> None:
     """`backup list` of a bucket that somebody else can write to showed them as they were."""
     lying = tmp_path / "spaces" / "\x1b]0;owned\x07" / "20260101T000000Z-00000000"
     lying.mkdir(parents=True)
@@ -49,7 +49,7 @@ def printed(request: pytest.FixtureRequest) -> Callable[[Callable[[], None]], by
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_json_stays_json(printed, as_json: bool) -> None:
+def test_escaped_json_is_printable_and_decodes_to_the_same_value(printed, as_json: bool) -> None:
     shown = printed(lambda: Output(as_json=as_json).json(json.dumps(ODD, ensure_ascii=False).encode())).decode()
     assert json.loads(shown) == ODD
     assert len(shown.splitlines()) == (1 if as_json else 2 + len(ODD)) and shown.replace("\n", "").isprintable()
@@ -62,7 +62,7 @@ def test_a_printed_command_can_be_pasted(printed) -> None:
 
 
 @pytest.mark.parametrize("name", ODD)
-def test_no_name_begins_a_line(capsys: pytest.CaptureFixture[str], name: str) -> None:
+def test_untrusted_text_cannot_add_output_lines(capsys: pytest.CaptureFixture[str], name: str) -> None:
     out = Output(as_json=False)
     out.say(f"by {name}")
     out.line(None, f"by {name}")
@@ -90,7 +90,7 @@ class Screen(io.StringIO):
         return done
 
 
-def test_a_terminal_hears_of_what_takes_long_and_a_pipe_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_operation_is_announced_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = Screen(terminal=True)
     monkeypatch.setattr("sys.stderr", screen)
     with announced("waiting for \x1b[31mn1", after_s=0):
@@ -107,7 +107,9 @@ def test_a_terminal_hears_of_what_takes_long_and_a_pipe_does_not(monkeypatch: py
     assert screen.getvalue() == ""
 
 
-def test_times_are_those_of_the_reader(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_times_are_shown_in_the_local_time_zone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """JSON keeps RFC 3339 in UTC."""
     one = {"id": 1, **dict.fromkeys(("created", "deleted", "until"), "2026-07-01T02:05:09.123Z"), "ended": None}
     try:
@@ -123,7 +125,7 @@ def test_times_are_those_of_the_reader(monkeypatch: pytest.MonkeyPatch, capsys: 
     assert one["created"] in capsys.readouterr().out
 
 
-def test_times_in_an_error_can_be_copied() -> None:
+def test_times_in_errors_keep_their_value_and_precision() -> None:
     """A whole second means its end, so what is more exact stays so."""
     for at in ("2026-12-21T14:05:30Z", "2026-12-21T14:05:30.120Z"):
         said = Failure(f"name its time: {at}").message.removeprefix("name its time: ")
@@ -134,7 +136,9 @@ def test_times_in_an_error_can_be_copied() -> None:
 @pytest.mark.parametrize(
     ("holder", "keys", "asked"), [("a program", None, 3), (None, None, 1), ("a release", "route/", 1)]
 )
-async def test_only_guards_of_programs_are_waited_for(holder: str | None, keys: str | None, asked: int) -> None:
+async def test_request_blocked_by_an_update_is_retried_only_for_guards(
+    holder: str | None, keys: str | None, asked: int
+) -> None:
     """A busy service always has some, and could never be rolled back as a whole."""
     times = 0
 

@@ -1,4 +1,4 @@
-"""The reference pages are what the code makes of them."""
+"""The committed reference pages match the output of `make reference`."""
 
 from pathlib import Path
 
@@ -10,5 +10,5 @@ DOCS = Path(__file__).parents[4] / "docs"
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_the_page_is_current(name):
+def test_reference_page_is_up_to_date(name):
     assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), "run `make reference`"

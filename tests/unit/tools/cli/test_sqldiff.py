@@ -1,4 +1,4 @@
-"""Differences between a database and an earlier one, also of tables that only their application understands."""
+"""Row differences between two databases, including tables with application-defined functions and collations."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def compare(tmp_path: Path) -> Compare:
     return compare
 
 
-def test_only_what_needs_the_application_is_left_out(compare: Compare) -> None:
+def test_diff_skips_only_data_that_needs_application_defined_functions(compare: Compare) -> None:
     found = compare(
         """
         create table decks(name text collate unicase primary key) without rowid; insert into decks values ('One');
@@ -51,7 +51,7 @@ def test_only_what_needs_the_application_is_left_out(compare: Compare) -> None:
     ]
 
 
-def test_tables_of_every_kind(compare: Compare) -> None:
+def test_diff_identifies_rows_by_primary_key_or_rowid(compare: Compare) -> None:
     found = compare(
         """
         create table a(x, y, z as (x * 2) stored, primary key(y, x)) without rowid;
@@ -71,7 +71,7 @@ def test_tables_of_every_kind(compare: Compare) -> None:
     ]
 
 
-def test_virtual_tables_that_store_rows(compare: Compare) -> None:
+def test_diff_includes_virtual_tables_that_store_rows(compare: Compare) -> None:
     found = compare(
         """
         create virtual table notes using fts5(body); insert into notes values ('one'), ('two'), ('same');

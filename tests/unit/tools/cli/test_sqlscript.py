@@ -1,4 +1,4 @@
-"""Scripts and answers of `lastgood sql`, on a database in memory."""
+"""Scripts, dot commands and output formats of `lastgood sql`, tested on an in-memory database."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ from a"""
 
 @pytest.mark.parametrize("ends", ["\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_scripts_as_people_save_them(run: Run, encoding: str, ends: str) -> None:
+def test_scripts_accept_common_encodings_and_line_endings(run: Run, encoding: str, ends: str) -> None:
     script = SCRIPT.replace("\n", ends).encode(encoding)
     assert [line for line, _ in statements(text_lines(io.BytesIO(script)))] == [2, 5, 6, 6, 9]
     assert run(script) == "é;\n\n2\n"
@@ -100,11 +100,11 @@ VALUES = "select 1 as id, 'a|b' as name, null as id, x'00ff' as raw, x'6162' as 
         (Style("column", False), "1  a|b    x'00ff'  ab  0.5\n"),
     ],
 )
-def test_answers(run: Run, style: Style, shown: str) -> None:
+def test_results_are_formatted_according_to_the_output_mode(run: Run, style: Style, shown: str) -> None:
     assert run(VALUES, style) == shown
 
 
-def test_tables_with_wide_letters_and_many_rows(run: Run) -> None:
+def test_tables_align_wide_characters_and_include_every_row(run: Run) -> None:
     query = "select '日本' as a, 1 as b union all select 'x\ny', null"
     assert run(query, Style("box")).splitlines() == [
         "┌──────┬───┐",
@@ -122,7 +122,7 @@ def test_tables_with_wide_letters_and_many_rows(run: Run) -> None:
     assert run("select 1 as a where 0", Style("json")) == "[]\n"
 
 
-def test_texts_that_are_no_utf_8(run: Run) -> None:
+def test_invalid_utf_8_text_is_printed_according_to_the_output_mode(run: Run) -> None:
     run("create table a(id, x); insert into a values (1, 'a'), (2, cast(x'636166e9' as text)), (3, x'e9')")
     query = "select id, x from a order by id -- all\n;"
     assert run(query).encode("utf-8", "surrogateescape") == b"1|a\n2|caf\xe9\n3|x'e9'\n"
@@ -130,7 +130,7 @@ def test_texts_that_are_no_utf_8(run: Run) -> None:
     assert run("select x from a where id = 2", Style("quote")) == "CAST(X'636166e9' AS TEXT)\n"
 
 
-def test_a_dump_makes_the_same_database(db: apsw.Connection, run: Run) -> None:
+def test_dump_recreates_the_same_database(db: apsw.Connection, run: Run) -> None:
     run("""
         create table a(id integer primary key autoincrement, x, twice as (id * 2), "or" text);
         create table b(name text primary key, x real) without rowid;
@@ -172,7 +172,7 @@ def _bytes(db: apsw.Connection, query: str) -> list[tuple[object, ...]]:
     ]
 
 
-def test_commands(run: Run, tmp_path: Path) -> None:
+def test_dot_commands_import_inspect_format_and_redirect(run: Run, tmp_path: Path) -> None:
     (tmp_path / "items.csv").write_bytes(b'\xef\xbb\xbfid,a name\r\n1,"one, two"\r\n2\r\n\r\n')
     (tmp_path / "more.sql").write_text("insert into items values (3, 'x');\nselect count(*) from items;\n.tables")
     script = f""".import {tmp_path}/items.csv items
@@ -219,7 +219,7 @@ select 6"""
         '"id";"name";"price, in €, with tax, or not"\r\n1;Zürich;3,5\r\n'.encode(),
     ],
 )
-def test_tables_as_spreadsheets_save_them(run: Run, tmp_path: Path, saved: bytes) -> None:
+def test_import_accepts_csv_dialects_of_spreadsheets(run: Run, tmp_path: Path, saved: bytes) -> None:
     (tmp_path / "items.csv").write_bytes(saved)
     assert run(f".import {tmp_path}/items.csv items\n.mode list\nselect * from items") == "1|Zürich|3,5\n"
 
@@ -241,7 +241,7 @@ NUMBERS = ["0", "-17", "9223372036854775807", "3.5", "-0.0001", "1234567.1234567
 
 
 @pytest.mark.parametrize("value", [*TEXTS, *NUMBERS, "0x1F", "a\r\nb\rc", pytest.param("ab" * 100_000, id="long")])
-def test_an_imported_value_reads_as_written(run: Run, db: apsw.Connection, tmp_path: Path, value: str) -> None:
+def test_import_preserves_the_text_of_values(run: Run, db: apsw.Connection, tmp_path: Path, value: str) -> None:
     (tmp_path / "a.csv").write_bytes(f'x,y\r\n7,7\r\n"{value}",8\r\n'.encode())
     shown = run(f".import {tmp_path}/a.csv a\n.mode csv\nselect x from a")
     assert list(csv.reader(io.StringIO(shown, newline=""))) == [["7"], [value]]
@@ -260,7 +260,7 @@ def test_only_a_declared_type_changes_an_imported_value(run: Run, db: apsw.Conne
     assert db.execute("select count(*) from loose").get == 0
 
 
-def test_files_are_in_the_encoding_that_was_set(run: Run, tmp_path: Path) -> None:
+def test_encoding_setting_applies_to_input_and_output_files(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes("town\nZürich\n".encode("cp1252"))
     (tmp_path / "more.sql").write_bytes("insert into a values ('Ã© €');".encode("cp1252"))
     script = f".encoding cp1252\n.import {tmp_path}/a.csv a\n.read {tmp_path}/more.sql\nselect * from a;\n"
@@ -276,14 +276,14 @@ def test_files_are_in_the_encoding_that_was_set(run: Run, tmp_path: Path) -> Non
         (b'id,size\n1,"12 inch\n2,small\n', "unexpected end of data; check its quotes"),
     ],
 )
-def test_a_table_of_which_something_would_be_lost(run: Run, tmp_path: Path, saved: bytes, says: str) -> None:
+def test_import_fails_if_data_would_be_lost(run: Run, tmp_path: Path, saved: bytes, says: str) -> None:
     (tmp_path / "items.csv").write_bytes(saved)
     with pytest.raises(Stopped) as stopped:
         run(f".import {tmp_path}/items.csv items")
     assert says in str(stopped.value.__cause__)
 
 
-def test_what_else_is_told(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
+def test_change_counts_echo_timer_and_query_plans_are_printed(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
     script = (
         ".changes on\n.echo on\n.parameter set x 5\ncreate table a(x);\ninsert into a values ($x), (6);\n.timer on\n"
     )
@@ -295,7 +295,7 @@ def test_what_else_is_told(run: Run, capsys: pytest.CaptureFixture[str]) -> None
     assert plan.splitlines()[3] == "   `--SCAN a"
 
 
-def test_a_file_that_is_read_stops_at_its_first_error(run: Run, tmp_path: Path) -> None:
+def test_included_script_stops_at_its_first_error(run: Run, tmp_path: Path) -> None:
     (tmp_path / "bad.sql").write_text("select 1;\nselect nothing")
     with pytest.raises(Stopped) as stopped:
         run(f"select 0;\n.read {tmp_path}/bad.sql")
@@ -313,7 +313,7 @@ def test_a_file_that_is_read_stops_at_its_first_error(run: Run, tmp_path: Path) 
         ("begin;\n.read a.sql\ncommit;\nnonsense", 3),
     ],
 )
-def test_what_commands_change_counts_too(
+def test_failed_script_reports_changes_committed_by_dot_commands(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, kept: int
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -326,14 +326,14 @@ def test_what_commands_change_counts_too(
     assert (stopped.value.line, stopped.value.kept) == (script.count("\n") + 1, kept)
 
 
-def test_several_queries_are_one_script(db: apsw.Connection) -> None:
+def test_transaction_can_span_several_query_arguments(db: apsw.Connection) -> None:
     with pytest.raises(Stopped) as stopped:
         Runner(db, Style()).script(print, ["begin"], ["create table a(x)"], ["commit"], ["nonsense"])
     assert stopped.value.kept and db.table_exists("main", "a")
 
 
 @pytest.mark.parametrize("command", [".restore {}/missing", ".restore {}/empty", ".open {}/copy\ndrop table a"])
-def test_commands_that_would_destroy_the_database(run: Run, tmp_path: Path, command: str) -> None:
+def test_dot_commands_that_would_destroy_the_database_are_rejected(run: Run, tmp_path: Path, command: str) -> None:
     (tmp_path / "empty").touch()
     run(f"create table a(x); insert into a values (1);\n.backup {tmp_path}/copy\ninsert into a values (2)")
     with pytest.raises(Stopped):
@@ -342,7 +342,7 @@ def test_commands_that_would_destroy_the_database(run: Run, tmp_path: Path, comm
     assert run(f".restore {tmp_path}/copy\nselect x from a") == "1\n"
 
 
-def test_the_last_file_for_answers_gets_them_all(run: Run, tmp_path: Path) -> None:
+def test_output_file_is_flushed_when_the_script_ends(run: Run, tmp_path: Path) -> None:
     run(f".output {tmp_path}/out\nselect 1, cast(x'e9' as text)")
     assert (tmp_path / "out").read_bytes() == b"1|\xe9\n"
 
@@ -356,7 +356,9 @@ def test_the_last_file_for_answers_gets_them_all(run: Run, tmp_path: Path) -> No
         (".separator ;\n.mode csv", "1,a", "1,a"),
     ],
 )
-def test_a_separator_that_was_chosen(run: Run, tmp_path: Path, settings: str, saved: str, shown: str) -> None:
+def test_separator_setting_applies_to_import_and_output(
+    run: Run, tmp_path: Path, settings: str, saved: str, shown: str
+) -> None:
     (tmp_path / "a.csv").write_text(saved)
     assert run(f"create table a(x, y);\n{settings}\n.import {tmp_path}/a.csv a\nselect * from a") == f"{shown}\n"
 
@@ -373,7 +375,7 @@ def test_a_separator_that_was_chosen(run: Run, tmp_path: Path, settings: str, sa
         (".import --csv a.csv", "x,y;z\n1,2;3\n", None),
     ],
 )
-def test_a_table_that_is_read_as_one_column(
+def test_import_warns_if_a_table_is_misread_as_one_column(
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, saved: str, advice: str | None
 ) -> None:
     words, _, name = command.rpartition(" ")
@@ -385,6 +387,6 @@ def test_a_table_that_is_read_as_one_column(
 
 @pytest.mark.parametrize("first", ["sep=;\n", "\ufeffSEP=;\r\n", '"sep=;"\n'])
 @pytest.mark.parametrize("options", ["", "--csv", "--skip 1"])
-def test_a_first_line_may_name_the_separator(run: Run, tmp_path: Path, first: str, options: str) -> None:
+def test_import_uses_the_separator_from_a_sep_line(run: Run, tmp_path: Path, first: str, options: str) -> None:
     (tmp_path / "a.csv").write_text(f"{first}x;y\n1;2,5\n")
     assert "2,5" in run(f".import {options} {tmp_path}/a.csv a\nselect y from a where x = 1;")

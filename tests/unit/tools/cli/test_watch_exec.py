@@ -1,4 +1,4 @@
-"""The watcher of `lastgood watch --exec`, with a link that answers from memory."""
+"""The watcher of `lastgood watch --exec`, tested with an HTTP client that returns canned responses."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def watcher(folder: Path, script: str) -> Watcher:
     return Watcher(Job("room", ["sh", "-c", script, str(folder)], [], None, None, 1, 0, False, False), str(folder))
 
 
-def test_an_update_that_lists_no_spaces(answers: dict[str, Any], tmp_path: Path) -> None:
+def test_watcher_delivers_the_state_from_before_an_open_bulk_update(answers: dict[str, Any], tmp_path: Path) -> None:
     answers[""] = {**SPACE, "state": "updating"}
     answers["/updates"] = [{"state": "open", "label": "v2", "spaces": []}]
     answers["/moment"] = {"snapshot": 7}
@@ -47,7 +47,7 @@ def test_an_update_that_lists_no_spaces(answers: dict[str, Any], tmp_path: Path)
 
 @pytest.mark.usefixtures("answers")
 @pytest.mark.parametrize(("status", "got"), [(0, "new"), (1, "newnew")])
-def test_a_command_that_takes_the_file_away(tmp_path: Path, status: int, got: str) -> None:
+def test_removed_file_is_delivered_again_only_if_the_command_failed(tmp_path: Path, status: int, got: str) -> None:
     one = watcher(tmp_path, f'cat "$1" >> "$0/got"; rm "$1"; exit {status}')
     one.poll()
     one.poll()
@@ -55,7 +55,7 @@ def test_a_command_that_takes_the_file_away(tmp_path: Path, status: int, got: st
 
 
 @pytest.mark.usefixtures("answers")
-def test_a_command_that_fails_for_days(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_does_not_overflow_after_many_failures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     start = Mock(return_value=Mock(wait=lambda: 1))
     monkeypatch.setattr(subprocess, "Popen", start)
     one = watcher(tmp_path, "")

@@ -1,4 +1,4 @@
-"""`lastgood node --systemd-unit`."""
+"""The systemd units from `lastgood node --systemd-unit` and from the manual."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lastgood_server.cluster.node_main import EXIT_FATAL, EXIT_USAGE
 from lastgood_server.tools.cli.main import cli
 
 
-def test_systemd_takes_it_and_leaves_a_node_that_must_not_go_on(tmp_path: Path) -> None:
+def test_generated_unit_is_valid_and_does_not_restart_after_fatal_errors(tmp_path: Path) -> None:
     done = CliRunner().invoke(cli, ["node", "--systemd-unit", "--config", "/etc/lastgood/n1.toml"])
     lines = done.output.splitlines()
     (start,) = [line for line in lines if line.startswith("ExecStart=")]
@@ -33,7 +33,7 @@ def test_systemd_takes_it_and_leaves_a_node_that_must_not_go_on(tmp_path: Path) 
     assert (checked.returncode, checked.stderr) == (0, "")
 
 
-def test_systemd_takes_the_units_of_the_manual(tmp_path: Path) -> None:
+def test_backup_units_in_the_manual_are_valid(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze (systemd) is not installed")
     page = (Path(__file__).parents[4] / "docs" / "backup.md").read_text(encoding="utf-8")
