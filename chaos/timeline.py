@@ -1,6 +1,6 @@
 """Writes the events of a run as they happen, one JSON object per line, for `lastgood chaos report`.
 
-Every row has `at` (seconds since the start of the run, as in history.jsonl) and `kind`; docs/format.md has the table.
+Every row has `at` (seconds since the start of the run, as in history.jsonl) and `kind`; format.md has the table.
 """
 
 from __future__ import annotations

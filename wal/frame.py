@@ -1,4 +1,4 @@
-"""The binary format of the records and segment headers of the journal and the undo log (see docs/format.md).
+"""The binary format of the records and segment headers of the journal and the undo log (see docs/internals/format.md).
 
 A frame consists of a 32-byte header and a payload. The header's checksum is seeded with the salt of its segment, so
 neither stale frames in a recycled file nor client data that resembles a frame are mistaken for frames of this segment.
@@ -27,7 +27,7 @@ TERM_COUNT: Final = Struct(">H")  # the number of TERM_START rows that follow
 TERM_START: Final = Struct(">QQ")  # the index of a term's first entry, and the term
 HEAD_BYTES: Final = HEAD.size + HEAD_CRC.size
 _HEAD_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and head_crc
-invariant(HEAD_BYTES == 32, "docs/format.md, table frame", size=HEAD_BYTES)
+invariant(HEAD_BYTES == 32, "docs/internals/format.md, table frame", size=HEAD_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
 
@@ -44,7 +44,7 @@ NO_OWNER: Final = bytes(OWNER_BYTES)
 # vote_bytes
 SEGMENT: Final = Struct(">4sHBBQQQQQQQQQ16sH")
 SEGMENT_HEADER_BYTES: Final = 4096
-invariant(SEGMENT.size == 98, "docs/format.md, table segment", size=SEGMENT.size)
+invariant(SEGMENT.size == 98, "docs/internals/format.md, table segment", size=SEGMENT.size)
 
 RECYCLED: Final = 1  # flag of a segment whose file held an older segment
 

@@ -1,1 +1,1 @@
-"""Fuzzing of every decoder that takes bytes from a disk, a peer or a client (docs/testing.md)."""
+"""Fuzzing of every decoder that takes bytes from a disk, a peer or a client (docs/internals/testing.md)."""

@@ -1,4 +1,4 @@
-"""Reads the results of a run: `run.json`, `timeline.jsonl` and `history.jsonl`. docs/format.md describes them."""
+"""Reads the results of a run: `run.json`, `timeline.jsonl` and `history.jsonl`. format.md describes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raft consensus, built on a hardened PySyncObj (see docs/raft.md).
+"""Raft consensus, built on a hardened PySyncObj (see docs/internals/raft.md).
 
 `ConsensusCore` implements elections, replication, linearizable reads and membership changes without doing any I/O.
 Start with its interfaces in seams.py and its messages in messages.py. `Engine` is the only wrapper of PySyncObj's

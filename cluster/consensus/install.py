@@ -8,7 +8,7 @@ snapshot transfer (cluster/transfer). The receiving node is in one of three stat
 - Installed: the state machine has the snapshot at `_installed_base`, but the log does not continue from it yet.
 
 The engine learns of a snapshot only after it is verified, durable and installed. Until then, the node is an ordinary
-lagging follower (see S1, S3, S15 and S17 in docs/raft.md).
+lagging follower (see S1, S3, S15 and S17 in docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -221,7 +221,7 @@ class Installer:
         finally:
             core.wire.append_context = None
             core.engine.dump.base = None
-        # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (S3 in docs/raft.md).
+        # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (S3 in raft.md).
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
         if self._core.state_invalid:

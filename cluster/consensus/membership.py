@@ -1,6 +1,6 @@
 """Tracks the cluster's members, and the *incarnation* that identifies the data directory of each.
 
-A new cluster passes through three states (see "Bootstrapping" in docs/raft.md):
+A new cluster passes through three states (see "Bootstrapping" in docs/internals/raft.md):
 1. Bootstrapping: the log has no configuration, and the voters are those in the configuration file.
 2. Initialized: the first command lists the initial members and their incarnations.
 3. Open: a second command records that every initial member has synced the first. Only now may clients write.
@@ -71,7 +71,7 @@ class Membership:
         self._activate_configuration()
 
     def restore(self) -> None:
-        """Loads the configurations from the checkpoint and from later journal entries (S18 in docs/raft.md)."""
+        """Loads the configurations from the checkpoint and from later journal entries (S18 in raft.md)."""
         core = self._core
         journal = core.journal
         base = core.machine.checkpoint_base()

@@ -15,7 +15,7 @@ from lastgood_server.cluster.consensus.seams import Done, EntryCommitted, NotLea
 
 
 class CommandTooLarge(ValueError):
-    """Raised for a command of more than `command_bytes_max` (see S7 in docs/raft.md) or fewer than 2 bytes."""
+    """Raised for a command of more than `command_bytes_max` (see S7 in raft.md) or fewer than 2 bytes."""
 
 
 class Proposals:

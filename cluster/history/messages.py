@@ -1,4 +1,4 @@
-"""Requests for history between members, and their responses. This module owns the format (docs/format.md, "history").
+"""Requests for history between members, and their responses. This module owns the format (format.md, "history").
 
 A request travels as the operation `readHistory` on the stream between two members. A response is MessagePack in a
 Zstandard frame with a checksum.

@@ -1,7 +1,7 @@
 """Reads and writes the files about log entries that trigger a bug in apply.
 
 The file `halted` names such an entry, and each file `skip-N` tells the node to skip entry N. This module owns their
-format (docs/format.md, "Small files in the data directory").
+format (docs/internals/format.md, "Small files in the data directory").
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The frames of snapshot transfers and page repairs. This module owns their format (docs/format.md, "Transfer frame").
+"""The frames of snapshot transfers and page repairs. This module owns their format (format.md, "Transfer frame").
 
 Headers are big-endian. Numeric columns in bodies are little-endian, so that NumPy can read them in place. A CRC-32
 protects headers and most bodies. Pages and chunks are instead verified by their BLAKE3 digests, which the receiver
@@ -21,7 +21,7 @@ from lastgood_server.wal.checks import invariant
 MAGIC: Final = b"LGBK"
 VERSION: Final = 1
 HEADER: Final = Layout(">4sBBBBIIII")  # magic, version, kind, codec, 0, request, body bytes, body crc, header crc
-invariant(HEADER.size == 24, "docs/format.md, table transfer frame", size=HEADER.size)
+invariant(HEADER.size == 24, "docs/internals/format.md, table transfer frame", size=HEADER.size)
 _HEADER_CRC_OFFSET: Final = 20
 
 FRAME_BYTES: Final = 256 * 1024  # Every sender supports this many bytes of pages per frame.

@@ -1,4 +1,4 @@
-"""The entries of a leaf as a snapshot transfer sends them (docs/format.md, "Leaf entries").
+"""The entries of a leaf as a snapshot transfer sends them (docs/internals/format.md, "Leaf entries").
 
 A leaf is a block of a page table with 256 positions. For each position, an entry holds whether a page is present, and
 its version, mark and digest (node/pages/page_table.py). Slots are local to a node, and are not sent.
@@ -28,7 +28,7 @@ _hash_metadata = domain("lastgood 2026 transfer leaf metadata v1")
 ENTRIES_PER_LEAF: Final = 256
 # leaf ID, entry count, codec of the columns, 0, size of the columns
 LEAF_HEADER: Final = Layout(">IHBBI")
-invariant(LEAF_HEADER.size == 12, "docs/format.md, table leaf entries", size=LEAF_HEADER.size)
+invariant(LEAF_HEADER.size == 12, "docs/internals/format.md, table leaf entries", size=LEAF_HEADER.size)
 ENTRY_BYTES: Final = 1 + 1 + 8 + 4 + 16  # position, presence, version, mark, digest
 ENTRIES_RAW: Final = 0
 ENTRIES_LZ4: Final = 1

@@ -1,6 +1,6 @@
 """The manifest, which lists the leaves and chunks of a checkpoint by digest.
 
-This module owns its format (docs/format.md, "Manifest"). A manifest describes only replicated state, and contains
+This module owns its format (format.md, "Manifest"). A manifest describes only replicated state, and contains
 nothing local to the sender, such as slot numbers. All nodes therefore build the same manifest for the same request and
 log index, and any of them can continue a transfer that another began.
 """
@@ -43,7 +43,7 @@ MAGIC: Final = b"LGMF"
 VERSION: Final = 1
 # magic, version, 0, index, term, prev_index, prev_term, content digest, leaf count, chunk count
 HEADER: Final = Layout(">4sHHQQQQ16sII")
-invariant(HEADER.size == 64, "docs/format.md, table manifest", size=HEADER.size)
+invariant(HEADER.size == 64, "docs/internals/format.md, table manifest", size=HEADER.size)
 
 LEAF_ROW: Final = np.dtype(
     [
@@ -57,7 +57,7 @@ LEAF_ROW: Final = np.dtype(
     ]
 )
 CHUNK_ROW: Final = np.dtype([("digest", "u1", (16,)), ("raw_bytes", "<u4"), ("purpose", "u1"), ("zero", "u1", (3,))])
-invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "docs/format.md, table manifest")
+invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "docs/internals/format.md, table manifest")
 
 CHUNK_BYTES: Final = 256 * 1024  # the maximum uncompressed size of a chunk
 META: Final = 0  # the purpose of a chunk that holds a part of the encoded state (state_wire.py)

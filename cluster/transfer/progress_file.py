@@ -32,7 +32,7 @@ from lastgood_server.wal.frame import HEAD_BYTES, pack_head, read_payload, unpac
 MAGIC: Final = b"LGTP"
 VERSION: Final = 1
 FILE_HEAD: Final = Layout(">4sHHQ")  # magic, version, 0, salt
-invariant(FILE_HEAD.size == 16, "docs/format.md, table progress file", size=FILE_HEAD.size)
+invariant(FILE_HEAD.size == 16, "docs/internals/format.md, table progress file", size=FILE_HEAD.size)
 FILE_NAME: Final = "transfer-in"
 TEMPORARY_NAME: Final = "transfer-in.new"
 PLAN_HEADER: Final = Layout(">II")  # page size, page count
@@ -43,7 +43,7 @@ SPAN: Final = np.dtype([("start", "<u4"), ("stop", "<u4")])
 
 
 class ProgressRecord(enum.IntEnum):
-    """The type of a record in the progress file (docs/format.md, "Progress file")."""
+    """The type of a record in the progress file (docs/internals/format.md, "Progress file")."""
 
     MANIFEST = 33  # an encoded manifest
     LEAF = 34  # a leaf's key, followed by its encoded entries

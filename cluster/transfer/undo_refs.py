@@ -1,4 +1,4 @@
-"""Encodes undo chunks with digests in place of whole pages (docs/format.md, "Transfer frame", REFS).
+"""Encodes undo chunks with digests in place of whole pages (docs/internals/format.md, "Transfer frame", REFS).
 
 A lagging receiver often still has the pages that later became before-images, and fills them in itself. The other bytes
 of a chunk, its *literals*, are sent unchanged.

@@ -9,7 +9,7 @@ import { Waiting } from "./parts.js";
 import { SaveChanges, StateChanges, StateThen } from "./state.js";
 
 const HEAD_BYTES = 512, LINE = 16, RANGES = 20;
-const DATABASE = "SQLite format 3\0", STATES = ["LGST", "LGMM"];  // how each begins: docs/format.md
+const DATABASE = "SQLite format 3\0", STATES = ["LGST", "LGMM"];  // how each begins: docs/internals/format.md
 
 async function look(space, at, signal) {
   const data = at === "live" ? "/data?" : at.startsWith("lvc:") ? `/data?at_lvc=${at.slice(4)}&` : `/snapshots/${at}/data?`;

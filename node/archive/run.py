@@ -1,4 +1,4 @@
-"""A run: consecutive changes of one space, and its row in the changes file (docs/format.md, "archive")."""
+"""A run: consecutive changes of one space, and its row in the changes file (docs/internals/format.md, "archive")."""
 
 from __future__ import annotations
 

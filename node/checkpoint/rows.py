@@ -1,4 +1,4 @@
-"""The binary format of the checkpoint's keys and values (see "Checkpoint" in docs/format.md).
+"""The binary format of the checkpoint's keys and values (see "Checkpoint" in docs/internals/format.md).
 
 LMDB has no checksums, so every value is *sealed*: it ends with a CRC-32 of its key and content. Page tables refer to
 leaves by id, so a leaf that many snapshots share is stored only once.
@@ -42,7 +42,7 @@ U64: Final = Layout(">Q")
 U64_PAIR: Final = Layout(">QQ")
 CRC: Final = Layout(">I")
 LEAF_HEAD: Final = Layout(">BBHI")  # page_shift codec pages block_bytes
-invariant(LEAF_HEAD.size == 8, "docs/format.md, table checkpoint leaf", size=LEAF_HEAD.size)
+invariant(LEAF_HEAD.size == 8, "docs/internals/format.md, table checkpoint leaf", size=LEAF_HEAD.size)
 RAW_BLOCK: Final = 0
 LZ4_BLOCK: Final = 1
 

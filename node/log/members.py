@@ -1,4 +1,4 @@
-"""Defines the cluster's membership, which a `Configure` entry replaces as a whole (docs/format.md, "Command")."""
+"""Defines the cluster's membership, which a `Configure` entry replaces as a whole (format.md, "Command")."""
 
 from __future__ import annotations
 

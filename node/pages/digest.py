@@ -1,4 +1,4 @@
-"""Digests of pages, page table leaves and roots: 16 bytes of unkeyed, domain-separated BLAKE3 (see docs/format.md).
+"""Digests of pages, page table leaves and roots: 16 bytes of unkeyed, domain-separated BLAKE3 (see format.md).
 
 A root is the digest of an entire state. It depends only on the page size, the size and the content. In particular, a
 page that was filled with zeros and a page that was never written (an *absent* page) give the same root.

@@ -31,8 +31,8 @@ from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import invariant
 
 STATE_BYTES_MAX: Final = 256 << 10  # up to this size, a backup treats a state as small
-DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/format.md, "digest rows")
-invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIGEST_ROW.size)
+DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/internals/format.md, "digest rows")
+invariant(DIGEST_ROW.size == 4104, "docs/internals/format.md, table digest rows", size=DIGEST_ROW.size)
 
 
 class PinnedVersion(msgspec.Struct, frozen=True):

@@ -38,7 +38,7 @@ SMALL_COLUMNS: Final = np.dtype([
     ("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1"),
     ("offset", ">u8"), ("length", ">u4"), ("nbytes", ">u4"), ("before_crc", ">u4"), ("after_crc", ">u4"),
 ])  # fmt: skip
-invariant(SMALL_COLUMNS.itemsize == SMALL.size, "docs/format.md, undo record", size=SMALL_COLUMNS.itemsize)
+invariant(SMALL_COLUMNS.itemsize == SMALL.size, "docs/internals/format.md, undo record", size=SMALL_COLUMNS.itemsize)
 
 
 def rows_at(raw: memoryview, starts: npt.NDArray[np.int64], layout: np.dtype[Any]) -> Rows:

@@ -1,4 +1,4 @@
-"""Defines the format of undo records (see "undo record" in docs/format.md).
+"""Defines the format of undo records (see "undo record" in docs/internals/format.md).
 
 There is one record for each logical version (LVC) of a space. It describes either a transaction, with its
 before-images, or a rollback. Undoing it restores the page table exactly: the content, presence, version and mark of
@@ -41,9 +41,9 @@ SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the mi
 MEDIUM_BYTES: Final = 384 << 10  # holds a saved state of 256 KiB in cells; a larger space is sampled by the archive
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
-invariant(HEAD.size == 136, "docs/format.md, undo record", size=HEAD.size)
-invariant(PAGE.size == 21, "docs/format.md, undo record page", size=PAGE.size)
-invariant(RANGE.size == 24, "docs/format.md, undo record range", size=RANGE.size)
+invariant(HEAD.size == 136, "docs/internals/format.md, undo record", size=HEAD.size)
+invariant(PAGE.size == 21, "docs/internals/format.md, undo record page", size=PAGE.size)
+invariant(RANGE.size == 24, "docs/internals/format.md, undo record range", size=RANGE.size)
 invariant(SMALL.size == PAGE.size + RANGE.size, "a page and a range", size=SMALL.size)
 
 

@@ -17,7 +17,9 @@ from lastgood_server.node.undo.record import PAGE
 from lastgood_server.wal.checks import invariant
 
 _UNDO_PAGE_DTYPE: Final = np.dtype([("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1")])
-invariant(_UNDO_PAGE_DTYPE.itemsize == PAGE.size, "docs/format.md, undo record page", size=_UNDO_PAGE_DTYPE.itemsize)
+invariant(
+    _UNDO_PAGE_DTYPE.itemsize == PAGE.size, "docs/internals/format.md, undo record page", size=_UNDO_PAGE_DTYPE.itemsize
+)
 
 
 def read_before_image(heap: Heap, slots: U32, nbytes: int) -> tuple[bytes, int]:

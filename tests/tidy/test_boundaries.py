@@ -1,4 +1,4 @@
-"""The borders of docs/architecture.md. Imports for annotations count too."""
+"""The borders of docs/internals/architecture.md. Imports for annotations count too."""
 
 import ast
 import re

@@ -209,5 +209,10 @@ class Printer:
 sys.exit(pytest.main(["-qq", "--collect-only"], plugins=[Printer()]))
 """
     (line,) = (line for line in output_lines(sys.executable, "-P", "-c", program) if line.startswith("promises:"))
-    table = (ROOT / "docs/testing.md").read_text().partition("## Evidence for each claim")[2].partition("\n## ")[0]
+    table = (
+        (ROOT / "docs/internals/testing.md")
+        .read_text()
+        .partition("## Evidence for each claim")[2]
+        .partition("\n## ")[0]
+    )
     assert set(line.split()[1:]) == set(re.findall(r"^\| `(\w+)` \|", table, re.M))

@@ -1,4 +1,4 @@
-"""Stores the digests of all pages of a backup's snapshot (docs/format.md, "Digests of a backup").
+"""Stores the digests of all pages of a backup's snapshot (docs/internals/format.md, "Digests of a backup").
 
 The next backup uses them to find the changed pages, even if this backup's snapshot has been deleted. `backup verify`
 checks the stored pages against them. Each object is a table with one row for each leaf of 256 pages.
@@ -27,7 +27,7 @@ MAGIC: Final = b"LGDR"
 TABLE_VERSION: Final = 1
 TABLE_HEADER: Final = Layout(">4sHHI16s")  # magic, version, reserved (0), row count, digest
 ROWS_MAX: Final = 4096  # per object
-invariant(TABLE_HEADER.size == 28, "docs/format.md, digests of a backup", size=TABLE_HEADER.size)
+invariant(TABLE_HEADER.size == 28, "docs/internals/format.md, digests of a backup", size=TABLE_HEADER.size)
 _TABLE_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")
 
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes packs (docs/format.md, "Packs"), without performing any I/O.
+"""Encodes and decodes packs (docs/internals/format.md, "Packs"), without performing any I/O.
 
 A pack holds the backups of many small spaces. It has two compressed sections: the index, and then the contents.
 """
@@ -20,7 +20,7 @@ from lastgood_server.wal.checks import invariant
 MAGIC: Final = b"LGPK"
 VERSION: Final = 1
 SECTION_HEADER: Final = Layout(">4sHI16s")  # magic, version, body length, digest
-invariant(SECTION_HEADER.size == 26, "docs/format.md, packs", size=SECTION_HEADER.size)
+invariant(SECTION_HEADER.size == 26, "docs/internals/format.md, packs", size=SECTION_HEADER.size)
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
 INDEX_ENTRY_BYTES: Final = 512
 SECTION_BYTES_MAX: Final = 4 * PACK_BYTES  # before compression

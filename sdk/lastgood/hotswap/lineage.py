@@ -1,6 +1,6 @@
 """Records the versions that have run a state, so that each migration runs once.
 
-This module owns the format of the note that a host saves with a state. See "Lineage" in docs/format.md.
+This module owns the format of the note that a host saves with a state. See "Lineage" in docs/internals/format.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Codecs for rows of fixed binary fields. FixedCodec takes tuples and ArrayCodec a NumPy array; their bytes are equal.
 
-The payload has a table of its fields, so that other versions find them by name: docs/format.md, "Fixed rows".
+The payload has a table of its fields, so that other versions find them by name: docs/internals/format.md, "Fixed rows".
 """
 
 from __future__ import annotations

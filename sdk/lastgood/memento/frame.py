@@ -1,6 +1,6 @@
 """Defines the memento, an immutable and opaque saved state, and its errors.
 
-This module owns the format that docs/format.md describes under "Memento". A serialized memento, or *frame*, consists of
+This module owns the format that format.md describes under "Memento". A serialized memento, or *frame*, consists of
 a *head* (the fixed header and the schema name) and a payload, which only its codec understands. The golden file is
 tests/golden/sdk/memento.bin.
 """
@@ -33,7 +33,7 @@ _HEAD_CRC_OFFSET: Final = HEAD_BYTES - 4
 Crc32: TypeAlias = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
 if HEAD.size != HEAD_BYTES:
-    raise RuntimeError("docs/format.md: a memento's header has 48 bytes")
+    raise RuntimeError("docs/internals/format.md: a memento's header has 48 bytes")
 
 
 class Kind(IntEnum):

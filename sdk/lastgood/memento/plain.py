@@ -1,4 +1,4 @@
-"""Encodes plain values as msgpack, so that each is loaded with its original type. See docs/format.md, "Plain values".
+"""Encodes plain values as msgpack, so that each is loaded with its original type. See format.md, "Plain values".
 
 Msgpack lacks sets, Decimals and integers of more than 64 bits, among others. Such a value is stored as a msgpack
 extension that contains a type name and the parts of the value.

@@ -1,6 +1,6 @@
 """Codec for messages of the `protobuf` library, which is only imported when the codec is used.
 
-The payload has a table of its fields' types, which protobuf's own bytes lack: docs/format.md, "Protobuf".
+The payload has a table of its fields' types, which protobuf's own bytes lack: docs/internals/format.md, "Protobuf".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The record of a repair, which consists of lines of JSON in the space `repair.NAME`.
 
-This module owns the format; see "Record of a repair" in docs/format.md, and tests/golden/sdk/repair-record.bin.
+This module owns the format; see "Record of a repair" in format.md, and tests/golden/sdk/repair-record.bin.
 
 Each save of a space is announced by a `Saving` line, and concluded by `Repaired`, `Undone` or `Unchanged`. Every append
 is conditional on the version of the record that this run last saw, so only one of two concurrent runs can continue.

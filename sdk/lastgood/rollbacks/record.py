@@ -1,6 +1,6 @@
 """The record of a rollback in groups, from which any client can resume or undo it.
 
-It is JSON in the key `rollbacks/ID`; see "Record of a rollback in groups" in docs/format.md. It contains no values of
+It is JSON in the key `rollbacks/ID`; see "Record of a rollback in groups" in format.md. It contains no values of
 states. Each write is conditional on the previous one, so only one client at a time can continue a rollback.
 """
 

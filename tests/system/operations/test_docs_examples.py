@@ -39,7 +39,7 @@ from tests.tiers import slow_after
 pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "sdk/README.md")]
-PAGES += sorted((ROOT / "docs").glob("*.md"))
+PAGES += sorted((ROOT / "docs").rglob("*.md"))
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 FILE = re.compile(r"# (\w+\.(?:py|yaml))\n")
 QUOTED = re.compile(r"# (\w+/[\w/]+\.py)\n")

@@ -151,7 +151,7 @@ class TwinSpace:
 
 
 def naive_root(state: TwinState) -> bytes:
-    """The root as docs/format.md says it."""
+    """The root as docs/internals/format.md says it."""
 
     def digest(context: str, content: bytes) -> bytes:
         return blake3(content, derive_key_context=context).digest(length=16)

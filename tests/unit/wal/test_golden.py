@@ -1,4 +1,4 @@
-"""Journal and undo segments match docs/format.md and the golden files in tests/golden/wal."""
+"""Journal and undo segments match docs/internals/format.md and the golden files in tests/golden/wal."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_undo_segment_matches_golden_file():
 
 
 def test_frame_matches_documented_layout():
-    """docs/format.md read by a second implementation: the first entry of the golden journal."""
+    """docs/internals/format.md read by a second implementation: the first entry of the golden journal."""
     raw = (GOLDEN / "journal-every-kind.bin").read_bytes()
     at = SEGMENT_HEADER_BYTES + 32 + 8 + 2  # after the vote
     assert raw[at : at + 4] == b"LF\x01\x01"

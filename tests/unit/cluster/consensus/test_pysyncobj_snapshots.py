@@ -1,4 +1,4 @@
-"""PySyncObj's defects in snapshots and compaction do not affect lastgood. docs/raft.md lists their IDs."""
+"""PySyncObj's defects in snapshots and compaction do not affect lastgood. docs/internals/raft.md lists their IDs."""
 
 from __future__ import annotations
 

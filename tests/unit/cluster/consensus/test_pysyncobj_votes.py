@@ -1,4 +1,4 @@
-"""PySyncObj's defects in votes, membership and leadership do not affect lastgood. docs/raft.md lists their IDs."""
+"""PySyncObj's defects in votes, membership and leadership do not affect lastgood. raft.md lists their IDs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The formats of snapshot transfers match the golden files in tests/golden/transfer (docs/format.md)."""
+"""The formats of snapshot transfers match the golden files in tests/golden/transfer (docs/internals/format.md)."""
 
 from __future__ import annotations
 

@@ -171,7 +171,7 @@ async def test_inconsistent_block_is_refused_and_the_transfer_is_retried(world, 
 
 
 def test_block_matches_golden_file(tmp_path):
-    """docs/format.md, "Row blocks"."""
+    """docs/internals/format.md, "Row blocks"."""
     node = DurableNode(str(tmp_path / "n"), [], level=7)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1)
     node.apply(Tx("a", [(0, b"first")]), TakeSnapshotsOp(["a"]), Tx("a", [(4_096, b"second")]), now_ms=2)

@@ -1,4 +1,4 @@
-"""Checkpoint rows match docs/format.md and the golden files tests/golden/node/checkpoint-*.txt."""
+"""Checkpoint rows match docs/internals/format.md and the golden files tests/golden/node/checkpoint-*.txt."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def test_blob_row_with_holes_matches_golden_file(tmp_path):
 
 
 def test_leaf_matches_documented_layout(tmp_path):
-    """docs/format.md read by a second implementation."""
+    """docs/internals/format.md read by a second implementation."""
     rows = [line.split() for line in GOLDEN.read_text().splitlines()]
     key, stored = next((bytes.fromhex(key), bytes.fromhex(value)) for table, key, value in rows if table == LEAF)
     assert int.from_bytes(stored[-4:], "big") == crc32(stored[:-4], crc32(key))
@@ -232,7 +232,7 @@ def test_packed_space_rows_match_golden_file(tmp_path):
 
 
 def test_packed_space_matches_documented_layout(tmp_path):
-    """docs/format.md read by a second implementation."""
+    """docs/internals/format.md read by a second implementation."""
     _, key, stored = (GOLDEN.parent / "checkpoint-packed.txt").read_text().split()
     raw = bytes.fromhex(stored)
     assert int.from_bytes(raw[-4:], "big") == crc32(raw[:-4], crc32(bytes.fromhex(key)))

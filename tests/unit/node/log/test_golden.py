@@ -1,4 +1,4 @@
-"""Commands, undo records and digests are encoded as in docs/format.md. The golden files are in tests/golden/node."""
+"""Commands, undo records and digests are encoded as in format.md. The golden files are in tests/golden/node."""
 
 from __future__ import annotations
 
