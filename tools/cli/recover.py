@@ -1,4 +1,4 @@
-"""`lastgood recover`: restores service when a majority of the nodes is lost for good."""
+"""`lastgood recover`: restores service after a majority of the nodes has been lost permanently."""
 
 from __future__ import annotations
 
@@ -39,68 +39,77 @@ from lastgood_server.wal.journal import RaftJournal
 
 
 @click.command(epilog="\b\nExample:\n  lastgood recover /var/lib/lastgood --as games-2")
-@click.argument("folder", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--as", "cluster_id", metavar="ID", help="ID of the new cluster.  [default: random]")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
-def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> None:
+def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -> None:
     """Create a new single-member cluster from a stopped node after quorum is permanently lost.
 
     DIR is the data directory of the surviving node. Changes stored only on the lost nodes are not recovered.
     """
-    if not (folder / NAME).is_file():
-        raise click.UsageError(f"{folder} is not a node's data directory: it has no file `{NAME}`")
-    new = cluster_id or f"recovered-{secrets.token_hex(4)}"
+    if not (directory / NAME).is_file():
+        raise click.UsageError(f"{directory} is not a node's data directory: it has no file `{NAME}`")
+    new_id = cluster_id or f"recovered-{secrets.token_hex(4)}"
     try:
-        lock = DataLock.take(folder)
+        lock = DataLock.take(directory)
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first") from None
     try:
         system = real_system()
-        seen = look(system, str(folder))
-        _check_id(new, seen)
-        _warn(new, seen)
+        survivor = inspect_survivor(system, str(directory))
+        _check_new_id(new_id, survivor)
+        _explain_consequences(new_id, survivor)
         if not yes:
             click.confirm("Go on?", abort=True, err=True)
-        refound(system, str(folder), new)
+        recover_as_new_cluster(system, str(directory), new_id)
     except (FolderDamaged, Corrupt, FailStop, OSError) as error:
         raise Failure(str(error)) from None
     finally:
         lock.release()
-    document = {"cluster_id": new, "node": seen.node_id, "last_term": seen.last_term, "last_index": seen.last_index}
-    text = f'recovered: set cluster_id = "{new}" and join = true in the configuration of {seen.node_id}, then start it'
+    document = {
+        "cluster_id": new_id,
+        "node": survivor.node_id,
+        "last_term": survivor.last_term,
+        "last_index": survivor.last_index,
+    }
+    text = f'recovered: set cluster_id = "{new_id}" and join = true in the configuration of {survivor.node_id}, then start it'
     Output(as_json=as_json).line(document, text)
 
 
-def _check_id(new: str, seen: Survivor) -> None:
-    if new == seen.cluster_id:
-        done = (
-            f", and {seen.node_id} is its only member: start it with that ID" if seen.members == (seen.node_id,) else ""
+def _check_new_id(new_id: str, survivor: Survivor) -> None:
+    if new_id == survivor.cluster_id:
+        hint = (
+            f", and {survivor.node_id} is its only member: start it with that ID"
+            if survivor.members == (survivor.node_id,)
+            else ""
         )
         raise click.UsageError(
-            f"--as {new}: the directory already belongs to a cluster with that ID{done}, or choose another ID"
+            f"--as {new_id}: the directory already belongs to a cluster with that ID{hint}, or choose another ID"
         )
-    with wrong_usage(ConfigError, what=f"--as {new}: "):
-        NodeConfig(id=seen.node_id, cluster_id=new, data="data")
+    with wrong_usage(ConfigError, what=f"--as {new_id}: "):
+        NodeConfig(id=survivor.node_id, cluster_id=new_id, data="data")
 
 
-def _warn(new: str, seen: Survivor) -> None:
-    lost = ", ".join(name for name in seen.members if name != seen.node_id) or "other nodes"
+def _explain_consequences(new_id: str, survivor: Survivor) -> None:
+    lost = ", ".join(name for name in survivor.members if name != survivor.node_id) or "other nodes"
     click.echo(
-        f"{seen.node_id} becomes the only member of the new cluster {new}, with its log up to term {seen.last_term}, "
-        f"entry {seen.last_index}.\nWrites that {lost} acknowledged and {seen.node_id} never received are lost. There "
+        f"{survivor.node_id} becomes the only member of the new cluster {new_id}, with its log up to term {survivor.last_term}, "
+        f"entry {survivor.last_index}.\nWrites that {lost} acknowledged and {survivor.node_id} never received are lost. There "
         "is no way to tell whether any exist.\nClients switch to the new cluster automatically. The old members are "
         "refused until their data directories\nare empty, so do not start them before then.",
         err=True,
     )
-    if seen.level < LEAST.level:
+    if survivor.level < RECOVERY_BUILD_MIN.level:
         click.echo(
-            f"The feature level rises to {LEAST.level}: remove level_max = {seen.level}, if it is set.", err=True
+            f"The feature level rises to {RECOVERY_BUILD_MIN.level}: remove level_max = {survivor.level}, if it is set.",
+            err=True,
         )
-    elif seen.level < LEVEL:  # the node that has kept the level down may be among the lost ones
-        pin = f"level_max = {seen.level}"
+    elif survivor.level < LEVEL:  # the node that has kept the level down may be among the lost ones
+        pin = f"level_max = {survivor.level}"
         click.echo(
-            f"The feature level stays at {seen.level} only if the settings of {seen.node_id} have {pin}.", err=True
+            f"The feature level stays at {survivor.level} only if the settings of {survivor.node_id} have {pin}.",
+            err=True,
         )
 
 
@@ -112,15 +121,17 @@ def _warn(new: str, seen: Survivor) -> None:
 # journal, including entries that were never acknowledged. The identity is changed first. So if this command is
 # interrupted, no old member talks to the node, it has no majority, and the same command can be repeated.
 
-READ_BYTES: Final = 1 << 20
-KEY_BYTES: Final = 8
-LEAST: Final = Build(UPDATE_HOLDERS, "0.2.0")  # the first level that knows recoveries
+JOURNAL_READ_BYTES: Final = 1 << 20
+LINEAGE_KEY_BYTES: Final = 8
+RECOVERY_BUILD_MIN: Final = Build(UPDATE_HOLDERS, "0.2.0")  # the first level that knows recoveries
 
 
 @dataclass(frozen=True)
 class Survivor:
-    """State of the node before anything is changed. `cluster_id`: by its log, as its identity may be that of a cluster
-    that was not finished."""
+    """Describes the surviving node before recovery changes anything.
+
+    `cluster_id` comes from the log, because an interrupted recovery may already have changed the identity file.
+    """
 
     node_id: str
     cluster_id: str
@@ -130,51 +141,54 @@ class Survivor:
     level: int  # the feature level, once all of its journal is applied
 
 
-def look(system: System, folder: str) -> Survivor:
-    """Opens the folder as a start would, but appends nothing. Raises FolderDamaged, Corrupt, FailStop or OSError."""
-    return _open(system, folder, None)
+def inspect_survivor(system: System, directory: str) -> Survivor:
+    """Opens the directory as a starting node would, but appends nothing to the journal.
+
+    Raises FolderDamaged, Corrupt, FailStop or OSError.
+    """
+    return _inspect_and_recover(system, directory, None)
 
 
-def refound(system: System, folder: str, cluster_id: str) -> Survivor:
-    """Makes the folder part of the new cluster. The caller holds its lock."""
-    return _open(system, folder, cluster_id)
+def recover_as_new_cluster(system: System, directory: str, cluster_id: str) -> Survivor:
+    """Makes the node the only member of a new cluster. The caller must hold the directory's lock."""
+    return _inspect_and_recover(system, directory, cluster_id)
 
 
-def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
-    folder = posixpath.normpath(folder)
-    who = identities.read(system.disk, folder)
+def _inspect_and_recover(system: System, directory: str, cluster_id: str | None) -> Survivor:
+    directory = posixpath.normpath(directory)
+    who = identities.read(system.disk, directory)
     if who is None:
-        raise FolderDamaged(f"{folder} has no identity file, so it is not a node's data directory")
-    config = NodeConfig(id=who.node_id, cluster_id=who.cluster_id, data=folder)
+        raise FolderDamaged(f"{directory} has no identity file, so it is not a node's data directory")
+    config = NodeConfig(id=who.node_id, cluster_id=who.cluster_id, data=directory)
     with ThreadPoolExecutor(1) as pool:
         storage = NodeStorage(config, system, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))
         try:
-            journal, (name, found, level) = storage.journal, _cluster(storage)
+            journal, (name, found, level) = storage.journal, _read_cluster_state(storage)
             me = found.find(who.node_id)
             if me is None or not me.voter or me.incarnation != who.incarnation:
                 raise FolderDamaged(f"{who.node_id} does not vote in its cluster, so it may lack committed data")
             members = tuple(one.id for one in found.members)
-            seen = Survivor(who.node_id, name, members, journal.last_term, journal.last_index, level)
+            survivor = Survivor(who.node_id, name, members, journal.last_term, journal.last_index, level)
             if cluster_id is not None:
-                identities.rename_cluster(system.disk, folder, who, cluster_id)
-                alone, key = Configuration(found.number + 1, (me,)), system.disk.entropy(KEY_BYTES).hex()
+                identities.rename_cluster(system.disk, directory, who, cluster_id)
+                alone, key = Configuration(found.number + 1, (me,)), system.disk.entropy(LINEAGE_KEY_BYTES).hex()
                 # The configuration comes last: after a power cut before it, the node has no majority and serves
                 # nothing.
-                raising = [RaiseLevel(LEAST)] if level < LEAST.level else []
-                _append(journal, [*raising, RefoundOp(cluster_id, key), Configure(alone)], system.wall_ms())
+                raising = [RaiseLevel(RECOVERY_BUILD_MIN)] if level < RECOVERY_BUILD_MIN.level else []
+                _append_in_new_term(journal, [*raising, RefoundOp(cluster_id, key), Configure(alone)], system.wall_ms())
         finally:
             storage.close()
-    return seen
+    return survivor
 
 
-def _cluster(storage: NodeStorage) -> tuple[str, Configuration, int]:
+def _read_cluster_state(storage: NodeStorage) -> tuple[str, Configuration, int]:
     """Returns the id of the cluster, the newest configuration from state and journal, which applies as soon as it is in
     the log, and the feature level."""
     found, journal = storage.machine.members(), storage.journal
     name, before = storage.machine.registry.cluster_id or "", b""
     index, level = journal.first_index, storage.machine.registry.level
     while index <= journal.last_index:
-        for command, at, _ in journal.entries(index, journal.last_index + 1, READ_BYTES):
+        for command, at, _ in journal.entries(index, journal.last_index + 1, JOURNAL_READ_BYTES):
             index = at + 1
             if (raised := level_of(command)) is not None:
                 level = max(level, raised.level)
@@ -193,8 +207,8 @@ def _cluster(storage: NodeStorage) -> tuple[str, Configuration, int]:
     return name, found, level
 
 
-def _append(journal: RaftJournal, operations: list[LogOperation], wall_ms: int) -> None:
-    """Appends these operations in a term of their own, and syncs the journal."""
+def _append_in_new_term(journal: RaftJournal, operations: list[LogOperation], wall_ms: int) -> None:
+    """Appends each operation as a separate entry, and syncs the journal."""
     term = max(journal.term, journal.last_term) + 1
     journal.set_term(term, None)
     for operation in operations:

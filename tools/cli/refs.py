@@ -1,4 +1,4 @@
-"""Types for arguments that name spaces, snapshots and times. A wrong name is an error of usage (exit code 2)."""
+"""Click types for spaces, moments, durations and other arguments. An invalid value is a usage error (exit code 2)."""
 
 from __future__ import annotations
 
@@ -17,29 +17,33 @@ from lastgood_server.cluster.units import check_age_unit, parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
 DAYS_MAX: Final = 36_500
-MOMENTS: Final = "a snapshot ID, @LABEL, lvc:N, update:LABEL or a time such as 14:05, 'yesterday 18:00' or '5m ago'"
+MOMENT_FORMS: Final = (
+    "a snapshot ID, @LABEL, lvc:N, update:LABEL or a time such as 14:05, 'yesterday 18:00' or '5m ago'"
+)
 
 
 class Word(click.ParamType[Any]):
-    """A word with a certain format. `read` converts it, and returns None if the format is wrong. `expected`
-    completes the error message."""
+    """An argument type that is defined by a parsing function.
 
-    def __init__(self, name: str, read: Callable[[str], object], expected: str) -> None:
+    `parse` returns None for an invalid value. The error message is then that value, followed by `error_suffix`.
+    """
+
+    def __init__(self, name: str, parse: Callable[[str], object], error_suffix: str) -> None:
         self.name = name
-        self._read = read
-        self._expected = expected
+        self._parse = parse
+        self._error_suffix = error_suffix
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
-            found = self._read(value)
+            parsed_value = self._parse(value)
         except lastgood.BadRequest as error:
             self.fail(str(error), param, ctx)
-        if found is None:
+        if parsed_value is None:
             self.fail(self._error_text(value), param, ctx)
-        return found
+        return parsed_value
 
     def _error_text(self, value: str) -> str:
-        return f"{value!r} {self._expected}"
+        return f"{value!r} {self._error_suffix}"
 
 
 class Reference(Word):
@@ -76,8 +80,8 @@ class Duration(click.ParamType[Any]):
 
     name = "time"
 
-    def __init__(self, least_s: float = 0.0, most_s: float = DAYS_MAX * 86_400.0) -> None:
-        self._least_s, self._most_s = least_s, most_s
+    def __init__(self, minimum_s: float = 0.0, maximum_s: float = DAYS_MAX * 86_400.0) -> None:
+        self._minimum_s, self._maximum_s = minimum_s, maximum_s
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         text = str(value).strip()
@@ -85,8 +89,8 @@ class Duration(click.ParamType[Any]):
             seconds = float(text) if text[-1:].isdecimal() else parse_ms(text) / 1000
         except ValueError:
             self.fail(f"{text!r} is not a valid duration; use a value such as 30s, 5m, 1.5h or 1d", param, ctx)
-        if not self._least_s <= seconds <= self._most_s:
-            self.fail(f"{text!r} is not between {self._least_s:g} and {self._most_s:g} seconds", param, ctx)
+        if not self._minimum_s <= seconds <= self._maximum_s:
+            self.fail(f"{text!r} is not between {self._minimum_s:g} and {self._maximum_s:g} seconds", param, ctx)
         return seconds
 
 
@@ -111,57 +115,62 @@ class Ttl(Age):
         super().fail(f"{message}; to disable expiry, use `lastgood space set NAME --no-ttl`", param, ctx)
 
 
-def when(fits: Callable[[str], object]) -> Callable[[str], str | None]:
-    """Makes a `read` function for `Word`, which returns the text itself if it fits."""
-    return lambda text: text if fits(text) else None
+def when(is_valid: Callable[[str], object]) -> Callable[[str], str | None]:
+    """Turns a predicate into a parser for `Word` that returns valid text unchanged."""
+    return lambda text: text if is_valid(text) else None
 
 
 def is_snapshot_ref(text: str) -> bool:
-    """Tells whether a text is a snapshot's id (1 …) or `@label`."""
+    """Returns whether the text is a snapshot ID or `@label`."""
     if text.startswith("@"):
         return is_label(text[1:])
     return text.isascii() and text.isdigit() and 0 < int(text) <= LVC_MAX
 
 
 def is_time(text: str) -> bool:
-    """Tells whether a text is a time: `14:05`, `5m ago` and all else that `lastgood.Store.when` accepts."""
+    """Returns whether the text is a time that `lastgood.Store.when` accepts, such as `14:05` or `5m ago`."""
     return time_of(text, datetime.now().astimezone()) is not None
 
 
-def _time(text: str) -> str | None:
-    """Reads a time. `10m` alone means `10m ago`, as in other tools."""
+def _parse_time(text: str) -> str | None:
+    """Also accepts `10m` for `10m ago`, as other tools do."""
     return next((time for time in (text, f"{text} ago") if is_time(time)), None)
 
 
 def is_moment(text: str) -> bool:
-    """Tells whether a text is a moment as in `lastgood.Space.moment`. A label needs its @, unless it looks like a
-    time."""
+    """Returns whether the text is a moment (see `lastgood.Space.moment`).
+
+    A label needs its @, unless it looks like a time.
+    """
     return is_snapshot_ref(text) or not is_snapshot_text(moment_text(text))
 
 
 def means_space(text: str) -> bool:
-    """Decides an argument that can be a space or a moment. `14:05` and `lvc:7` are valid names, but mean moments."""
+    """Disambiguates a space from a moment: `14:05` and `lvc:7` are valid space names, but are read as moments."""
     return is_space_name(text) and not (":" in text and is_moment(text))
 
 
-async def fixed(store: lastgood.Store, moment: Any) -> tuple[Any, str | None]:
-    """Turns a moment such as "10s ago" into one that stays the same after a wait. Also returns its time, formatted
-    by `time_told`. It still means a label that reads so, if there is one."""
-    then = await store.when(moment) if isinstance(moment, str) else None
-    is_relative = then is not None and ago_of(moment) is not None
-    return f"{moment}={time_text(then)}" if then is not None and is_relative else moment, time_told(then)
+async def make_absolute(store: lastgood.Store, moment: Any) -> tuple[Any, str | None]:
+    """Attaches the absolute time to a relative moment such as "10s ago", so that retries refer to the same state.
+
+    Returns the moment and, if it is a time, that time formatted for display. The original text stays part of the
+    moment, because a snapshot label with that text takes precedence.
+    """
+    instant = await store.when(moment) if isinstance(moment, str) else None
+    is_relative = instant is not None and ago_of(moment) is not None
+    return f"{moment}={time_text(instant)}" if instant is not None and is_relative else moment, local_time_text(instant)
 
 
-def time_told(then: datetime | None) -> str | None:
-    """Formats a time by the clock of this machine, with its zone."""
-    if then is None:
+def local_time_text(instant: datetime | None) -> str | None:
+    """Formats a time in the local time zone, followed by the name of the zone."""
+    if instant is None:
         return None
-    milliseconds = then.microsecond // 1000
+    milliseconds = instant.microsecond // 1000
     fraction = "" if milliseconds == 999 else f".{milliseconds:03}"  # a whole second means its end
-    return f"{then.astimezone():%Y-%m-%d %H:%M:%S{fraction} %Z}"
+    return f"{instant.astimezone():%Y-%m-%d %H:%M:%S{fraction} %Z}"
 
 
-def _space_at(text: str) -> tuple[str, str | None] | None:
+def _parse_space_at(text: str) -> tuple[str, str | None] | None:
     """Splits `SPACE@MOMENT` at the first @. The moment may be a label, with or without its own @."""
     name, at, rest = text.partition("@")
     if not is_space_name(name) or not at:
@@ -169,18 +178,18 @@ def _space_at(text: str) -> tuple[str, str | None] | None:
     return next(((name, ref) for ref in (rest, f"@{rest}") if is_moment(ref)), None)
 
 
-def with_moment(source: tuple[str, str | None], separate: str | None) -> tuple[str, str | None]:
+def with_moment(source: tuple[str, str | None], other_moment: str | None) -> tuple[str, str | None]:
     """Combines `SPACE[@MOMENT]` with a moment from another argument. Raises UsageError if both specify one."""
-    space, attached = source
-    if attached is not None and separate is not None:
-        raise click.UsageError(f"specify only one moment for {space}, not both {attached!r} and {separate!r}")
-    return space, attached or separate
+    space, inline_moment = source
+    if inline_moment is not None and other_moment is not None:
+        raise click.UsageError(f"specify only one moment for {space}, not both {inline_moment!r} and {other_moment!r}")
+    return space, inline_moment or other_moment
 
 
 def compared_moments(source: tuple[str, str | None], first: str | None, second: str | None) -> tuple[str, str, str]:
     """Returns the space and both moments of `SPACE FROM [TO]` or `SPACE@FROM [TO]`. Raises UsageError."""
-    space, attached = source
-    moments = [moment for moment in (attached, first, second) if moment is not None]
+    space, inline_moment = source
+    moments = [moment for moment in (inline_moment, first, second) if moment is not None]
     if not 1 <= len(moments) <= 2:
         raise click.UsageError(f"specify one or two moments to compare, as in `{space}@good` or `{space} @good live`")
     return space, moments[0], _without_space(space, moments[1]) if moments[1:] else "live"
@@ -188,30 +197,30 @@ def compared_moments(source: tuple[str, str | None], first: str | None, second: 
 
 def _without_space(space: str, moment: str) -> str:
     """Accepts the second moment of a comparison in the form `SPACE@MOMENT` too."""
-    name, attached = _space_at(moment) or (space, None)
-    if attached is None or is_moment(moment):
+    name, inline_moment = _parse_space_at(moment) or (space, None)
+    if inline_moment is None or is_moment(moment):
         return moment
     if name != space:
         raise click.UsageError(f"cannot compare {space} with {name}: both moments must belong to the same space")
-    return attached
+    return inline_moment
 
 
-def _bytes(text: str) -> int | None:
+def _parse_size(text: str) -> int | None:
     try:
         return parse_bytes(text)
     except ValueError:
         return None
 
 
-def _program(text: str) -> list[str] | None:
+def _parse_command(text: str) -> list[str] | None:
     try:
-        words = shlex.split(text)
+        argv = shlex.split(text)
     except ValueError:
         return None
-    return words if words and shutil.which(words[0]) is not None else None
+    return argv if argv and shutil.which(argv[0]) is not None else None
 
 
-PROGRAM: Final = Word("command", _program, "is not an executable command")
+PROGRAM: Final = Word("command", _parse_command, "is not an executable command")
 SPACE: Final = Word(
     "space",
     when(is_space_name),
@@ -227,16 +236,16 @@ LABEL: Final = Word(
 )
 SPACE_OR_MOMENT: Final = Word(
     "space or moment",
-    when(lambda text: _space_at(text) or is_moment(text)),
-    f"is neither a space name nor a moment ({MOMENTS})",
+    when(lambda text: _parse_space_at(text) or is_moment(text)),
+    f"is neither a space name nor a moment ({MOMENT_FORMS})",
 )
-MOMENT: Final = Reference("moment", when(is_moment), f"is not a valid moment; use {MOMENTS}")
+MOMENT: Final = Reference("moment", when(is_moment), f"is not a valid moment; use {MOMENT_FORMS}")
 MOMENT_OR_LIVE: Final = Reference(
-    "moment", when(lambda text: text == "live" or is_moment(text)), f"is not a valid moment; use live, {MOMENTS}"
+    "moment", when(lambda text: text == "live" or is_moment(text)), f"is not a valid moment; use live, {MOMENT_FORMS}"
 )
-SPACE_AT: Final = Word("space[@moment]", _space_at, "is not of the form SPACE, SPACE@SNAPSHOT or SPACE@TIME")
-BYTES: Final = Word("size", _bytes, "is not a valid size; use a value such as 65536, 512KiB or 64MiB")
-TIME: Final = Word("time", _time, "is not a valid time; use a value such as 14:05, 'yesterday 18:00' or '5m ago'")
+SPACE_AT: Final = Word("space[@moment]", _parse_space_at, "is not of the form SPACE, SPACE@SNAPSHOT or SPACE@TIME")
+BYTES: Final = Word("size", _parse_size, "is not a valid size; use a value such as 65536, 512KiB or 64MiB")
+TIME: Final = Word("time", _parse_time, "is not a valid time; use a value such as 14:05, 'yesterday 18:00' or '5m ago'")
 NATURAL: Final = Integer(0, LVC_MAX)
 EVERY: Final = Duration(1)
 AGE: Final = Age()

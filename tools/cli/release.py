@@ -12,21 +12,21 @@ from lastgood.routes.releases import WEIGHTS
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.refs import SIMPLE_NAME, Duration, Word
 
-EVERY_S_MAX = 6 * 86_400
+STEP_S_MAX = 6 * 86_400
 
 
-def _weights(text: str) -> tuple[float, ...] | None:
+def _parse_weights(text: str) -> tuple[float, ...] | None:
     try:
-        found = tuple(float(one) for one in text.split(","))
+        weights = tuple(float(number) for number in text.split(","))
     except ValueError:
         return None
-    rising = all(before < after for before, after in zip((0.0, *found), found, strict=False))
-    return found if rising and found[-1] == 100 else None
+    is_increasing = all(before < after for before, after in zip((0.0, *weights), weights, strict=False))
+    return weights if is_increasing and weights[-1] == 100 else None
 
 
-def _first(text: str) -> dict[str, list[str]] | None:
-    attr, _, among = text.partition("=")
-    return {attr: among.split(",")} if attr and all(among.split(",")) else None
+def _parse_first_cohort(text: str) -> dict[str, list[str]] | None:
+    attribute, _, values = text.partition("=")
+    return {attribute: values.split(",")} if attribute and all(values.split(",")) else None
 
 
 @click.command(
@@ -44,15 +44,17 @@ def _first(text: str) -> dict[str, list[str]] | None:
 )
 @click.option(
     "--weights",
-    type=Word("percent,…", _weights, "is not a valid list of weights; use comma-separated numbers that rise to 100"),
-    default=",".join(f"{one:g}" for one in WEIGHTS),
+    type=Word(
+        "percent,…", _parse_weights, "is not a valid list of weights; use comma-separated numbers that rise to 100"
+    ),
+    default=",".join(f"{weight:g}" for weight in WEIGHTS),
     show_default=True,
     help="Percentage of users on the new version at each step.",
 )
 @click.option(
     "--every",
     "every_s",
-    type=Duration(0, EVERY_S_MAX),
+    type=Duration(0, STEP_S_MAX),
     default="5m",
     show_default=True,
     help="Duration of each step.",
@@ -66,14 +68,14 @@ def _first(text: str) -> dict[str, list[str]] | None:
 @click.option(
     "--patience",
     "patience_s",
-    type=Duration(0, EVERY_S_MAX),
+    type=Duration(0, STEP_S_MAX),
     default="0s",
     show_default=True,
     help="Total time that the check may fail. Time during which it passes offsets earlier failures.",
 )
 @click.option(
     "--first",
-    type=Word("attribute=value,…", _first, "is not of the form user=ann,bob or group=beta"),
+    type=Word("attribute=value,…", _parse_first_cohort, "is not of the form user=ann,bob or group=beta"),
     help="Users who get the new version first, in a separate step.",
 )
 @click.option("--approve", is_flag=True, help="After each step wait for `lastgood route resume`.")
@@ -88,28 +90,30 @@ def release(
     are rolled back within about a second. Use `lastgood route` to pause or roll back the release from another terminal.
     """
 
-    def tell(step: lastgood.ReleaseStep) -> None:
-        paused = f"; {step.paused}: lastgood route resume {service}" if step.paused else ""
-        said = f"{step.percent:g} % of {service} routed to {version}, {step.count} spaces moved{paused}"
-        client.out.line(step, said)
+    def print_step(step: lastgood.ReleaseStep) -> None:
+        pause_hint = f"; {step.paused}: lastgood route resume {service}" if step.paused else ""
+        text = f"{step.percent:g} % of {service} routed to {version}, {step.count} spaces moved{pause_hint}"
+        client.out.line(step, text)
 
-    looks = _check(check, prometheus)
+    health_check = _build_check(check, prometheus)
 
-    async def work(store: lastgood.Store) -> tuple[lastgood.Update, lastgood.RouteState]:
-        return await store.release(service, version, check=looks, tell=tell, **options), await store.routes.get(service)
+    async def run_release(store: lastgood.Store) -> tuple[lastgood.Update, lastgood.RouteState]:
+        return await store.release(
+            service, version, check=health_check, tell=print_step, **options
+        ), await store.routes.get(service)
 
     try:
-        done, found = client.run(work, doing=f"releasing {version}; Ctrl-C rolls it back")
+        update, route = client.run(run_release, doing=f"releasing {version}; Ctrl-C rolls it back")
     except KeyboardInterrupt:
         raise Failure(f"interrupted: {service} and its spaces roll back to before {version}") from None
-    others = () if found.rules is None else [one for one in found.rules.cohorts if one.target != version]
+    others = () if route.rules is None else [one for one in route.rules.cohorts if one.target != version]
     but = ", ".join(f"cohort {one.name}, which uses {one.target}" for one in others)
     client.out.line(
-        done, f"all users{f' but {but},' * bool(but)} are routed to {version}: update {done.id} is {done.state}"
+        update, f"all users{f' but {but},' * bool(but)} are routed to {version}: update {update.id} is {update.state}"
     )
 
 
-def _check(text: str | None, prometheus: str | None) -> Check | None:
+def _build_check(text: str | None, prometheus: str | None) -> Check | None:
     if text is None:
         return None
     if text.startswith(("http://", "https://")):

@@ -1,4 +1,4 @@
-"""`lastgood repair`: mends states with a script of the user, and undoes that."""
+"""`lastgood repair`: repairs states with the user's script, or undoes a repair."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from lastgood_server.tools.cli.byte_progress import LINE_S
 from lastgood_server.tools.cli.client import Client, client_options, failure_with_notes, wrong_usage
 from lastgood_server.tools.cli.output import Output, shell_word, warn
 from lastgood_server.tools.cli.refs import MOMENT, TIME
-from lastgood_server.tools.cli.rollback import names_in
+from lastgood_server.tools.cli.rollback import read_space_names
 from lastgood_server.tools.cli.state import change_text
 
-FIRST_LINE_S: Final = 2.0
+FIRST_LINE_DELAY_S: Final = 2.0
 
 
-def _moment(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
-    """Reads a moment; `10m` means `10m ago`, as for `changed`."""
+def _parse_moment(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    """Also accepts `10m` for `10m ago`, as `lastgood changed` does."""
     if text is None:
         return None
     try:
-        found: str = TIME.convert(text, option, context)
+        moment: str = TIME.convert(text, option, context)
     except click.BadParameter:
-        found = MOMENT.convert(text, option, context)
-    return found
+        moment = MOMENT.convert(text, option, context)
+    return moment
 
 
-class _Progress:
-    """Prints a line on stderr now and then."""
+class _ProgressPrinter:
+    """Prints the progress of a repair on stderr at intervals."""
 
     def __init__(self) -> None:
-        self._due_s = time.monotonic() + FIRST_LINE_S
+        self._due_s = time.monotonic() + FIRST_LINE_DELAY_S
 
     def __call__(self, phase: str, done: int, total: int) -> None:
         if time.monotonic() >= self._due_s:
@@ -56,8 +56,10 @@ class _Progress:
 @click.argument("name")
 @click.option("--prefix", default=None, help="Repair all spaces with this prefix.")
 @click.option("--names", type=click.File("rb"), help="Repair the spaces listed in this file, one per line.")
-@click.option("--since", metavar="MOMENT", callback=_moment, help="The last moment before the damage.")
-@click.option("--until", metavar="MOMENT", callback=_moment, help="The first moment after the damage.  [default: now]")
+@click.option("--since", metavar="MOMENT", callback=_parse_moment, help="The last moment before the damage.")
+@click.option(
+    "--until", metavar="MOMENT", callback=_parse_moment, help="The first moment after the damage.  [default: now]"
+)
 @click.option("--run", "command", metavar="COMMAND", help="Repair script, started once through a shell.")
 @click.option("--steps", is_flag=True, help="Also pass the script every retained state between the two moments.")
 @click.option("--exact-steps", is_flag=True, help="Like --steps, but skip and report spaces with thinned history.")
@@ -114,16 +116,16 @@ def repair(
         raise click.UsageError("--add requires --undo or --merge")
     if not undo and (not since or not command or (prefix is None) == (names is None)):
         raise click.UsageError("specify --since, --run, and either --prefix or --names")
-    chosen = None if names is None else names_in(names)
+    space_names = None if names is None else read_space_names(names)
 
-    async def work(store: lastgood.Store) -> lastgood.Repaired:
+    async def repair_or_undo(store: lastgood.Store) -> lastgood.Repaired:
         if command is None or since is None:
             return await store.undo_repair(
-                name, add=add, ignore_deleted=ignore_deleted, dry_run=dry_run, progress=_Progress()
+                name, add=add, ignore_deleted=ignore_deleted, dry_run=dry_run, progress=_ProgressPrinter()
             )
-        asked = run.Asked(
+        options = run.Asked(
             prefix,
-            chosen,
+            space_names,
             since,
             until,
             steps,
@@ -137,41 +139,43 @@ def repair(
         )
         reuse_buffers()
         async with of_script(command) as script:  # zstandard takes a fraction of the time of zlib
-            return await run.repair(store, name, script, asked, dry_run=dry_run, progress=_Progress(), codec=zstandard)
+            return await run.repair(
+                store, name, script, options, dry_run=dry_run, progress=_ProgressPrinter(), codec=zstandard
+            )
 
-    async def told(store: lastgood.Store) -> lastgood.Repaired:
+    async def run_with_notes(store: lastgood.Store) -> lastgood.Repaired:
         try:
-            return await work(store)
+            return await repair_or_undo(store)
         except lastgood.LastgoodError as error:
             raise failure_with_notes(error, local=client.local) from None
 
     client.run(lambda store: store.cluster())  # fails soon if no node answers; the repair itself waits for a new leader
     try:
-        done = replace(client, unreachable_s=client.timeout_s).run(told, doing="checking spaces")
+        report = replace(client, unreachable_s=client.timeout_s).run(run_with_notes, doing="checking spaces")
     except KeyboardInterrupt:
         if not dry_run:
             click.echo("spaces that were saved keep their changes; run the command again to resume", err=True)
         raise
-    client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
-    for warning in done.warnings:
+    client.out.document(report, lambda: _print_report(client.out, name, report, undo=undo, dry_run=dry_run))
+    for warning in report.warnings:
         warn(warning)
-    if done.left:
+    if report.left:
         raise click.exceptions.Exit(1)
 
 
-def _tell(out: Output, name: str, done: lastgood.Repaired, *, undo: bool, dry_run: bool) -> None:
+def _print_report(out: Output, name: str, report: lastgood.Repaired, *, undo: bool, dry_run: bool) -> None:
     verb = "undone" if undo else "repaired"
-    facts = [f"{len(done.changed):,} of {done.seen:,} spaces {'would be ' * dry_run}{verb}"]
-    facts += [f"{done.earlier:,} {verb} by an earlier run"] * bool(done.earlier)
-    facts += [f"{len(done.left):,} left"] * bool(done.left)
-    facts += [f"{len(done.thinned):,} WITH MISSING STEPS"] * bool(done.thinned)
+    facts = [f"{len(report.changed):,} of {report.seen:,} spaces {'would be ' * dry_run}{verb}"]
+    facts += [f"{report.earlier:,} {verb} by an earlier run"] * bool(report.earlier)
+    facts += [f"{len(report.left):,} left"] * bool(report.left)
+    facts += [f"{len(report.thinned):,} WITH MISSING STEPS"] * bool(report.thinned)
     out.say("; ".join(facts))
-    if done.examples:
-        rows = [(one.space, ", ".join(map(change_text, one.changes)) + " …" * one.more) for one in done.examples]
+    if report.examples:
+        rows = [(one.space, ", ".join(map(change_text, one.changes)) + " …" * one.more) for one in report.examples]
         out.table(["space", "differs"], rows)
-    if len(done.changed) > len(done.examples):
-        out.say(f"… ({len(done.examples)} of {len(done.changed):,}; --json names all)")
-    for space, why in done.left.items():
-        out.say(f"left: {space}: {why}")
-    if not undo and not dry_run and (done.changed or done.earlier):
+    if len(report.changed) > len(report.examples):
+        out.say(f"… ({len(report.examples)} of {len(report.changed):,}; --json names all)")
+    for space, reason in report.left.items():
+        out.say(f"left: {space}: {reason}")
+    if not undo and not dry_run and (report.changed or report.earlier):
         out.say(f"undo it: lastgood repair {shell_word(name)} --undo")

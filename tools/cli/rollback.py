@@ -1,4 +1,8 @@
-"""`lastgood rollback` and `lastgood wal`: rolls spaces back, and lists the before-images."""
+"""`lastgood rollback` and `lastgood wal`: rolls spaces back, and lists their before-images.
+
+The arguments select one of three kinds of rollback: of one space, of many spaces in bulk, or of selected spaces and
+fields.
+"""
 
 from __future__ import annotations
 
@@ -26,30 +30,29 @@ from lastgood_server.tools.cli.refs import (
     SPACE_AT,
     SPACE_OR_MOMENT,
     Integer,
-    fixed,
     is_moment,
+    local_time_text,
+    make_absolute,
     means_space,
-    time_told,
     with_moment,
 )
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
-from lastgood_server.tools.cli.state import change_text, difference, tell, tell_other_authors
+from lastgood_server.tools.cli.state import change_text, fetch_diff, print_diff, tell_other_authors
 
-SHOWN: Final = 20  # spaces
-OWN: Final = "lastgood"  # this command, as the author of changes
-UNDO: Final = "@before-rollback-"  # with a number that no other rollback has
+ITEMS_SHOWN_MAX: Final = 20  # spaces
+CLI_PROGRAM: Final = "lastgood"  # this command, as the author of changes
+UNDO_LABEL_PREFIX: Final = "@before-rollback-"  # with a number that no other rollback has
 
 
-def _once(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
-    """Returns the value of an option, and refuses several: click would use only the last, and choose other spaces or
-    parts than the user means."""
+def _single_value(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
+    """Rejects a repeated option. Click would keep only the last value, and select data that the user did not mean."""
     if len(values) > 1:
-        instead = "join the conditions with `and` or `or`" if option.name == "where" else "run one rollback for each"
-        raise click.BadParameter(f"specify it only once; {instead}")
+        remedy = "join the conditions with `and` or `or`" if option.name == "where" else "run one rollback for each"
+        raise click.BadParameter(f"specify it only once; {remedy}")
     return values[0] if values else None
 
 
-_choice = partial(click.option, multiple=True, callback=_once)
+_single_use_option = partial(click.option, multiple=True, callback=_single_value)
 
 
 @click.command(
@@ -72,12 +75,12 @@ _choice = partial(click.option, multiple=True, callback=_once)
     is_flag=True,
     help="With multiple spaces: use the nearest earlier state if that time is no longer retained.",
 )
-@_choice("--where", metavar="CONDITION", help="Only spaces that match this condition, such as 'gold < 0'.")
-@_choice("--only", metavar="PATH", help="Only this part of the state, or this table.")
-@_choice(
+@_single_use_option("--where", metavar="CONDITION", help="Only spaces that match this condition, such as 'gold < 0'.")
+@_single_use_option("--only", metavar="PATH", help="Only this part of the state, or this table.")
+@_single_use_option(
     "--by", metavar="PROGRAM|TOKEN", help="Only spaces that this program or token changed after the target moment."
 )
-@_choice("--names", type=click.File("rb"), help="Only the spaces listed in this file, one per line.")
+@_single_use_option("--names", type=click.File("rb"), help="Only the spaces listed in this file, one per line.")
 @click.option(
     "--group-size",
     type=Integer(1),
@@ -123,7 +126,7 @@ def rollback(
         "where": where,
         "only": only,
         "by": by,
-        "names": None if names is None else names_in(names),
+        "names": None if names is None else read_space_names(names),
         "group_size": group_size,
     }
     space, target = _detach_moment(space, target)
@@ -140,16 +143,16 @@ def rollback(
             )
         if (space is None) == (update is None) and (space is not None or where is None):
             raise click.UsageError("specify a moment to roll back to, or a condition with --where")
-        how = {"to": space, "update": update, "or_before": or_before, **chosen}
-        selective(client, prefix, reason, dry_run=dry_run, **how)
+        options = {"to": space, "update": update, "or_before": or_before, **chosen}
+        _roll_back_selected(client, prefix, reason, dry_run=dry_run, **options)
         return
     if prefix is not None or space is None or not is_space:
         if target is not None or lvc is not None or if_lvc is not None or (space is None) == (update is None):
             raise click.UsageError("to roll back multiple spaces, specify a @LABEL, a time or --update LABEL|ID")
         if prefix is None and space is not None and not space.startswith("@"):
             raise click.UsageError(f"specify the space to roll back to {space!r}, or use --prefix for multiple spaces")
-        how = {"to": space, "update": update, "keep_new": keep_new, "or_before": or_before}
-        _many(client, prefix, reason, dry_run=dry_run, **how)
+        options = {"to": space, "update": update, "keep_new": keep_new, "or_before": or_before}
+        _roll_back_many(client, prefix, reason, dry_run=dry_run, **options)
         return
     if [target, lvc, update].count(None) != 2:
         raise click.UsageError("specify a moment (ID, @LABEL or a time), --lvc N or --update LABEL|ID")
@@ -159,8 +162,8 @@ def rollback(
 
     async def work(store: lastgood.Store) -> lastgood.RolledBack | lastgood.DryRun:
         nonlocal fields, then
-        handle = await _living(store, space)
-        to, then = await fixed(store, target)
+        handle = await _open_existing_space(store, space)
+        to, then = await make_absolute(store, target)
         if dry_run:
             if if_lvc is not None and (now_lvc := (await handle.info()).lvc) != if_lvc:
                 raise lastgood.Conflict(f"space {space!r} is at LVC {now_lvc}, not {if_lvc}")
@@ -169,7 +172,7 @@ def rollback(
             if not client.out.as_json:
                 with suppress(lastgood.Refused):  # the space has other content
                     before = f"lvc:{lvc}" if update is None else f"update:{update}"
-                    fields = await difference(store, space, "live", target or before)
+                    fields = await fetch_diff(store, space, "live", target or before)
             return await handle.rollback_dry_run(target, lvc=lvc, update=update)
 
         async def back() -> lastgood.RolledBack:
@@ -178,108 +181,110 @@ def rollback(
 
         return await past_guards(store, back)
 
-    done = client.run(work)
-    client.out.document(done, lambda: _tell_one(client.out, space, done, then, fields, target))
+    report = client.run(work)
+    client.out.document(report, lambda: _tell_one(client.out, space, report, then, fields, target))
 
 
-def _detach_moment(first: str | None, target: str | None) -> tuple[str | None, str | None]:
+def _detach_moment(first_argument: str | None, second_argument: str | None) -> tuple[str | None, str | None]:
     """Reads `SPACE@MOMENT` as `SPACE MOMENT`."""
-    if first is None or "@" not in first or is_moment(first):
-        return first, target
-    return with_moment(SPACE_AT.convert(first, None, None), target)
+    if first_argument is None or "@" not in first_argument or is_moment(first_argument):
+        return first_argument, second_argument
+    return with_moment(SPACE_AT.convert(first_argument, None, None), second_argument)
 
 
 def _tell_one(
     out: Output,
     space: str,
-    done: lastgood.RolledBack | lastgood.DryRun,
+    report: lastgood.RolledBack | lastgood.DryRun,
     then: str | None,
     fields: StateDiff | None,
     target: str | None,
 ) -> None:
     """Prints the answer for one space. `then`: the time that was named."""
-    if isinstance(done, lastgood.DryRun):
+    if isinstance(report, lastgood.DryRun):
         out.say(
-            f"{done.pages_changed} page{'s' * (done.pages_changed != 1)} would change"
+            f"{report.pages_changed} page{'s' * (report.pages_changed != 1)} would change"
             + (f", back to {then}" if then else "")
-            + (f" (lvc:{done.to_lvc})" if then and done.to_lvc is not msgspec.UNSET else "")
+            + (f" (lvc:{report.to_lvc})" if then and report.to_lvc is not msgspec.UNSET else "")
         )
-        _tell_undone(out, "changes to undo", done)
-        if done.ranges and not (out.terminal and fields is not None):
-            out.table(["first page", "count"], done.ranges)
+        _print_undone_count(out, "changes to undo", report)
+        if report.ranges and not (out.terminal and fields is not None):
+            out.table(["first page", "count"], report.ranges)
         if fields is not None:
-            tell(out, fields)
+            print_diff(out, fields)
         return
     if out.terminal:
-        destination = then or f"lvc:{done.to_lvc}"
-        if done.snapshot is not None:
-            destination = target if target and target.startswith("@") else f"snapshot {done.snapshot}"
-        out.paragraph(f"{space} rolled back to {destination}{_undone_text(done.undone or 0)}")
-        _tell_authors(out, done)
+        destination = then or f"lvc:{report.to_lvc}"
+        if report.snapshot is not None:
+            destination = target if target and target.startswith("@") else f"snapshot {report.snapshot}"
+        out.paragraph(f"{space} rolled back to {destination}{_undone_text(report.undone or 0)}")
+        _print_authors(out, report)
     else:
         members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
-        back_to = [("back to", then)] if then is not None and done.snapshot is None else []
-        out.facts([("space", space), *back_to, *named(done, members)])
-        _tell_undone(out, "changes undone", done)
-    if done.left_snapshot is not None:
-        out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
+        back_to = [("back to", then)] if then is not None and report.snapshot is None else []
+        out.facts([("space", space), *back_to, *named(report, members)])
+        _print_undone_count(out, "changes undone", report)
+    if report.left_snapshot is not None:
+        out.say(f"undo it: lastgood rollback {space} {report.left_snapshot}")
 
 
 def _undone_text(count: int, *, dry_run: bool = False) -> str:
     return f"; {counted(count, 'change')} {'would be ' * dry_run}undone" if count else ""
 
 
-def _summary_of_many(done: lastgood.SpacesRolledBack, destination: str | None, *, dry_run: bool) -> str:
-    would = "would be " * dry_run
-    text = f"{counted(done.changed, 'space')} {would}rolled back"
+def _bulk_summary(report: lastgood.SpacesRolledBack, destination: str | None, *, dry_run: bool) -> str:
+    would_be = "would be " * dry_run
+    text = f"{counted(report.changed, 'space')} {would_be}rolled back"
     if destination:
         text += f" to {destination}"
-    if done.earlier:
-        text += f" ({done.earlier:,} of them to an earlier state)"
-    text += _undone_text(done.writes or 0, dry_run=dry_run)
-    if done.made:
-        text += f"; {counted(done.made, 'newer space')} {would}deleted"
-    if done.restored:
-        text += f"; {counted(done.restored, 'deleted space')} {would}restored"
+    if report.earlier:
+        text += f" ({report.earlier:,} of them to an earlier state)"
+    text += _undone_text(report.writes or 0, dry_run=dry_run)
+    if report.made:
+        text += f"; {counted(report.made, 'newer space')} {would_be}deleted"
+    if report.restored:
+        text += f"; {counted(report.restored, 'deleted space')} {would_be}restored"
     return text
 
 
-async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
-    """Opens a space. If it was deleted, the error says how to get it back."""
+async def _open_existing_space(store: lastgood.Store, name: str) -> lastgood.Space:
+    """Opens a space. If it was deleted, the error explains how to restore it."""
     try:
         return await store.space(name)
     except lastgood.NotFound:
-        async for one in store.deleted_spaces(name):
-            if one.name == name:
-                way = f"run `lastgood space restore {name}` before rolling it back"
-                raise lastgood.NotFound(f"space {name!r} was deleted at {moment(one.deleted)}: {way}") from None
+        async for deleted_space in store.deleted_spaces(name):
+            if deleted_space.name == name:
+                remedy = f"run `lastgood space restore {name}` before rolling it back"
+                raise lastgood.NotFound(
+                    f"space {name!r} was deleted at {moment(deleted_space.deleted)}: {remedy}"
+                ) from None
         raise
 
 
-def names_in(file: IO[bytes]) -> list[str]:
-    """Reads names of spaces, also as programs on Windows write them: with a byte-order mark, or in UTF-16."""
-    raw = file.read()
-    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    names = raw.decode("utf-16" if is_wide else "utf-8-sig", "replace").split()
+def read_space_names(file: IO[bytes]) -> list[str]:
+    """Accepts UTF-8 with or without a byte-order mark, and UTF-16 as Windows programs write it."""
+    content = file.read()
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    names = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").split()
     if not names:
         raise click.UsageError("--names: the file contains no space names")
     return names
 
 
-async def _check_label(store: lastgood.Store, to: str | None) -> None:
-    """Raises Conflict if `to`, given without a prefix, is a label of several: the API would take the newest."""
-    if to is None or not to.startswith("@") or to.startswith(UNDO):
+async def _reject_ambiguous_label(store: lastgood.Store, target: str | None) -> None:
+    """Raises Conflict if `target` is a label of several prefixes, because the API would silently use the newest."""
+    if target is None or not target.startswith("@") or target.startswith(UNDO_LABEL_PREFIX):
         return
-    prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=to))).prefixes or []
+    prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=target))).prefixes or []
     if len(prefixes) > 1:
-        choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:SHOWN])
-        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes; select one with {choices}")
+        choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:ITEMS_SHOWN_MAX])
+        raise lastgood.Conflict(f"snapshots {target} were taken of several prefixes; select one with {choices}")
 
 
-async def _tell_of_others(store: lastgood.Store, label: str) -> None:
-    """Warns if recent updates of that label covered different spaces: without a prefix only the newest is undone."""
-    updates = [one for one in await store.updates.list() if one.label == label]
-    if len({one.prefix or frozenset(part.space for part in one.spaces) for one in updates}) > 1:
+async def _warn_of_ambiguous_update(store: lastgood.Store, label: str) -> None:
+    """Warns if recent updates with this label covered different spaces, because only the newest is rolled back."""
+    updates = [update for update in await store.updates.list() if update.label == label]
+    if len({update.prefix or frozenset(part.space for part in update.spaces) for update in updates}) > 1:
         text = (
             f"only the newest update {label!r} (ID {updates[0].id}) is selected. Other spaces had separate updates "
             "with that label"
@@ -287,15 +292,15 @@ async def _tell_of_others(store: lastgood.Store, label: str) -> None:
         notice({"notice": f"{text}; select them with --prefix"})
 
 
-def _run(
+def _run_rollback(
     client: Client,
     work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]],
-    doing: str,
+    activity: str,
     *,
     dry_run: bool,
     has_groups: bool = False,
 ) -> lastgood.SpacesRolledBack:
-    """Runs a rollback of many spaces. Ctrl-C ends only the wait for it, so the outcome is unknown then."""
+    """Runs a rollback of many spaces. Ctrl-C stops only the client, so the outcome is then reported as unknown."""
 
     async def work_with_notes(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         try:
@@ -304,169 +309,176 @@ def _run(
             raise failure_with_notes(error, local=client.local) from None
 
     try:
-        return client.run(work_with_notes, doing=doing)
+        return client.run(work_with_notes, doing=activity)
     except KeyboardInterrupt:
         if dry_run:
             raise
-        told = (
+        message = (
             "if the cluster received the rollback, it will continue; `lastgood history` shows it once it has finished"
         )
         if has_groups:
-            told = "the current group may still complete; repeat the command within an hour to continue"
-        raise failure(lastgood.UnknownOutcome(told)) from None
+            message = "the current group may still complete; repeat the command within an hour to continue"
+        raise failure(lastgood.UnknownOutcome(message)) from None
 
 
-def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
-    """Rolls back many spaces. `how`: arguments of `Store.rollback`."""
-    if (how["to"] or "").startswith(UNDO):  # the undo of a part is a selective rollback
-        how["progress"] = ProgressLines()
+def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **options: Any) -> None:
+    """Rolls back many spaces in bulk. `options` are passed to `Store.rollback`."""
+    if (options["to"] or "").startswith(UNDO_LABEL_PREFIX):  # the undo of a part is a selective rollback
+        options["progress"] = ProgressLines()
 
-    async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
+    async def roll_back(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         if prefix is None:
-            await _check_label(store, how["to"])
-            if how["update"] is not None:
-                await _tell_of_others(store, how["update"])
+            await _reject_ambiguous_label(store, options["to"])
+            if options["update"] is not None:
+                await _warn_of_ambiguous_update(store, options["update"])
         if dry_run:
-            return await store.rollback_dry_run(prefix, **how)
-        how["to"], _ = await fixed(store, how["to"])
-        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
+            return await store.rollback_dry_run(prefix, **options)
+        options["to"], _ = await make_absolute(store, options["to"])
+        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **options))
 
     doing = "looking up past states"
-    done = _run(client, work, doing, dry_run=dry_run)
+    report = _run_rollback(client, roll_back, doing, dry_run=dry_run)
 
     def human() -> None:
-        if done.only:  # the undo of a part
-            _tell_chosen(client.out, done, {**how, "where": None, "by": None})
+        if report.only:  # the undo of a part
+            _print_selective_report(client.out, report, {**options, "where": None, "by": None})
             return
         names = ["rolled back", "changes undone", "deleted, made since", "restored, deleted since"]
         if dry_run:
             names = ["to roll back", "changes to undo", "to delete, made since", "to restore, deleted since"]
-        then = None if done.to is None else time_told(time_of(done.to, datetime.now().astimezone()))
+        then = None if report.to is None else local_time_text(time_of(report.to, datetime.now().astimezone()))
         back_to = [] if then is None else [("back to", then)]
-        counts = done.changed, done.writes, done.made, done.restored
-        earlier = [("to a state before that", done.earlier)] if done.earlier else []
+        counts = report.changed, report.writes, report.made, report.restored
+        earlier = [("to a state before that", report.earlier)] if report.earlier else []
         if client.out.terminal:
-            client.out.paragraph(_summary_of_many(done, then or done.to, dry_run=dry_run))
+            client.out.paragraph(_bulk_summary(report, then or report.to, dry_run=dry_run))
         else:
             client.out.facts([*back_to, *zip(names, counts, strict=True), *earlier])
-        _tell_authors(client.out, done)
-        if done.deleted:
-            more = ", …" if done.made > len(done.deleted) else ""
-            client.out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(done.deleted)}{more}")
-            if not dry_run and (more or done.restored):  # a restored space may have one of the names now
+        _print_authors(client.out, report)
+        if report.deleted:
+            more = ", …" if report.made > len(report.deleted) else ""
+            client.out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(report.deleted)}{more}")
+            if not dry_run and (more or report.restored):  # a restored space may have one of the names now
                 client.out.say("they are kept: lastgood space list --deleted")
             elif not dry_run:
-                client.out.say(f"bring them back: lastgood space restore {' '.join(done.deleted)}")
-        if done.undo is not None:
-            client.out.say(f"undo it: lastgood rollback {done.undo}")
+                client.out.say(f"bring them back: lastgood space restore {' '.join(report.deleted)}")
+        if report.undo is not None:
+            client.out.say(f"undo it: lastgood rollback {report.undo}")
 
-    client.out.document(done, human)
+    client.out.document(report, human)
 
 
-def _why_nothing(done: lastgood.SpacesRolledBack, where: str | None, by: str | None) -> str:
-    if done.without:
+def _explain_no_changes(report: lastgood.SpacesRolledBack, where: str | None, by: str | None) -> str:
+    if report.without:
         return "the matching spaces are listed below"
-    none = f"none matches {where!r}" if where else f"none differs from {done.to}"
+    none = f"none matches {where!r}" if where else f"none differs from {report.to}"
     if by:
         none = f"none {f'that matches {where!r} ' if where else ''}has a change by {by!r} to roll back"
-    return f"{done.seen or 0:,} space{'' if done.seen == 1 else 's'} examined, {none}"
+    return f"{report.seen or 0:,} space{'' if report.seen == 1 else 's'} examined, {none}"
 
 
-def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
+def _roll_back_selected(
+    client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **options: Any
+) -> None:
     """Rolls back only what is bad. `how`: arguments of `Store.rollback`."""
-    has_groups = how.get("group_size") is not None or (how["to"] or "").startswith(UNDO_PREFIX)
-    how["progress"] = ProgressLines()
+    has_groups = options.get("group_size") is not None or (options["to"] or "").startswith(UNDO_PREFIX)
+    options["progress"] = ProgressLines()
 
-    async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
-        if prefix is None and how["names"] is None:
-            await _check_label(store, how["to"])
-            if how["update"] is not None:
-                await _tell_of_others(store, how["update"])
+    async def roll_back(store: lastgood.Store) -> lastgood.SpacesRolledBack:
+        if prefix is None and options["names"] is None:
+            await _reject_ambiguous_label(store, options["to"])
+            if options["update"] is not None:
+                await _warn_of_ambiguous_update(store, options["update"])
         if not has_groups:  # groups resolve the moment themselves, and recognize a repeated command by its text
-            how["to"], _ = await fixed(store, how["to"])
+            options["to"], _ = await make_absolute(store, options["to"])
         if dry_run:
-            return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
-        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
+            return await past_guards(store, lambda: store.rollback_dry_run(prefix, **options))
+        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **options))
 
-    done = _run(client, work, "searching for matching spaces", dry_run=dry_run, has_groups=has_groups)
-    client.out.document(done, lambda: _tell_chosen(client.out, done, how, client.cluster))
-    if done.incomplete:
-        click.echo(f"spaces skipped because their history has a gap: {done.incomplete:,}", err=True)
+    report = _run_rollback(client, roll_back, "searching for matching spaces", dry_run=dry_run, has_groups=has_groups)
+    client.out.document(report, lambda: _print_selective_report(client.out, report, options, client.cluster))
+    if report.incomplete:
+        click.echo(f"spaces skipped because their history has a gap: {report.incomplete:,}", err=True)
         raise click.exceptions.Exit(1)
 
 
-def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, Any], cluster: str | None = None) -> None:
+def _print_selective_report(
+    out: Output, report: lastgood.SpacesRolledBack, options: dict[str, Any], cluster: str | None = None
+) -> None:
     """Prints the answer to a rollback of chosen spaces or parts."""
-    spaces, without, only = done.spaces or [], done.without or [], done.only or how.get("only")
-    count = f"{done.changed:,} space{'' if done.changed == 1 else 's'}"
-    if done.dry_run:
-        to_good = how["to"] is None and how["update"] is None and done.changed and not without
+    spaces, without, only = report.spaces or [], report.without or [], report.only or options.get("only")
+    count = f"{report.changed:,} space{'' if report.changed == 1 else 's'}"
+    if report.dry_run:
+        to_good = options["to"] is None and options["update"] is None and report.changed and not without
         told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
         staying = {line.partition(": ")[0] for line in without} - {row.space for row in spaces}  # not only a member
-        out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
-        for one in spaces[:SHOWN]:
+        out.say(f"{report.changed + len(staying):,} of {report.seen or 0:,} spaces match{told}")
+        for one in spaces[:ITEMS_SHOWN_MAX]:
             out.say(_preview_line(one))
-        if len(spaces) > SHOWN:
-            out.say(f"… ({SHOWN} of {done.changed:,}; --json has all)")
-    elif not done.changed:
-        out.say(f"nothing was rolled back: {_why_nothing(done, how['where'], how['by'])}")
+        if len(spaces) > ITEMS_SHOWN_MAX:
+            out.say(f"… ({ITEMS_SHOWN_MAX} of {report.changed:,}; --json has all)")
+    elif not report.changed:
+        out.say(f"nothing was rolled back: {_explain_no_changes(report, options['where'], options['by'])}")
     elif only:
         out.say(f"{only} rolled back in {count}, no other field was touched")
     else:
         out.say(f"{count} rolled back, no other was touched")
-    if done.unknown_paths:
-        out.say(f"no state has a value to compare at: {', '.join(done.unknown_paths)}")
-    if not done.changed:
-        tell_other_authors(out, done.other_authors or [])
-    if done.writes:
-        what = f"changes{f' of {only}' if only else ''} {'to undo' if done.dry_run else 'undone'}, good or bad"
-        out.say(f"{what}: {'at most ' if done.at_most else ''}{done.writes:,}")
-        _tell_authors(out, done, by=how["by"])
-    for name in without[:SHOWN]:
+    if report.unknown_paths:
+        out.say(f"no state has a value to compare at: {', '.join(report.unknown_paths)}")
+    if not report.changed:
+        tell_other_authors(out, report.other_authors or [])
+    if report.writes:
+        what = f"changes{f' of {only}' if only else ''} {'to undo' if report.dry_run else 'undone'}, good or bad"
+        out.say(f"{what}: {'at most ' if report.at_most else ''}{report.writes:,}")
+        _print_authors(out, report, by=options["by"])
+    for name in without[:ITEMS_SHOWN_MAX]:
         out.say(f"not rolled back: {name}{'' if ': ' in name else ': it has no good state'}")
-    if len(without) > SHOWN:
-        out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
-    if done.paused_ms:
-        pause = f"{done.paused_ms / 1000:.2f} s"
-        out.say(f"writes were paused for {f'at most {pause} in each group' if done.groups else pause}")
-    if done.undo is not None:  # with --only it is right at every feature level
+    if len(without) > ITEMS_SHOWN_MAX:
+        out.say(f"… ({ITEMS_SHOWN_MAX} of {len(without):,}; --json has all)")
+    if report.paused_ms:
+        pause = f"{report.paused_ms / 1000:.2f} s"
+        out.say(f"writes were paused for {f'at most {pause} in each group' if report.groups else pause}")
+    if report.undo is not None:  # with --only it is right at every feature level
         options = f" --only {shell_word(only)}" if only else ""
-        options += f" --cluster {cluster}" if cluster and done.groups else ""
-        out.say(f"undo it: lastgood rollback {done.undo}{options}")
+        options += f" --cluster {cluster}" if cluster and report.groups else ""
+        out.say(f"undo it: lastgood rollback {report.undo}{options}")
 
 
-def _preview_line(space: SpaceMended) -> str:
+def _preview_line(preview: SpaceMended) -> str:
     """Describes what a selective rollback would change in one space, and where the restored values come from."""
-    changes = ", ".join(map(change_text, space.changes)) + (" …" if space.more else "")
-    time = f", as of {moment(space.at)}" if space.at else ""
-    if space.versions:  # no single moment has all these values
-        return f"{space.space}   {changes}, from {space.versions} versions"
+    changes = ", ".join(map(change_text, preview.changes)) + (" …" if preview.more else "")
+    time = f", as of {moment(preview.at)}" if preview.at else ""
+    if preview.versions:  # no single moment has all these values
+        return f"{preview.space}   {changes}, from {preview.versions} versions"
     if not changes:
-        return f"{space.space}   lvc:{space.lvc}{time}"
-    return f"{space.space}   {changes}{time} (lvc:{space.lvc})"
+        return f"{preview.space}   lvc:{preview.lvc}{time}"
+    return f"{preview.space}   {changes}{time} (lvc:{preview.lvc})"
 
 
-def _tell_undone(out: Output, words: str, done: lastgood.RolledBack | lastgood.DryRun) -> None:
-    if done.undone:
-        out.say(f"{words}: {done.undone:,}")
-        _tell_authors(out, done)
+def _print_undone_count(out: Output, label: str, report: lastgood.RolledBack | lastgood.DryRun) -> None:
+    if report.undone:
+        out.say(f"{label}: {report.undone:,}")
+        _print_authors(out, report)
 
 
-def _tell_authors(
-    out: Output, done: lastgood.SpacesRolledBack | lastgood.RolledBack | lastgood.DryRun, by: str | None = None
+def _print_authors(
+    out: Output, report: lastgood.SpacesRolledBack | lastgood.RolledBack | lastgood.DryRun, by: str | None = None
 ) -> None:
-    """Says whose changes a rollback overwrites, and how to keep those of other programs than this one and `by`."""
-    authors = done.authors or []
-    for one in authors[:SHOWN] if any(one.program or one.by for one in authors) else ():
+    """Lists the authors whose changes a rollback overwrites.
+
+    Suggests a repair if they include anyone other than this CLI and the author that `by` selects.
+    """
+    authors = report.authors or []
+    for one in authors[:ITEMS_SHOWN_MAX] if any(one.program or one.by for one in authors) else ():
         who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "other or unknown authors"
         out.say(f"  {one.count:,} by {who}")
-    if len(authors) > SHOWN:
-        out.say(f"  … ({SHOWN} of {len(authors):,} authors; --json has all)")
-    if getattr(done, "authors_complete", None) is False:
+    if len(authors) > ITEMS_SHOWN_MAX:
+        out.say(f"  … ({ITEMS_SHOWN_MAX} of {len(authors):,} authors; --json has all)")
+    if getattr(report, "authors_complete", None) is False:
         out.say("  not all authors were looked up; `lastgood changed` lists them")
-    others = getattr(done, "other_authors", None) or []
-    if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
-        is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)
+    others = getattr(report, "other_authors", None) or []
+    if any(one.program != CLI_PROGRAM and (by is None or one.program in [None, *others]) for one in authors):
+        is_dry = isinstance(report, lastgood.DryRun) or getattr(report, "dry_run", False)
         way = "use `lastgood repair`" if is_dry else "undo this and use `lastgood repair --rolled-back-too`"
         out.say(f"to keep the good ones, {way}{'' if out.terminal and not is_dry else ' instead'}")
 
@@ -479,7 +491,7 @@ def _tell_authors(
 def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
     """Show the undo log of a space, oldest first. With --json, also show the overwritten bytes."""
 
-    async def ask(store: lastgood.Store) -> list[lastgood.WalRecord]:
+    async def read_records(store: lastgood.Store) -> list[lastgood.WalRecord]:
         handle = await store.space(space)
         records: list[lastgood.WalRecord] = []
         async for record in handle.wal(from_seq, limit=limit):
@@ -489,7 +501,7 @@ def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
                 records.append(msgspec.structs.replace(record, before=None))
         return records
 
-    records = client.run(ask)
+    records = client.run(read_records)
     if client.out.as_json:
         return
     columns = "seq=log_seq kind lvc epoch offset length tx=tx_id at by program address"

@@ -10,9 +10,9 @@ import click
 
 from lastgood import RollbackProgress
 
-FIRST_LINE_S: Final = 3.0
+FIRST_LINE_DELAY_S: Final = 3.0
 INTERVAL_S: Final = 5.0
-PHASES: Final = {"searching": "searching", "catching_up": "catching up", "committing": "writes paused"}
+PHASE_LABELS: Final = {"searching": "searching", "catching_up": "catching up", "committing": "writes paused"}
 
 
 class ProgressLines:
@@ -20,7 +20,7 @@ class ProgressLines:
 
     def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
-        self._due_s = clock_s() + FIRST_LINE_S
+        self._due_s = clock_s() + FIRST_LINE_DELAY_S
         self._group = 0
 
     def __call__(self, progress: RollbackProgress) -> None:
@@ -39,4 +39,4 @@ def _describe(progress: RollbackProgress) -> str:
     if progress.phase == "waiting":
         return "waiting for other rollbacks"
     versions = f", {progress.versions:,} versions examined" if progress.versions else ""
-    return f"{PHASES[progress.phase]}: {progress.done:,} of {progress.total:,} spaces{versions}"
+    return f"{PHASE_LABELS[progress.phase]}: {progress.done:,} of {progress.total:,} spaces{versions}"

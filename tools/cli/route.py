@@ -22,7 +22,7 @@ from lastgood_server.tools.cli.refs import SIMPLE_NAME
 from lastgood_server.wal.disk import RealDisk, install_file
 
 PERCENT = click.FloatRange(0, 100)
-AGAIN_S: Final = 5.0  # after a failed reload
+RELOAD_RETRY_S: Final = 5.0  # after a failed reload
 
 
 @click.group(
@@ -48,13 +48,13 @@ def route() -> None:
 @client_options
 def start(client: Client, service: str, version: str, percent: float, url: str | None) -> None:
     """Start a new version. The first version of a service gets all users."""
-    found = _change(client, lambda store: store.routes.start(service, version, percent, url=url))
-    rules = found.rules
+    route_state = _run_and_print_route(client, lambda store: store.routes.start(service, version, percent, url=url))
+    rules = route_state.rules
     if rules is None:
         return
     if version not in {rules.default, *(one.target for one in rules.cohorts), *(one.target for one in rules.weights)}:
-        again = f"lastgood route start {service} {shell_word(version)} --percent 10"
-        click.echo(f"{version} already exists but receives no traffic; run `{again}` to route users to it", err=True)
+        command = f"lastgood route start {service} {shell_word(version)} --percent 10"
+        click.echo(f"{version} already exists but receives no traffic; run `{command}` to route users to it", err=True)
 
 
 @route.command("weight", epilog="\b\nExample:\n  lastgood route weight shop 50")
@@ -63,7 +63,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
 @client_options
 def weight(client: Client, service: str, percent: float) -> None:
     """Change the percentage of users on the new version."""
-    _change(client, lambda store: store.routes.weight(service, percent))
+    _run_and_print_route(client, lambda store: store.routes.weight(service, percent))
 
 
 @route.command("promote", epilog="\b\nExample:\n  lastgood route promote shop")
@@ -71,7 +71,7 @@ def weight(client: Client, service: str, percent: float) -> None:
 @client_options
 def promote(client: Client, service: str) -> None:
     """Route all users to the new version."""
-    _change(client, lambda store: store.routes.promote(service))
+    _run_and_print_route(client, lambda store: store.routes.promote(service))
 
 
 @route.command(
@@ -88,17 +88,15 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
     spaces of a release that has already finished. The replaced state is kept as a snapshot.
     """
     if not spaces:
-        _change(client, lambda store: store.routes.rollback(service))
+        _run_and_print_route(client, lambda store: store.routes.rollback(service))
         return
-    done = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
-    writes = "" if done.writes is None else f", by {done.writes:,} change{'s' * (done.writes != 1)} in all"
-    said = (
-        f"all users are routed to {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} rolled back{writes}"
-    )
-    if done.undo is not None:
+    report = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
+    writes = "" if report.writes is None else f", by {report.writes:,} change{'s' * (report.writes != 1)} in all"
+    text = f"all users are routed to {report.version}: {report.spaces:,} space{'s' * (report.spaces != 1)} rolled back{writes}"
+    if report.undo is not None:
         label = "undo" if client.out.terminal else "what was there"  # scripts look for the released wording
-        said += f"; {label}: lastgood rollback {done.undo}"
-    client.out.line(done, said)
+        text += f"; {label}: lastgood rollback {report.undo}"
+    client.out.line(report, text)
 
 
 @route.command("pause", epilog="\b\nExample:\n  lastgood route pause shop --reason 'Ann looks at the orders'")
@@ -107,7 +105,7 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
 @client_options
 def pause(client: Client, service: str, reason: str) -> None:
     """Pause a release at its current percentage. Its check keeps running."""
-    _change(client, lambda store: store.routes.pause(service, reason))
+    _run_and_print_route(client, lambda store: store.routes.pause(service, reason))
 
 
 @route.command("resume", epilog="\b\nExample:\n  lastgood route resume shop")
@@ -115,7 +113,7 @@ def pause(client: Client, service: str, reason: str) -> None:
 @client_options
 def resume(client: Client, service: str) -> None:
     """Resume a release that is paused or awaiting approval."""
-    _change(client, lambda store: store.routes.resume(service))
+    _run_and_print_route(client, lambda store: store.routes.resume(service))
 
 
 @route.command("delete", epilog="\b\nExample:\n  lastgood route delete shop")
@@ -131,18 +129,20 @@ def delete(client: Client, service: str) -> None:
 @client_options
 def list_(client: Client) -> None:
     """List the routes of all services."""
-    found = client.run(lambda store: store.routes.list())
+    routes = client.run(lambda store: store.routes.list())
 
-    def human() -> None:
+    def print_text() -> None:
         rows = []
-        for one in found:
-            rules = one.rules
+        for route_state in routes:
+            rules = route_state.rules
             shares = [] if rules is None else [f"{share.percent:g} % {share.target}" for share in rules.weights]
-            everybody = None if rules is None else rules.default
-            rows.append((one.service, everybody, ", ".join(shares) or None, _release_text(one.release)))
+            default_version = None if rules is None else rules.default
+            rows.append(
+                (route_state.service, default_version, ", ".join(shares) or None, _release_text(route_state.release))
+            )
         client.out.table(["service", "everybody", "but", "release"], rows)
 
-    client.out.document(found, human)
+    client.out.document(routes, print_text)
 
 
 @route.command("show", epilog="\b\nExample:\n  lastgood route show shop")
@@ -150,44 +150,49 @@ def list_(client: Client) -> None:
 @client_options
 def show(client: Client, service: str) -> None:
     """Show which users get which version."""
-    _change(client, lambda store: _known(store, service))
+    _run_and_print_route(client, lambda store: _get_existing_route(store, service))
 
 
-async def _known(store: lastgood.Store, service: str) -> lastgood.RouteState:
-    found = await store.routes.get(service)
-    if found.version is None:
+async def _get_existing_route(store: lastgood.Store, service: str) -> lastgood.RouteState:
+    route_state = await store.routes.get(service)
+    if route_state.version is None:
         raise lastgood.NotFound(f"there is no route {service!r}")
-    return found
+    return route_state
 
 
-def _change(client: Client, ask: Callable[[lastgood.Store], Awaitable[lastgood.RouteState]]) -> lastgood.RouteState:
-    found = client.run(ask)
-    client.out.document(found, lambda: _show(client.out, found))
-    return found
+def _run_and_print_route(
+    client: Client, request: Callable[[lastgood.Store], Awaitable[lastgood.RouteState]]
+) -> lastgood.RouteState:
+    route_state = client.run(request)
+    client.out.document(route_state, lambda: _print_route(client.out, route_state))
+    return route_state
 
 
-def _show(out: Output, found: lastgood.RouteState) -> None:
+def _print_route(out: Output, route_state: lastgood.RouteState) -> None:
     if out.terminal:
-        out.say(f"{found.service} uses the routing rules of {found.version}")
+        out.say(f"{route_state.service} uses the routing rules of {route_state.version}")
     else:
-        out.show(found, "service version index")
-    if text := _release_text(found.release):
+        out.show(route_state, "service version index")
+    if text := _release_text(route_state.release):
         out.say(f"release  {text}")
-    rules = found.rules
+    rules = route_state.rules
     if rules is None:
         return
-    rows = [(one.name, f"{one.match.attr} in {', '.join(one.match.among)}", one.target) for one in rules.cohorts]
-    rows += [(one.name, f"{one.percent:g} %", one.target) for one in rules.weights]
+    rows = [
+        (cohort.name, f"{cohort.match.attr} in {', '.join(cohort.match.among)}", cohort.target)
+        for cohort in rules.cohorts
+    ]
+    rows += [(share.name, f"{share.percent:g} %", share.target) for share in rules.weights]
     out.table(["rule", "users", "version"], [*rows, ("default", "all others" if rows else "all", rules.default)])
 
 
 def _release_text(release: lastgood.ReleaseState | None) -> str | None:
-    """Describes the state of a running release; None if it has ended."""
+    """Describes a running release. Returns None if there is none."""
     if release is None or release.ended:
         return None
-    then = f", then {', '.join(f'{one:g} %' for one in release.then)}" if release.then else ""
-    paused = f"; {release.paused}" if release.paused else ""
-    return f"{release.version} at {release.percent:g} %{then}{paused}"
+    next_steps = f", then {', '.join(f'{percent:g} %' for percent in release.then)}" if release.then else ""
+    pause_reason = f"; {release.paused}" if release.paused else ""
+    return f"{release.version} at {release.percent:g} %{next_steps}{pause_reason}"
 
 
 @route.group("render", epilog="\b\nExample:\n  lastgood route render nginx shop --output shop.conf")
@@ -208,7 +213,7 @@ def render() -> None:
 @click.option(
     "--output", "-o", type=click.Path(dir_okay=False), help="Replace this file instead of printing to stdout."
 )
-@click.option("--reload", "reload_", metavar="COMMAND", help="Command to run after the file changes.")
+@click.option("--reload", "reload_command", metavar="COMMAND", help="Command to run after the file changes.")
 @click.option("--watch", is_flag=True, help="Keep running and regenerate the configuration when the route changes.")
 @client_options
 def render_nginx(
@@ -217,89 +222,95 @@ def render_nginx(
     user: str,
     attrs: tuple[str, ...],
     output: str | None,
-    reload_: str | None,
+    reload_command: str | None,
     watch: bool,
 ) -> None:
     """Generate NGINX configuration that routes each user to the same version as the SDK does.
 
     Include the file in the `http` block: it sets $SERVICE_version, and $SERVICE_url if the route has URLs.
     """
-    if output is None and (watch or reload_ is not None):
+    if output is None and (watch or reload_command is not None):
         raise click.UsageError("--watch and --reload need --output")
     if output is not None and os.path.exists(output) and not os.path.isfile(output):
         raise click.UsageError(f"--output {output} is not a regular file; omit --output to print the route")
     with wrong_usage(ValueError, what="--reload: "):
-        if reload_ is not None and not shlex.split(reload_):
+        if reload_command is not None and not shlex.split(reload_command):
             raise ValueError("the command is empty")
     pairs = [text.partition("=") for text in attrs]
     if wrong := [text for text, (_, equals, _) in zip(attrs, pairs, strict=True) if not equals]:
         raise click.UsageError(f"--attr {wrong[0]!r}, expected NAME=$VARIABLE")
-    names = {name: variable for name, _, variable in pairs}
+    variables = {name: variable for name, _, variable in pairs}
 
-    async def follow(store: lastgood.Store) -> None:
-        found = await store.route(service)
+    async def render_route(store: lastgood.Store) -> None:
+        live_route = await store.route(service)
         while True:
-            changed = asyncio.ensure_future(found.changed())
+            next_change = asyncio.ensure_future(live_route.changed())
             try:
-                text = nginx.render(found.rules, service, user=user, attrs=names, spaces=found.spaces or "")
+                text = nginx.render(
+                    live_route.rules, service, user=user, attrs=variables, spaces=live_route.spaces or ""
+                )
             except ValueError as error:
                 raise Failure(str(error)) from None
-            failed = await asyncio.to_thread(_write, client, text, output, reload_)
+            reload_error = await asyncio.to_thread(_install_configuration, client, text, output, reload_command)
             if not watch:
-                if failed is not None:
-                    raise Failure(failed)
+                if reload_error is not None:
+                    raise Failure(reload_error)
                 return
-            if failed is not None:
-                click.echo(f"{failed}; trying again", err=True)
-            await asyncio.wait({changed}, timeout=None if failed is None else AGAIN_S)
+            if reload_error is not None:
+                click.echo(f"{reload_error}; trying again", err=True)
+            await asyncio.wait({next_change}, timeout=None if reload_error is None else RELOAD_RETRY_S)
 
     try:
-        client.run(follow, doing=f"waiting for changes to route {service}; press Ctrl-C to stop" if watch else None)
+        client.run(
+            render_route, doing=f"waiting for changes to route {service}; press Ctrl-C to stop" if watch else None
+        )
     except KeyboardInterrupt:
         return
 
 
-def _write(client: Client, text: str, output: str | None, reload_: str | None) -> str | None:
-    """Writes the configuration, and reloads NGINX unless it already uses that. Returns why the reload has failed, if
-    it has."""
+def _install_configuration(client: Client, text: str, output: str | None, reload_command: str | None) -> str | None:
+    """Writes the configuration, and reloads NGINX unless it has already loaded this text.
+
+    Returns an error message if the reload fails.
+    """
     if output is None:
         client.out.document({"nginx": text}, lambda: click.echo(text, nl=False))
         return None
     path = os.path.abspath(output)
-    if _read(path) != text:
-        _replace(path, text)
+    if _read_if_exists(path) != text:
+        _replace_file(path, text)
         client.out.line({"written": path}, f"wrote {path}")
-    if reload_ is None:
+    if reload_command is None:
         return None
     # NGINX may run with another configuration than that in the file: a reload may have failed, or this command was
     # killed before it.
-    folder, name = os.path.split(path)
-    runs = os.path.join(folder, f".{name}.reloaded")
-    mark = f"# {reload_!r} has taken over {name} with SHA-256 {sha256(text.encode()).hexdigest()}\n"
-    if _read(runs) == mark:
+    directory, name = os.path.split(path)
+    marker_path = os.path.join(directory, f".{name}.reloaded")
+    marker = f"# {reload_command!r} has taken over {name} with SHA-256 {sha256(text.encode()).hexdigest()}\n"
+    if _read_if_exists(marker_path) == marker:
         return None
     try:
-        status = subprocess.run(shlex.split(reload_), check=False, stdin=subprocess.DEVNULL).returncode
+        status = subprocess.run(shlex.split(reload_command), check=False, stdin=subprocess.DEVNULL).returncode
     except OSError as error:
-        return f"{reload_!r} can't be run: {error}"
+        return f"{reload_command!r} can't be run: {error}"
     if status:
-        return f"{reload_!r} exited with status {status}; {path} has the new route"
-    install_file(RealDisk(), runs, mark.encode())
+        return f"{reload_command!r} exited with status {status}; {path} has the new route"
+    install_file(RealDisk(), marker_path, marker.encode())
     return None
 
 
-def _replace(path: str, text: str) -> None:
-    """Replaces a file in one step. A link to it stays, and so do its owner and mode, by which NGINX reads it."""
+def _replace_file(path: str, text: str) -> None:
+    """Replaces a file atomically. Preserves symbolic links to it, and the owner and mode that let NGINX read it."""
     path = os.path.realpath(path)
-    old = os.stat(path) if os.path.exists(path) else None
+    old_stat = os.stat(path) if os.path.exists(path) else None
     install_file(RealDisk(), path, text.encode())
-    if old is not None:
+    if old_stat is not None:
         with suppress(PermissionError):  # only root gives files away
-            os.chown(path, old.st_uid, old.st_gid)
-        os.chmod(path, stat.S_IMODE(old.st_mode))
+            os.chown(path, old_stat.st_uid, old_stat.st_gid)
+        os.chmod(path, stat.S_IMODE(old_stat.st_mode))
 
 
-def _read(path: str) -> str | None:
+def _read_if_exists(path: str) -> str | None:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()

@@ -1,4 +1,4 @@
-"""`lastgood skip`: lets nodes go on that have halted at a log entry."""
+"""`lastgood skip`: resumes nodes that have halted at a log entry."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.localfiles import last_folder
 from lastgood_server.wal.disk import RealDisk
 
-AGAIN_S: Final = 0.2
+RETRY_PAUSE_S: Final = 0.2
 
 
 @click.command(epilog="\b\nExample:\n  lastgood skip 1234 --dry-run\n  lastgood skip 1234")
@@ -59,52 +59,52 @@ def skip(
     if copy and all_updates:
         raise click.UsageError("--copy cannot be combined with --all-updates")
     client = make_client(endpoints, token_file, cacert, timeout_s, as_json)
-    asked = requests.SkipEntry(entry=entry, copy=copy, without=[*without], all_updates=all_updates, dry_run=dry_run)
+    request = requests.SkipEntry(entry=entry, copy=copy, without=[*without], all_updates=all_updates, dry_run=dry_run)
     try:
         with announced(f"waiting for the nodes that have halted at entry {entry}"):
-            done = asyncio.run(_skip(client, asked))
+            response = asyncio.run(_skip_with_retries(client, request))
     except (lastgood.LastgoodError, LocalClusterError, OSError) as error:
         raise failure(error) from None
 
-    def human() -> None:
-        for line in _lines(done, dry_run):
+    def print_text() -> None:
+        for line in _report_lines(response, dry_run):
             client.out.say(line)
 
-    client.out.document(done, human)
+    client.out.document(response, print_text)
 
 
-async def _skip(client: Client, asked: requests.SkipEntry) -> answers.SkippedEntry:
-    """Repeats the request while nodes start or are on their way to the entry."""
+async def _skip_with_retries(client: Client, request: requests.SkipEntry) -> answers.SkippedEntry:
+    """Retries the request while the nodes are starting, or are still applying earlier entries."""
     deadline = time.monotonic() + client.timeout_s
     while True:
-        starting = _start_halted(asked.entry) if client.local else []
+        local_halted_ids = _start_halted(request.entry) if client.local else []
         try:
             if (
-                asked.without
-                and not asked.copy
-                and (await _ask(client, msgspec.structs.replace(asked, dry_run=True))).action == "skip"
+                request.without
+                and not request.copy
+                and (await _send_request(client, msgspec.structs.replace(request, dry_run=True))).action == "skip"
             ):
-                await _require_unapplied(client, asked.entry)
-            done = await _ask(client, asked)
-            if set(starting) <= set(done.halted) or done.action == "skip":
-                return done
+                await _require_unapplied(client, request.entry)
+            response = await _send_request(client, request)
+            if set(local_halted_ids) <= set(response.halted) or response.action == "skip":
+                return response
         except (lastgood.Conflict, lastgood.Unavailable, lastgood.NoLeader) as error:
-            final = isinstance(error, lastgood.Conflict) and not error.extra.get("soon")
-            if final or time.monotonic() > deadline:
+            is_permanent = isinstance(error, lastgood.Conflict) and not error.extra.get("soon")
+            if is_permanent or time.monotonic() > deadline:
                 raise
         if time.monotonic() > deadline:
             raise Failure(f"not all halted nodes resumed within {client.timeout_s:g} s; see `lastgood status`")
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_PAUSE_S)
 
 
-async def _ask(client: Client, asked: requests.SkipEntry) -> answers.SkippedEntry:
-    """Asks the first node that answers and knows the request."""
+async def _send_request(client: Client, request: requests.SkipEntry) -> answers.SkippedEntry:
+    """Returns the response of the first node that is reachable and supports the request."""
     errors: list[lastgood.LastgoodError] = []
     for endpoint in client.endpoints:
         try:
             async with client.connect([endpoint]) as store:
-                done: answers.SkippedEntry = await store.stream.ask(asked)
-                return done
+                response: answers.SkippedEntry = await store.stream.ask(request)
+                return response
         except (lastgood.Unavailable, lastgood.NoAnswer) as error:
             errors.append(error)
         except lastgood.NotFound:
@@ -113,14 +113,14 @@ async def _ask(client: Client, asked: requests.SkipEntry) -> answers.SkippedEntr
 
 
 async def _require_unapplied(client: Client, entry: int) -> None:
-    """Asks every endpoint, because a member that the halted ones can't reach may still answer this command."""
+    """Checks every endpoint, because this command may reach a member that the halted nodes cannot."""
     for endpoint in client.endpoints:
         try:
             async with client.connect([endpoint]) as store:
-                applied = (await store.cluster()).applied_index
+                applied_index = (await store.cluster()).applied_index
         except (lastgood.Unavailable, lastgood.NoAnswer):
             continue
-        if applied >= entry:
+        if applied_index >= entry:
             raise Failure(
                 f"{endpoint} has applied entry {entry}, so a skip could lose an acknowledged write. Make sure that "
                 f"the halted nodes can reach that node, then run `lastgood skip {entry} --copy`",
@@ -129,28 +129,28 @@ async def _require_unapplied(client: Client, entry: int) -> None:
 
 
 def _start_halted(entry: int) -> list[str]:
-    """Starts the nodes of the local cluster that have halted at that entry. Returns all that are halted there."""
-    folder = last_folder()
-    if folder is None:
+    """Starts the local nodes that have halted at this entry. Returns their IDs, even if they were already running."""
+    directory = last_folder()
+    if directory is None:
         return []
-    cluster = LocalCluster(folder)
-    halted = [node.id for node in cluster.nodes if read_halt(RealDisk(), node.data).entry == entry]
-    cluster.start(halted)
-    return halted
+    cluster = LocalCluster(directory)
+    halted_ids = [node.id for node in cluster.nodes if read_halt(RealDisk(), node.data).entry == entry]
+    cluster.start(halted_ids)
+    return halted_ids
 
 
-def _lines(done: answers.SkippedEntry, dry_run: bool) -> list[str]:
-    entry, halted = done.entry, ", ".join(done.halted)
-    if done.action == "none":
+def _report_lines(response: answers.SkippedEntry, dry_run: bool) -> list[str]:
+    entry, halted_nodes = response.entry, ", ".join(response.halted)
+    if response.action == "none":
         return [f"entry {entry} is applied, and no running member has halted there"]
-    if done.action == "copy":
+    if response.action == "copy":
         verb = "would copy" if dry_run else "copying"
-        return [f"{halted}: {verb} a state that has entry {entry}; `lastgood status` shows the progress"]
-    more = f" and {done.operations - len(done.named)} more" if done.operations > len(done.named) else ""
-    tense = "was" if done.action == "skipped_before" else "would be" if dry_run else "is"
-    lines = [f"entry {entry} {tense} skipped" + (f": {', '.join(done.named)}{more}" if done.named else "")]
+        return [f"{halted_nodes}: {verb} a state that has entry {entry}; `lastgood status` shows the progress"]
+    more = f" and {response.operations - len(response.named)} more" if response.operations > len(response.named) else ""
+    tense = "was" if response.action == "skipped_before" else "would be" if dry_run else "is"
+    lines = [f"entry {entry} {tense} skipped" + (f": {', '.join(response.named)}{more}" if response.named else "")]
     return lines + [
         f"update {update.id} ({shell_word(update.label)}) {tense} NOT rolled back: it ends as confirmed, and its "
         f"changes stay. `lastgood update show {update.id}` names its spaces"
-        for update in done.not_rolled_back
+        for update in response.not_rolled_back
     ]

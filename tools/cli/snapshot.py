@@ -49,32 +49,32 @@ def create(
     """Take a snapshot of a space, or of several spaces at the same moment."""
     if bool(spaces) == (prefix is not None):
         raise click.UsageError("specify space names or --prefix")
-    many = prefix is not None or len(spaces) > 1
-    if many and kind != "auto":
+    is_bulk = prefix is not None or len(spaces) > 1
+    if is_bulk and kind != "auto":
         raise click.UsageError("--kind applies only to a single space")
 
-    async def take(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
+    async def take_snapshots(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
         if label is not None:
             await tell_on_trial(store, spaces, prefix)
-        if many:
+        if is_bulk:
             names = None if prefix is not None else spaces
             return await store.snapshot_many(names, prefix=prefix, label=label, **options)
         handle = await store.space(spaces[0])
         return await handle.snapshot(label, kind=kind, **options)
 
-    made = client.run(take)
+    response = client.run(take_snapshots)
 
-    def human() -> None:
-        if isinstance(made, lastgood.Cut) and made.spaces is not UNSET:
-            client.out.say(f"took snapshots of {made.spaces} spaces")
+    def print_text() -> None:
+        if isinstance(response, lastgood.Cut) and response.spaces is not UNSET:
+            client.out.say(f"took snapshots of {response.spaces} spaces")
         elif client.out.terminal:
-            client.out.paragraph(_summary(made.snapshots if isinstance(made, lastgood.Cut) else [made]))
-        elif isinstance(made, lastgood.Cut):
-            _table(client.out, made.snapshots, with_space=True)
+            client.out.paragraph(_summary(response.snapshots if isinstance(response, lastgood.Cut) else [response]))
+        elif isinstance(response, lastgood.Cut):
+            _print_table(client.out, response.snapshots, with_space=True)
         else:
-            _show(client.out, made)
+            _print_snapshot(client.out, response)
 
-    client.out.document(made, human)
+    client.out.document(response, print_text)
 
 
 @snapshot.command(
@@ -100,125 +100,130 @@ def list_(
         raise click.UsageError("specify either a space name or --prefix")
     label = label and label.removeprefix("@")
 
-    async def of_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
+    async def list_for_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
         return [row async for row in first(store.snapshots(prefix or "", label=label, kind=kind), limit)]
 
-    async def of_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
-        matching = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
-        return [row async for row in first(matching, limit)]
+    async def list_for_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
+        matches = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
+        return [row async for row in first(matches, limit)]
 
-    snapshots = client.run(of_prefix) if space is None else client.on(space, of_space)
-    client.out.document(snapshots, lambda: _table(client.out, snapshots, with_space=space is None))
+    snapshots = client.run(list_for_prefix) if space is None else client.on(space, list_for_space)
+    client.out.document(snapshots, lambda: _print_table(client.out, snapshots, with_space=space is None))
 
 
 @snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")
-@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @client_options
-def show(client: Client, place: tuple[str, str | None], ref: str | None) -> None:
+def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
     """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
-    space, ref = _selected(place, ref)
+    space, ref = _select_snapshot(space_at, ref)
     found = client.on(space, lambda handle: handle.get_snapshot(ref))
-    client.out.document(found, lambda: _show(client.out, found))
+    client.out.document(found, lambda: _print_snapshot(client.out, found))
 
 
 @snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
-@click.argument("place", metavar="SPACE", type=SPACE_AT)
-@click.argument("a", metavar="ID|@LABEL", required=False)
-@click.argument("b", metavar="[ID|@LABEL|live]", required=False)
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("from_ref", metavar="ID|@LABEL", required=False)
+@click.argument("to_ref", metavar="[ID|@LABEL|live]", required=False)
 @client_options
-def diff(client: Client, place: tuple[str, str | None], a: str | None, b: str | None) -> None:
+def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None, to_ref: str | None) -> None:
     """Show which pages differ between two snapshots, or between one and the live space."""
-    space, a, b = compared_moments(place, a, b)
-    base = str(SNAPSHOT.convert(a, None, None))
-    other = None if b == "live" else str(SNAPSHOT.convert(b, None, None))
-    found = client.on(space, lambda handle: handle.diff(base, other))
+    space, from_ref, to_ref = compared_moments(space_at, from_ref, to_ref)
+    base = str(SNAPSHOT.convert(from_ref, None, None))
+    target = None if to_ref == "live" else str(SNAPSHOT.convert(to_ref, None, None))
+    page_diff = client.on(space, lambda handle: handle.diff(base, target))
 
-    def human() -> None:
+    def print_text() -> None:
         client.out.say(
-            f"{found.pages_changed} page{'s' * (found.pages_changed != 1)} changed ({size_text(found.bytes_changed)})"
+            f"{page_diff.pages_changed} page{'s' * (page_diff.pages_changed != 1)} changed ({size_text(page_diff.bytes_changed)})"
         )
-        if found.ranges:
-            client.out.table(["first page", "count"], found.ranges)
+        if page_diff.ranges:
+            client.out.table(["first page", "count"], page_diff.ranges)
 
-    client.out.document(found, human)
+    client.out.document(page_diff, print_text)
 
 
 @snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 @v2.3.0 --holder release-notes")
-@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
-def pin(client: Client, place: tuple[str, str | None], ref: str | None, holder: str) -> None:
+def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Keep a snapshot until it is unpinned."""
-    space, ref = _selected(place, ref)
+    space, ref = _select_snapshot(space_at, ref)
     found = client.on(space, lambda handle: handle.pin(ref, holder))
     client.out.line(found, f"snapshot {found.id} is pinned by {', '.join(found.pins)}")
 
 
 @snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
-@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
-def unpin(client: Client, place: tuple[str, str | None], ref: str | None, holder: str) -> None:
+def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Remove a pin."""
-    space, ref = _selected(place, ref)
+    space, ref = _select_snapshot(space_at, ref)
 
-    async def work(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
-        before = await handle.get_snapshot(ref)
-        return holder in before.pins, await handle.unpin(before.id, holder)
+    async def remove_pin(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
+        snapshot_before = await handle.get_snapshot(ref)
+        return holder in snapshot_before.pins, await handle.unpin(snapshot_before.id, holder)
 
-    had_pin, found = client.on(space, work)
-    held = f"is still pinned by {', '.join(found.pins)}" if found.pins else "is not pinned any more"
+    had_pin, found = client.on(space, remove_pin)
+    pin_status = f"is still pinned by {', '.join(found.pins)}" if found.pins else "is not pinned any more"
     if not had_pin:
-        held = f"had no pin of {holder!r}, and {held}" if found.pins else "was not pinned"
-    client.out.line(found, f"snapshot {found.id} {held}")
+        pin_status = f"had no pin of {holder!r}, and {pin_status}" if found.pins else "was not pinned"
+    client.out.line(found, f"snapshot {found.id} {pin_status}")
 
 
 @snapshot.command("delete", epilog="\b\nExample:\n  lastgood snapshot delete room-17 12")
-@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @client_options
-def delete(client: Client, place: tuple[str, str | None], ref: str | None) -> None:
+def delete(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
     """Delete a snapshot."""
-    space, ref = _selected(place, ref)
+    space, ref = _select_snapshot(space_at, ref)
 
-    async def work(handle: lastgood.Space) -> str:
-        gone = await handle.get_snapshot(ref)
-        await handle.delete_snapshot(gone.id)
-        near = (await handle.info()).undo_from_lvc <= gone.lvc
-        return f"; `lastgood rollback {space} lvc:{gone.lvc}` can still restore that state" if near else ""
+    async def delete_snapshot(handle: lastgood.Space) -> str:
+        deleted_snapshot = await handle.get_snapshot(ref)
+        await handle.delete_snapshot(deleted_snapshot.id)
+        near = (await handle.info()).undo_from_lvc <= deleted_snapshot.lvc
+        return f"; `lastgood rollback {space} lvc:{deleted_snapshot.lvc}` can still restore that state" if near else ""
 
     document = {"space": space, "deleted": ref}
-    client.out.line(document, f"deleted snapshot {ref} of {space}{client.on(space, work)}")
+    client.out.line(document, f"deleted snapshot {ref} of {space}{client.on(space, delete_snapshot)}")
 
 
-def _selected(place: tuple[str, str | None], ref: str | None) -> tuple[str, str]:
+def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple[str, str]:
     """Returns the space and the snapshot of `SPACE SNAPSHOT` or `SPACE@SNAPSHOT`. Raises UsageError."""
-    space, at = place
-    if (at is None) == (ref is None):
+    space, inline_ref = space_at
+    if (inline_ref is None) == (ref is None):
         raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
-    return space, str(SNAPSHOT.convert(at or ref, None, None))
+    return space, str(SNAPSHOT.convert(inline_ref or ref, None, None))
 
 
 def _summary(snapshots: list[lastgood.Snapshot]) -> str:
     label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
     if len(snapshots) != 1:
         return f"took snapshots of {counted(len(snapshots), 'space')}{label}"
-    taken = snapshots[0]
-    pages = counted(taken.pages, "page") if taken.kind == "full" else counted(taken.dirty_pages, "dirty page")
-    return f"snapshot {taken.id} of {taken.space}{label}: {taken.kind}, {pages}{', pinned' if taken.pins else ''}"
+    snapshot = snapshots[0]
+    pages = counted(snapshot.pages, "page") if snapshot.kind == "full" else counted(snapshot.dirty_pages, "dirty page")
+    return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{', pinned' if snapshot.pins else ''}"
 
 
-def _show(out: Output, one: lastgood.Snapshot) -> None:
-    members = "snapshot=id label space kind base lvc epoch root size pages dirty_pages bytes index created expires pins"
-    out.show(one, members, kind=lambda kind: f"{kind} ({one.reason})", pins=lambda holders: ", ".join(holders) or None)
+def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
+    fields = "snapshot=id label space kind base lvc epoch root size pages dirty_pages bytes index created expires pins"
+    out.show(
+        snapshot,
+        fields,
+        kind=lambda kind: f"{kind} ({snapshot.reason})",
+        pins=lambda holders: ", ".join(holders) or None,
+    )
 
 
-def _table(out: Output, found: list[lastgood.Snapshot], *, with_space: bool) -> None:
-    members = f"{'space ' * with_space}id label kind reason lvc size dirty=dirty_pages created pins"
+def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space: bool) -> None:
+    columns = f"{'space ' * with_space}id label kind reason lvc size dirty=dirty_pages created pins"
     if out.terminal:
-        has_pins = any(listed.pins for listed in found)
-        members = f"{'space ' * with_space}id label kind lvc size created{' pins' * has_pins}"
-    out.show(found, members, size=size_text, pins=lambda holders: ",".join(holders) or None)
+        has_pins = any(listed.pins for listed in snapshots)
+        columns = f"{'space ' * with_space}id label kind lvc size created{' pins' * has_pins}"
+    out.show(snapshots, columns, size=size_text, pins=lambda holders: ",".join(holders) or None)

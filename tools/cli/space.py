@@ -81,30 +81,30 @@ def create(
     if page_size is not None and page_size & (page_size - 1):
         raise click.BadParameter(f"{page_size} is not a power of two", param_hint="--page-size")
     fork = None if source is None else (source[0], source[1] or "")
-    given = {key: value for key, value in policy.items() if value is not None}
+    overrides = {key: value for key, value in policy.items() if value is not None}
     existed = False
 
-    async def make(store: lastgood.Store) -> lastgood.SpaceInfo:
+    async def create_space(store: lastgood.Store) -> lastgood.SpaceInfo:
         nonlocal existed
         with suppress(lastgood.NotFound):
             await store.space_info(name)
             existed = True
-            change = "; `lastgood space set` changes its policy" if given else ""
-            click.echo(f"space {name} already exists and was not changed{change}", err=True)
+            hint = "; `lastgood space set` changes its policy" if overrides else ""
+            click.echo(f"space {name} already exists and was not changed{hint}", err=True)
         handle = await store.space(
             name,
             create=True,
             page_size=page_size,
             max_pages=max_pages,
-            policy=lastgood.Policy(**given) if given else None,  # type: ignore[arg-type]
+            policy=lastgood.Policy(**overrides) if overrides else None,  # type: ignore[arg-type]
             fork=fork,
         )
         return await handle.info()
 
-    made = client.run(make)
+    info = client.run(create_space)
     if not (existed and client.out.terminal):
         origin = "" if fork is None else f" from {fork[0]}{fork[1] and '@'}{fork[1].removeprefix('@')}"
-        client.out.result(made, f"created {name}{origin}", lambda: _show(client.out, made))
+        client.out.result(info, f"created {name}{origin}", lambda: _print_space(client.out, info))
 
 
 @space.command("set", epilog="\b\nExample:\n  lastgood space set room-17 --labelled 200 --interval-s 3600")
@@ -118,17 +118,17 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     --interval-s 0 disables periodic snapshots. Lowering --ring or --labelled deletes excess snapshots immediately.
     --ttl and --no-ttl apply only to new snapshots; existing snapshots keep their expiry.
     """
-    given: dict[str, float | None] = {key: value for key, value in policy.items() if value is not None}
-    if no_ttl and "ttl_s" in given:
+    overrides: dict[str, float | None] = {key: value for key, value in policy.items() if value is not None}
+    if no_ttl and "ttl_s" in overrides:
         raise click.UsageError("--ttl-s and --no-ttl are mutually exclusive")
     if no_ttl:
-        given["ttl_s"] = None
-    if not given:
+        overrides["ttl_s"] = None
+    if not overrides:
         raise click.UsageError("specify a setting to change, such as --ring 32")
-    changed = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**given)))  # type: ignore[arg-type]
-    settings = ", ".join(f"{key} = {_setting_text(key, getattr(changed.policy, key))}" for key in given)
-    client.out.result(changed, f"changed the policy of {name}: {settings}", lambda: _show(client.out, changed))
-    if "ttl_s" in given:
+    info = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**overrides)))  # type: ignore[arg-type]
+    settings = ", ".join(f"{key} = {_setting_text(key, getattr(info.policy, key))}" for key in overrides)
+    client.out.result(info, f"changed the policy of {name}: {settings}", lambda: _print_space(client.out, info))
+    if "ttl_s" in overrides:
         effect = "Future snapshots will not expire" if no_ttl else "The new TTL applies only to future snapshots"
         client.out.say(f"{effect}. Existing snapshots are not affected.")
 
@@ -151,35 +151,36 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
     """
 
     if deleted:
-        gone = client.run(lambda store: _all(store.deleted_spaces(prefix or "")))
+        deleted_spaces = client.run(lambda store: _collect(store.deleted_spaces(prefix or "")))
         client.out.document(
-            gone, lambda: client.out.show(gone, "space=name uid size deleted until update held_by", size=size_text)
+            deleted_spaces,
+            lambda: client.out.show(deleted_spaces, "space=name uid size deleted until update held_by", size=size_text),
         )
         return
 
-    async def ask(store: lastgood.Store) -> list[dict[str, Any]]:
-        before: dict[int, int] = {}
+    async def fetch_rows(store: lastgood.Store) -> list[dict[str, Any]]:
+        previous_lvcs: dict[int, int] = {}
         if sort == "writes":
-            before = {one.uid: one.lvc async for one in store.spaces(prefix)}
+            previous_lvcs = {info.uid: info.lvc async for info in store.spaces(prefix)}
             await asyncio.sleep(1)
         rows = []
-        async for one in store.spaces(prefix):
-            row = msgspec.to_builtins(one) | {"stored_bytes": one.pages * one.page_size}
+        async for info in store.spaces(prefix):
+            row = msgspec.to_builtins(info) | {"stored_bytes": info.pages * info.page_size}
             if sort == "writes":
-                row["writes_per_s"] = one.lvc - before.get(one.uid, one.lvc)
+                row["writes_per_s"] = info.lvc - previous_lvcs.get(info.uid, info.lvc)
             rows.append(row)
         return rows
 
-    found = client.run(ask)
-    members = "space=name size stored=stored_bytes pages lvc epoch state dirty=dirty_pages snapshot=last_snapshot"
+    rows = client.run(fetch_rows)
+    columns = "space=name size stored=stored_bytes pages lvc epoch state dirty=dirty_pages snapshot=last_snapshot"
     if client.out.terminal:
-        members = "space=name size stored=stored_bytes lvc state snapshot=last_snapshot"
+        columns = "space=name size stored=stored_bytes lvc state snapshot=last_snapshot"
     if sort == "size":
-        found.sort(key=lambda one: one["stored_bytes"], reverse=True)
+        rows.sort(key=lambda row: row["stored_bytes"], reverse=True)
     elif sort == "writes":
-        members = members.replace("lvc", "lvc writes/s=writes_per_s")
-        found.sort(key=lambda one: (one["writes_per_s"], one["lvc"]), reverse=True)
-    client.out.document(found, lambda: client.out.show(found, members, size=size_text, stored_bytes=size_text))
+        columns = columns.replace("lvc", "lvc writes/s=writes_per_s")
+        rows.sort(key=lambda row: (row["writes_per_s"], row["lvc"]), reverse=True)
+    client.out.document(rows, lambda: client.out.show(rows, columns, size=size_text, stored_bytes=size_text))
 
 
 @space.command("show", epilog="\b\nExample:\n  lastgood space show room-17")
@@ -187,29 +188,29 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
 @client_options
 def show(client: Client, name: str) -> None:
     """Show a space and its history retention at each resolution: change, second, minute, hour and day."""
-    reach: lastgood.Reach | None = None
+    retention: lastgood.Reach | None = None
 
-    async def ask(store: lastgood.Store) -> lastgood.SpaceInfo:
-        nonlocal reach
-        found = await store.space_info(name)
+    async def fetch_info(store: lastgood.Store) -> lastgood.SpaceInfo:
+        nonlocal retention
+        info = await store.space_info(name)
         if not client.out.as_json:
             with suppress(lastgood.LastgoodError):  # the node is of an older release, or keeps none
-                reach = await (await store.space(name)).reach()
-        return found
+                retention = await (await store.space(name)).reach()
+        return info
 
-    found = client.run(ask)
+    info = client.run(fetch_info)
 
-    def human() -> None:
-        steps = {} if reach is None else msgspec.structs.asdict(reach)
+    def print_text() -> None:
+        steps = {} if retention is None else msgspec.structs.asdict(retention)
         since = {rough_time(at): step for step, at in reversed(steps.items()) if at}
-        _show(
+        _print_space(
             client.out,
-            found,
+            info,
             *((f"each {step} since", at) for at, step in reversed(since.items())),
-            *_counter_rows(found),
+            *_counter_rows(info),
         )
 
-    client.out.document(found, human)
+    client.out.document(info, print_text)
 
 
 @space.command("delete", epilog="\b\nExample:\n  lastgood space delete room-17")
@@ -246,16 +247,16 @@ def restore(client: Client, names: tuple[str, ...], uid: int | None) -> None:
     if uid is not None and len(names) > 1:
         raise click.UsageError("--uid applies only to a single space")
 
-    async def work(store: lastgood.Store) -> None:
+    async def restore_all(store: lastgood.Store) -> None:
         for name in names:
             await store.restore_space(name, uid=uid)
             client.out.line({"restored": name}, f"restored {name}")
 
-    client.run(work)
+    client.run(restore_all)
 
 
-async def _all(found: AsyncIterator[lastgood.DeletedSpace]) -> list[lastgood.DeletedSpace]:
-    return [one async for one in found]
+async def _collect(deleted_spaces: AsyncIterator[lastgood.DeletedSpace]) -> list[lastgood.DeletedSpace]:
+    return [deleted_space async for deleted_space in deleted_spaces]
 
 
 def _setting_text(name: str, value: float | msgspec.UnsetType | None) -> str | None:
@@ -266,30 +267,30 @@ def _setting_text(name: str, value: float | msgspec.UnsetType | None) -> str | N
 
 def _counter_rows(info: lastgood.SpaceInfo) -> list[tuple[str, str]]:
     """Describes the next snapshot, and the counters that trigger a new baseline."""
-    upcoming = info.next_snapshot
-    if upcoming is msgspec.UNSET:  # the node runs a release before 0.8.0
+    forecast = info.next_snapshot
+    if forecast is msgspec.UNSET:  # the node runs a release before 0.8.0
         return []
-    ratio = f"{100 * upcoming.dirty_ratio.value:.3g}%, threshold {100 * upcoming.dirty_ratio.threshold:g}%"
-    if upcoming.note:
+    ratio = f"{100 * forecast.dirty_ratio.value:.3g}%, threshold {100 * forecast.dirty_ratio.threshold:g}%"
+    if forecast.note:
         ratio += f" (ignored below {info.policy.dirty_pages_min} dirty pages)"
     return [
-        ("next snapshot", f"{upcoming.kind} ({upcoming.reason})" if upcoming.reason else upcoming.kind),
+        ("next snapshot", f"{forecast.kind} ({forecast.reason})" if forecast.reason else forecast.kind),
         ("dirty counter", ratio),
-        ("lvc counter", f"{upcoming.lvc_delta.value} of {upcoming.lvc_delta.threshold} transactions"),
-        ("chain counter", f"{upcoming.chain.value} of {upcoming.chain.threshold} incremental snapshots"),
+        ("lvc counter", f"{forecast.lvc_delta.value} of {forecast.lvc_delta.threshold} transactions"),
+        ("chain counter", f"{forecast.chain.value} of {forecast.chain.threshold} incremental snapshots"),
     ]
 
 
-def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str | None]) -> None:
-    members = (
+def _print_space(out: Output, info: lastgood.SpaceInfo, *extra_rows: tuple[str, str | None]) -> None:
+    fields = (
         "space=name uid state size page_size pages lvc epoch dirty_pages dirty_ratio baseline last_snapshot "
         "undo_from_lvc created policy"
     )
-    rules = msgspec.structs.asdict(found.policy)
+    policy = msgspec.structs.asdict(info.policy)
     if out.terminal:
-        settings = [(f"policy.{name}", _setting_text(name, value)) for name, value in rules.items()]
-        facts = named(found, members.removesuffix(" policy"), size=size_text, page_size=size_text)
-        out.facts([*facts, *more, *settings])
+        policy_rows = [(f"policy.{name}", _setting_text(name, value)) for name, value in policy.items()]
+        rows = named(info, fields.removesuffix(" policy"), size=size_text, page_size=size_text)
+        out.facts([*rows, *extra_rows, *policy_rows])
         return
-    policy = " ".join(f"{name}={value}" for name, value in rules.items())
-    out.facts([*named(found, members, policy=lambda _: policy), *more])
+    policy_text = " ".join(f"{name}={value}" for name, value in policy.items())
+    out.facts([*named(info, fields, policy=lambda _: policy_text), *extra_rows])

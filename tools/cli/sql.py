@@ -23,17 +23,17 @@ from lastgood_server.tools.cli.output import Output, announced, cut
 from lastgood_server.tools.cli.refs import SPACE_AT
 from lastgood_server.tools.cli.sqlscript import (
     MODES,
-    Runner,
-    Stopped,
+    ScriptFailed,
+    SqlRunner,
     Style,
     interruptible,
     literal,
-    name_of,
+    quote_identifier,
     text_lines,
 )
 
-SHOWN_MAX: Final = 1000  # differing rows of a table
-MARKS: Final = {"added": "+", "removed": "-", "changed": "~"}
+ROWS_SHOWN_MAX: Final = 1000  # differing rows of a table
+CHANGE_SYMBOLS: Final = {"added": "+", "removed": "-", "changed": "~"}
 
 
 @click.command(
@@ -61,37 +61,47 @@ def sql(
     SQL statements and dot commands such as .dump are read from QUERY or stdin. Execution stops at the first error. On a
     terminal, this starts a shell with history and completion; enter .help to list its commands.
     """
-    name, at = space
-    if diff and (at is None or queries):
+    name, moment = space
+    if diff and (moment is None or queries):
         raise click.UsageError("--diff takes SPACE@SNAPSHOT or SPACE@TIME, and no query")
     if [mode is not None, as_csv, client.out.as_json].count(True) > 1:
         raise click.UsageError("--mode, --csv and --json are mutually exclusive")
-    typed = not queries and sys.stdin.isatty()
-    usual = "list" if not queries and not typed else "box" if client.out.terminal else "column"
+    is_interactive = not queries and sys.stdin.isatty()
+    usual = "list" if not queries and not is_interactive else "box" if client.out.terminal else "column"
     style = Style("csv" if as_csv else "jsonl" if client.out.as_json else mode or usual, headers)
     if as_csv and headers is None:
         style.headers = True
     try:
         with SyncStore(client.connect()) as store:
             with announced(client.waiting):
-                db = lastgood.sqlite.connect(store, name, at=None if diff else at, create=False, follow=typed)
+                db = lastgood.sqlite.connect(
+                    store, name, at=None if diff else moment, create=False, follow=is_interactive
+                )
             try:
-                if at is not None and diff:
-                    db.execute(f"attach ? as {OTHER}", (f"file:{name}?at={quote(at)}",))
+                if moment is not None and diff:
+                    db.execute(f"attach ? as {BEFORE_SCHEMA}", (f"file:{name}?at={quote(moment)}",))
                     db.execute("begin")  # reads all tables as of one moment
-                    _compare(client.out, changes(db))
+                    _print_diff(client.out, diff_databases(db))
                 else:
-                    _run(db, name if at is None else f"{name}@{at.removeprefix('@')}", style, queries, typed)
+                    _run_sql(
+                        db,
+                        name if moment is None else f"{name}@{moment.removeprefix('@')}",
+                        style,
+                        queries,
+                        is_interactive,
+                    )
             finally:
                 db.close(True)
-    except Stopped as error:
-        raise _stopped(error, not queries, client.local) from None
+    except ScriptFailed as error:
+        raise _statement_failure(error, not queries, client.local) from None
     except (lastgood.LastgoodError, apsw.Error) as error:
-        raise _failure(error, client.local) from None
+        raise _to_failure(error, client.local) from None
 
 
-def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple[str, ...], typed: bool) -> None:
-    runner = Runner(db, style)
+def _run_sql(
+    db: lastgood.sqlite.Connection, prompt_name: str, style: Style, queries: tuple[str, ...], is_interactive: bool
+) -> None:
+    runner = SqlRunner(db, style)
     if isinstance(sys.stdout, io.TextIOWrapper) and (sys.stdout.encoding.lower() == "utf-8" or not sys.stdout.isatty()):
         sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # the bytes as stored, in any locale
 
@@ -99,54 +109,56 @@ def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple
     def shell() -> Any:
         from lastgood_server.tools.cli.sqlshell import Shell  # loads slowly
 
-        return Shell(runner, name)
+        return Shell(runner, prompt_name)
 
-    if typed:
+    if is_interactive:
         shell().cmdloop()
         return
-    before = db.total_changes()
+    changes_before = db.total_changes()
     try:
         with interruptible(db):
-            texts: Iterable[Iterable[str]] = [_decoded(query).splitlines(keepends=True) for query in queries]
-            runner.script(lambda command: shell().process_command(command), *(texts or [text_lines(sys.stdin.buffer)]))
-    except Stopped as error:
+            scripts: Iterable[Iterable[str]] = [_as_utf8(query).splitlines(keepends=True) for query in queries]
+            runner.run_scripts(
+                lambda command: shell().process_command(command), *(scripts or [text_lines(sys.stdin.buffer)])
+            )
+    except ScriptFailed as error:
         if isinstance(error.__cause__, apsw.InterruptError):
             raise KeyboardInterrupt from None
         raise
-    changed = db.total_changes() - before
-    if changed and queries and style.mode in ("box", "column"):
-        click.echo(f"rows changed: {changed}")
+    changed_rows = db.total_changes() - changes_before
+    if changed_rows and queries and style.mode in ("box", "column"):
+        click.echo(f"rows changed: {changed_rows}")
 
 
-def _decoded(argument: str) -> str:
-    """Reads as UTF-8 the bytes of an argument that the locale has no letters for."""
+def _as_utf8(argument: str) -> str:
+    """Decodes as UTF-8 those bytes of an argument that the locale could not decode."""
     return argument.encode("utf-8", "surrogateescape").decode("utf-8", "surrogateescape")
 
 
-def _failure(error: BaseException, local: bool) -> Failure:
+def _to_failure(error: BaseException, local: bool) -> Failure:
     """Converts an error into the command's `Failure`. Prefers the cluster's error if that was the cause."""
     cause = error.__cause__ if isinstance(error.__cause__, lastgood.LastgoodError) else error
     return failure(cause, local=local) if isinstance(cause, lastgood.LastgoodError) else Failure(str(cause), code="sql")
 
 
-def _stopped(error: Stopped, script: bool, local: bool) -> Failure:
-    """Converts a failed statement into a `Failure`. For a `script` it names the line, and the last committed one."""
-    told = _failure(error.__cause__ or error, local)
-    went_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
-    text = "the database was rolled back during execution" if went_back else told.message
-    if script:
+def _statement_failure(error: ScriptFailed, is_script: bool, local: bool) -> Failure:
+    """Converts a failed statement into a `Failure` that says where execution stopped and what is committed."""
+    cause = _to_failure(error.__cause__ or error, local)
+    was_rolled_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
+    text = "the database was rolled back during execution" if was_rolled_back else cause.message
+    if is_script:
         text = f"line {error.line}: {text}"
-    if went_back:
-        error.kept = 0
-    elif error.kept:
-        text += f"; what was run {f'up to line {error.kept}' if script else 'before'} is committed"
-    elif script:
+    if was_rolled_back:
+        error.committed_line = 0
+    elif error.committed_line:
+        text += f"; what was run {f'up to line {error.committed_line}' if is_script else 'before'} is committed"
+    elif is_script:
         text += "; nothing was changed"
-    document = {**told.document, "detail": text, "line": error.line, "committed_line": error.kept or None}
-    return Failure(text, exit_code=told.exit_code, **document)
+    document = {**cause.document, "detail": text, "line": error.line, "committed_line": error.committed_line or None}
+    return Failure(text, exit_code=cause.exit_code, **document)
 
 
-def _compare(out: Output, found: Iterator[RowChange]) -> None:
+def _print_diff(out: Output, found: Iterator[RowChange]) -> None:
     if out.as_json:
         for change in found:
             out.line(change, "")
@@ -155,36 +167,36 @@ def _compare(out: Output, found: Iterator[RowChange]) -> None:
     for table, rows in groupby(found, key=lambda change: change.table):
         equal = False
         first: list[RowChange] = []
-        counts = dict.fromkeys(MARKS, 0)
+        counts = dict.fromkeys(CHANGE_SYMBOLS, 0)
         for change in rows:
             if change.change == "unknown":
                 out.say(f"{table}: not compared, {change.reason}")
                 continue
             if change.change == "columns":
-                out.say(f"{table}: {_columns(change)}")
+                out.say(f"{table}: {_column_change_text(change)}")
                 continue
             counts[change.change] += 1
-            if len(first) < SHOWN_MAX:
+            if len(first) < ROWS_SHOWN_MAX:
                 first.append(change)
         if first:
             out.say(f"{table}: {', '.join(f'{count} {kind}' for kind, count in counts.items() if count)}")
         for change in first:
-            out.say(f"  {MARKS[change.change]} {_difference(change)}")
+            out.say(f"  {CHANGE_SYMBOLS[change.change]} {_row_change_text(change)}")
         if sum(counts.values()) > len(first):
             out.say(f"  and more; these are the first {len(first)}, --json prints all")
     if equal:
         out.say("no row differs")
 
 
-def _difference(change: RowChange) -> str:
+def _row_change_text(change: RowChange) -> str:
     before, after = change.before or {}, change.after or {}
     if change.change != "changed":
-        return ", ".join(f"{name}={_short(value)}" for name, value in (before or after).items())
-    key = ", ".join(f"{name}={_short(value)}" for name, value in change.key.items())
-    return f"{key}: {', '.join(f'{name} {_short(before[name])} → {_short(after[name])}' for name in after)}"
+        return ", ".join(f"{name}={_short_literal(value)}" for name, value in (before or after).items())
+    key = ", ".join(f"{name}={_short_literal(value)}" for name, value in change.key.items())
+    return f"{key}: {', '.join(f'{name} {_short_literal(before[name])} → {_short_literal(after[name])}' for name in after)}"
 
 
-def _columns(change: RowChange) -> str:
+def _column_change_text(change: RowChange) -> str:
     told = (("gone", list(change.before or ())), ("new", list(change.after or ())))
     return "; ".join(
         f"column {names[0]} is {how}" if len(names) == 1 else f"columns {', '.join(names)} are {how}"
@@ -193,27 +205,29 @@ def _columns(change: RowChange) -> str:
     )
 
 
-def _short(value: Any) -> str:
+def _short_literal(value: Any) -> str:
     return cut(literal(value))
 
 
 # ------------------------------------------------------------------
 # Compares two databases of one connection, table by table.
 
-OTHER = "before"  # schema name of the earlier database
+BEFORE_SCHEMA = "before"  # schema name of the earlier database
 # A virtual table counts if it stores rows, as those for full-text search do: it has shadow tables then.
-TABLES: Final = """select distinct name from pragma_table_list one where schema in (?, ?) and (type = 'table' or
+TABLES_QUERY: Final = """select distinct name from pragma_table_list one where schema in (?, ?) and (type = 'table' or
     type = 'virtual' and exists (select 1 from pragma_table_list two
         where two.type = 'shadow' and instr(two.name, one.name || '_') = 1)) order by name"""
-COLLATIONS: Final = """select distinct coll from pragma_index_list(?1, ?2) one join pragma_index_xinfo(one.name, ?2) two
+KEY_COLLATIONS_QUERY: Final = """select distinct coll from pragma_index_list(?1, ?2) one join pragma_index_xinfo(one.name, ?2) two
     where one.origin = 'pk' and two.key"""
 
 
 class RowChange(msgspec.Struct, omit_defaults=True):
-    """A difference. `before` and `after` have the columns that differ, or the whole row if only one of them exists.
+    """One difference between the databases. The meaning of the fields depends on `change`:
 
-    If the columns of a table have changed, the first difference has them in `columns`: `before` and `after` name those
-    that only one side has, with their types. `unknown` names a table that can't be read, and `reason` says why.
+    - "added", "removed": `after` or `before` holds the whole row.
+    - "changed": `before` and `after` hold the values that differ.
+    - "columns": `before` and `after` hold the dropped and added columns with their types. This precedes the rows.
+    - "unknown": the table cannot be read, and `reason` says why.
     """
 
     table: str
@@ -225,7 +239,7 @@ class RowChange(msgspec.Struct, omit_defaults=True):
 
 
 class Table(NamedTuple):
-    """A table on one side. `columns` are the stored ones, with their declared types. `keys` identify a row."""
+    """A table in one of the databases. `columns` maps stored columns to their types, and `keys` identify a row."""
 
     schema: str
     name: str
@@ -233,107 +247,117 @@ class Table(NamedTuple):
     keys: list[str]
 
     @property
-    def place(self) -> str:
-        return f"{self.schema}.{name_of(self.name)}"
+    def qualified_name(self) -> str:
+        return f"{self.schema}.{quote_identifier(self.name)}"
 
 
-class Unreadable(Exception):
+class UnreadableTable(Exception):
     """The table needs functions or extensions that only the application has."""
 
 
-def changes(db: apsw.Connection) -> Iterator[RowChange]:
+def diff_databases(db: apsw.Connection) -> Iterator[RowChange]:
     """Yields the differences, table by table. Matches rows by primary key, or by rowid if the table has no
     usable key.
 
     If the columns of a table have changed, only the common ones are compared.
     """
-    for (name,) in list(db.execute(TABLES, ("main", OTHER))):
+    for (name,) in list(db.execute(TABLES_QUERY, ("main", BEFORE_SCHEMA))):
         if name.startswith("sqlite_"):
             continue
         try:
-            yield from _compared(db, _table(db, OTHER, name), _table(db, "main", name))
-        except (Unreadable, apsw.SQLError) as error:
+            yield from _diff_table(db, _inspect_table(db, BEFORE_SCHEMA, name), _inspect_table(db, "main", name))
+        except (UnreadableTable, apsw.SQLError) as error:
             yield RowChange(name, "unknown", reason=str(error))
 
 
-def _table(db: apsw.Connection, schema: str, name: str) -> Table | None:
+def _inspect_table(db: apsw.Connection, schema: str, name: str) -> Table | None:
     found: list[Any] = list(db.execute("select name, pk, type from pragma_table_info(?, ?)", (name, schema)))
     if not found:
         return None
     columns = {column: kind for column, _, kind in found}
-    keys = [column for column, place, _ in sorted(found, key=lambda one: one[1]) if place]
-    foreign = [one for (one,) in list(db.execute(COLLATIONS, (name, schema))) if not _is_known(db, one)]
+    keys = [column for column, qualified_name, _ in sorted(found, key=lambda one: one[1]) if qualified_name]
+    foreign = [one for (one,) in list(db.execute(KEY_COLLATIONS_QUERY, (name, schema))) if not _has_collation(db, one)]
     if foreign and db.execute("select wr from pragma_table_list(?) where schema = ?", (name, schema)).get:
-        raise Unreadable(f"its primary key uses the application-defined collation {foreign[0]}")
+        raise UnreadableTable(f"its primary key uses the application-defined collation {foreign[0]}")
     if foreign or not keys:
         lower = {column.lower() for column in columns}
         keys = [next(alias for alias in ("rowid", "_rowid_", "oid") if alias not in lower)]
     return Table(schema, name, columns, keys)
 
 
-def _is_known(db: apsw.Connection, collation: str) -> bool:
+def _has_collation(db: apsw.Connection, collation: str) -> bool:
     try:
-        db.execute(f"select 'a' < 'b' collate {name_of(collation)}")
+        db.execute(f"select 'a' < 'b' collate {quote_identifier(collation)}")
     except apsw.SQLError:
         return False
     return True
 
 
-def _compared(db: apsw.Connection, old: Table | None, new: Table | None) -> Iterator[RowChange]:
+def _diff_table(db: apsw.Connection, old: Table | None, new: Table | None) -> Iterator[RowChange]:
     if old is not None and new is not None and old.columns.keys() != new.columns.keys():
         gone, made = (
             {column: kind for column, kind in one.columns.items() if column not in other.columns}
             for one, other in ((old, new), (new, old))
         )
         yield RowChange(old.name, "columns", before=gone, after=made)
-    both = old is not None and new is not None and old.keys == new.keys
+    has_same_keys = old is not None and new is not None and old.keys == new.keys
     if old is not None:
-        yield from _only(db, old, "removed", new if both else None)
+        yield from _unmatched_rows(db, old, "removed", new if has_same_keys else None)
     if new is not None:
-        yield from _only(db, new, "added", old if both else None)
-    if old is not None and new is not None and both:
-        yield from _changed(db, old, new)
+        yield from _unmatched_rows(db, new, "added", old if has_same_keys else None)
+    if old is not None and new is not None and has_same_keys:
+        yield from _changed_rows(db, old, new)
 
 
-def _only(
-    db: apsw.Connection, one: Table, change: Literal["added", "removed"], other: Table | None
+def _unmatched_rows(
+    db: apsw.Connection, table: Table, change: Literal["added", "removed"], other: Table | None
 ) -> Iterator[RowChange]:
     """Yields the rows of one side whose keys the other side lacks."""
-    query = f"select {', '.join(f'one.{name_of(column)}' for column in [*one.keys, *one.columns])} from {one.place} one"
+    query = f"select {', '.join(f'one.{quote_identifier(column)}' for column in [*table.keys, *table.columns])} from {table.qualified_name} one"
     if other is not None:
-        query += f" where not exists (select 1 from {other.place} two where {_same(one.keys)})"
+        query += (
+            f" where not exists (select 1 from {other.qualified_name} two where {_key_match_condition(table.keys)})"
+        )
     for row in answer(db, query, errors="backslashreplace").rows:
-        key, values = _split(one, one.columns, row)
+        key, values = _split_row(table, table.columns, row)
         before, after = (None, values) if change == "added" else (values, None)
-        yield RowChange(one.name, change, key, before, after)
+        yield RowChange(table.name, change, key, before, after)
 
 
-def _changed(db: apsw.Connection, old: Table, new: Table) -> Iterator[RowChange]:
+def _changed_rows(db: apsw.Connection, old: Table, new: Table) -> Iterator[RowChange]:
     columns = [column for column in new.columns if column in old.columns]
     if not columns:
         return
-    keys = [f"one.{name_of(key)}" for key in old.keys]
-    chosen = [f"{side}.{name_of(column)}" for side in ("one", "two") for column in columns]
+    key_terms = [f"one.{quote_identifier(key)}" for key in old.keys]
+    value_terms = [f"{side}.{quote_identifier(column)}" for side in ("one", "two") for column in columns]
     # The column's own collation may treat different texts as equal, or be unknown here.
-    differs = " or ".join(f"one.{name_of(column)} is not two.{name_of(column)} collate binary" for column in columns)
-    joined = f"{old.place} one join {new.place} two on {_same(old.keys)}"
-    query = f"select {', '.join(keys + chosen)} from {joined} where {differs}"
+    any_value_differs = " or ".join(
+        f"one.{quote_identifier(column)} is not two.{quote_identifier(column)} collate binary" for column in columns
+    )
+    join_clause = f"{old.qualified_name} one join {new.qualified_name} two on {_key_match_condition(old.keys)}"
+    query = f"select {', '.join(key_terms + value_terms)} from {join_clause} where {any_value_differs}"
     for row in answer(db, query, errors="backslashreplace").rows:
-        key, before = _split(old, columns, row)
-        after = dict(zip(columns, row[len(keys) + len(columns) :], strict=True))
-        apart = [name for name in columns if (type(before[name]), before[name]) != (type(after[name]), after[name])]
+        key, before = _split_row(old, columns, row)
+        after = dict(zip(columns, row[len(key_terms) + len(columns) :], strict=True))
+        changed_columns = [
+            name for name in columns if (type(before[name]), before[name]) != (type(after[name]), after[name])
+        ]
         yield RowChange(
-            old.name, "changed", key, {one: before[one] for one in apart}, {one: after[one] for one in apart}
+            old.name,
+            "changed",
+            key,
+            {name: before[name] for name in changed_columns},
+            {name: after[name] for name in changed_columns},
         )
 
 
-def _split(table: Table, columns: Iterable[str], row: tuple[Any, ...]) -> tuple[dict[str, Any], dict[str, Any]]:
+def _split_row(table: Table, columns: Iterable[str], row: tuple[Any, ...]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Splits a row into its key and the other columns."""
     width = len(table.keys)
     return dict(zip(table.keys, row[:width], strict=True)), dict(zip(columns, row[width:], strict=False))
 
 
-def _same(keys: list[str]) -> str:
+def _key_match_condition(keys: list[str]) -> str:
     if keys == ["rowid"]:  # virtual tables use their index only for =
         return "one.rowid = two.rowid"
-    return " and ".join(f"one.{name_of(key)} is two.{name_of(key)}" for key in keys)
+    return " and ".join(f"one.{quote_identifier(key)} is two.{quote_identifier(key)}" for key in keys)

@@ -1,6 +1,7 @@
-"""Shell of `lastgood sql`, with its commands that begin with a dot.
+"""The interactive shell of `lastgood sql` and its dot commands.
 
-The other commands, line editing, history and completion are those of apsw.
+Line editing, history, completion and the remaining commands are inherited from APSW. The docstring of each `command_*`
+method is its text in `.help`, and `cmd` holds its arguments.
 """
 
 from __future__ import annotations
@@ -18,30 +19,30 @@ import apsw.shell
 
 from lastgood.sqlite.texts import answer
 from lastgood_server.tools.cli.output import cut, readable
-from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, Sample, import_csv, named_separator
+from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, SeparatorDetector, declared_separator, import_csv
 from lastgood_server.tools.cli.sqlscript import (
     MODES,
-    Runner,
-    Stopped,
+    ScriptFailed,
+    SqlRunner,
     Style,
     interruptible,
     literal,
-    name_of,
-    statements,
+    quote_identifier,
+    require_utf8,
+    split_statements,
     text_lines,
-    utf8,
 )
 
 
 class Shell(apsw.shell.Shell):
-    """Passes what is typed to the runner. The commands change the runner's style."""
+    """Passes the user's input to the runner. The formatting commands change the runner's style."""
 
     _shows = ("echo", "changes", "output", "encoding")  # type: ignore[assignment]
 
-    def __init__(self, runner: Runner, name: str) -> None:
+    def __init__(self, runner: SqlRunner, name: str) -> None:
         super().__init__(db=runner.db, stdout=runner.stdout)
         self.runner, self.prompt = runner, f"{name}> "
-        runner.each = self._told
+        runner.statement_handler = self._run_statement
 
     def _calculate_output_modes(self) -> None:
         self._output_modes, self._output_modes_detail = list(MODES), list[str]()
@@ -54,19 +55,19 @@ class Shell(apsw.shell.Shell):
         if internal:  # from a command of apsw
             super().process_sql(sql, bindings, internal, summary)
             return
-        for _, statement in statements(sql.splitlines(keepends=True)):
-            self._told(statement)
+        for _, statement in split_statements(sql.splitlines(keepends=True)):
+            self._run_statement(statement)
 
-    def _told(self, sql: str) -> None:
+    def _run_statement(self, sql: str) -> None:
         """Runs a statement, with the settings of .parameter, .echo, .timer and .changes."""
         db = self.runner.db
         if self.echo:
             self.stderr.write(f"{sql}\n")
-        before = db.total_changes()
+        changes_before = db.total_changes()
         with apsw.ext.ShowResourceUsage(self.stderr if self.timer else None, db=db, scope="thread", indent="* "):
             self.runner.run(sql, self.bindings or None)
-        if self.changes and db.total_changes() > before:
-            self.runner.stdout.write(f"changes: {db.total_changes() - before}\n")
+        if self.changes and db.total_changes() > changes_before:
+            self.runner.stdout.write(f"changes: {db.total_changes() - changes_before}\n")
 
     def process_command(self, command: str) -> None:
         """Runs a command. The beginning of its name is enough, as in `sqlite3`."""
@@ -79,7 +80,7 @@ class Shell(apsw.shell.Shell):
     # ------------------------------------------------------------ how answers look
 
     def command_mode(self, cmd: list[str]) -> None:
-        """mode MODE ?TABLE?: How answers look; TABLE is for insert:"""
+        """mode MODE ?TABLE?: Set the output mode; TABLE is for insert:"""
         if not cmd or cmd[0] not in MODES:
             raise self.Error(f"expected a mode: {', '.join(MODES)}")
         self.runner.style.mode = cmd[0]
@@ -95,19 +96,19 @@ class Shell(apsw.shell.Shell):
 
     def command_nullvalue(self, cmd: list[str]) -> None:
         """nullvalue STRING: Show STRING for NULL"""
-        self.runner.style.null = self._one(cmd)
+        self.runner.style.null = self._single_argument(cmd)
 
     def command_separator(self, cmd: list[str]) -> None:
-        """separator STRING: What stands between columns in list and csv mode, and in files for .import"""
-        self.runner.style.separator = self._one(cmd)
+        """separator STRING: Set the column separator for the list and csv modes, and for .import"""
+        self.runner.style.separator = self._single_argument(cmd)
 
-    def _one(self, cmd: list[str]) -> str:
+    def _single_argument(self, cmd: list[str]) -> str:
         if len(cmd) != 1:
             raise self.Error("expected one value")
         return str(self.fixup_backslashes(cmd[0]))  # type: ignore[no-untyped-call]
 
     def command_output(self, cmd: list[str]) -> None:
-        """output ?FILE?: Write answers to FILE, or to the terminal again"""
+        """output ?FILE?: Write results to FILE, or to the terminal again"""
         super().command_output(cmd or ["stdout"])  # type: ignore[no-untyped-call]
         if self.stdout is not self._original_stdout and isinstance(self.stdout, io.TextIOWrapper):
             errors = self.encoding[1] or "surrogateescape"
@@ -118,109 +119,113 @@ class Shell(apsw.shell.Shell):
 
     def command_indexes(self, cmd: list[str]) -> None:
         """indexes ?TABLE?: List the names of indexes"""
-        self._names("select name from sqlite_schema where type = 'index' and tbl_name like ? order by 1", cmd)
+        self._print_names("select name from sqlite_schema where type = 'index' and tbl_name like ? order by 1", cmd)
 
     command_indices = command_indexes
 
-    def _names(self, query: str, cmd: list[str]) -> None:
+    def _print_names(self, query: str, cmd: list[str]) -> None:
         for (name,) in self.runner.db.execute(query, (cmd[0] if cmd else "%",)):
             self.runner.stdout.write(f"{name}\n")
 
     def command_dump(self, cmd: list[str]) -> None:
-        """dump ?TABLE …?: Write the database, or these tables, as SQL that makes it anew"""
+        """dump ?TABLE …?: Write SQL that recreates the database, or these tables"""
         self.runner.stdout.writelines(dump(self.runner.db, cmd))
 
     def command_read(self, cmd: list[str]) -> None:
         """read FILE: Run the SQL in FILE, up to the first error"""
-        path = self._one(cmd)
+        path = self._single_argument(cmd)
         with open(path, "rb") as file:
             try:
-                self.runner.script(self.process_command, text_lines(file, *self.encoding))
-            except Stopped as error:
+                self.runner.run_scripts(self.process_command, text_lines(file, *self.encoding))
+            except ScriptFailed as error:
                 raise self.Error(f"line {error.line} of {path}: {error.__cause__}") from error
 
     def command_open(self, cmd: list[str]) -> None:
-        """open: Not here: all SQL runs on the space; use ATTACH"""
+        """open: Not supported, because all SQL runs on the space; use ATTACH"""
         raise self.Error("all SQL here runs on the space: use ATTACH for another database")
 
     def command_restore(self, cmd: list[str]) -> None:
-        """restore ?DB? FILE: Replace the database by the one in FILE"""
+        """restore ?DB? FILE: Replace the database with the one in FILE"""
         if cmd and not os.path.getsize(cmd[-1]):  # SQLite takes a missing or empty file for a database without tables
             raise self.Error(f"{cmd[-1]} is empty")
         super().command_restore(cmd)  # type: ignore[no-untyped-call]
-        self.runner.note(changed=True)
+        self.runner.record_completion(changed=True)
 
     def command_import(self, cmd: list[str]) -> None:
         """import ?OPTIONS? FILE TABLE: Add the rows of a file to TABLE
 
-        A TABLE that is not there is made, with the names in the first row. A column of it is TEXT if a number would
-        not read as written, such as 007 or 3.50. Columns are separated as in answers (.mode, .separator), and by
-        commas with --csv. Else, in a file that is named so (.csv), by what its first line has most of: commas,
-        semicolons or tabs. A first line such as sep=; decides instead. --skip N leaves out the first N rows.
+        If TABLE does not exist, it is created with the column names in the first row. A new column is TEXT if
+        converting its values to numbers would alter one, such as 007 or 3.50. The separator is a comma with --csv, and
+        otherwise that of the output (.mode, .separator). For a file named *.csv, commas, semicolons or tabs are
+        detected from the first line. A first line such as sep=; takes precedence. --skip N skips the first N rows.
         """
-        asked = argparse.ArgumentParser(prog=".import", exit_on_error=False)
-        asked.add_argument("--csv", action="store_true")
-        asked.add_argument("--skip", type=int, default=0)
-        asked.add_argument("file")
-        asked.add_argument("table")
+        parser = argparse.ArgumentParser(prog=".import", exit_on_error=False)
+        parser.add_argument("--csv", action="store_true")
+        parser.add_argument("--skip", type=int, default=0)
+        parser.add_argument("file")
+        parser.add_argument("table")
         try:
-            given = asked.parse_args(cmd)
+            arguments = parser.parse_args(cmd)
         except (argparse.ArgumentError, SystemExit):
             raise self.Error("expected .import FILE TABLE") from None
 
         def warn(text: str) -> None:
-            self.stderr.write(readable(f"{given.file} {text}") + "\n")
+            self.stderr.write(readable(f"{arguments.file} {text}") + "\n")
 
         style = self.runner.style
-        separator = "," if given.csv else style.between
-        with open(given.file, "rb") as file:
+        separator = "," if arguments.csv else style.column_separator
+        with open(arguments.file, "rb") as file:
             lines = text_lines(file, *self.encoding, newline="")  # a line end in a quoted value stays as it is
-            head = list(islice(lines, given.skip + SAMPLE_LINES))
-            named = named_separator(head[0]) if head else None
-            skip = max(given.skip, 1) if named else given.skip
-            sample, lines = Sample(head[skip:]), chain(head, lines)
+            head = list(islice(lines, arguments.skip + SAMPLE_LINES))
+            named = declared_separator(head[0]) if head else None
+            skip = max(arguments.skip, 1) if named else arguments.skip
+            detector, lines = SeparatorDetector(head[skip:]), chain(head, lines)
             if named:
                 separator = named
-            elif separator != "," and given.file.lower().endswith(".csv"):
-                separator = sample.separator(separator if separator == style.separator else None)
-            if warning := sample.warning(separator):
+            elif separator != "," and arguments.file.lower().endswith(".csv"):
+                separator = detector.separator(separator if separator == style.separator else None)
+            if warning := detector.warning(separator):
                 warn(warning)
             try:
-                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, skip, warn)
+                text_columns = import_csv(
+                    self.runner.db, arguments.table, map(require_utf8, lines), separator, skip, warn
+                )
             except BadCsv as error:
-                raise self.Error(f"{given.file}: {error}") from None
-        for column, value in texts.items():
+                raise self.Error(f"{arguments.file}: {error}") from None
+        for column, value in text_columns.items():
             self.stderr.write(readable(f"column {column} is TEXT, so that {cut(value)!r} stays as written") + "\n")
-        self.runner.note(changed=True)
+        self.runner.record_completion(changed=True)
 
 
 def dump(db: apsw.Connection, tables: Sequence[str] = ()) -> Iterator[str]:
-    """Yields SQL that recreates the database as of one moment, in the format of `sqlite3`. `tables`: patterns for
-    LIKE."""
-    outer = db.in_transaction
-    if not outer:
+    """Yields SQL that recreates the database as of one moment, in the format of `sqlite3`.
+
+    `tables` limits the dump to the tables that match these LIKE patterns.
+    """
+    has_outer_transaction = db.in_transaction
+    if not has_outer_transaction:
         db.execute("begin")
     try:
         yield from _dump(db, tables or ["%"])
     finally:
-        if not outer:
+        if not has_outer_transaction:
             db.execute("end")
 
 
 def _dump(db: apsw.Connection, patterns: Sequence[str]) -> Iterator[str]:
     yield "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n"
-    chosen = f"sql not null and ({' or '.join(['tbl_name like ?'] * len(patterns))})"
-    virtual = False
+    condition = f"sql not null and ({' or '.join(['tbl_name like ?'] * len(patterns))})"
+    has_virtual_tables = False
     # The counters of AUTOINCREMENT come last, because inserted rows change them.
     order = "order by name = 'sqlite_sequence', rowid"
-    made = f"select name, sql from sqlite_schema where type = 'table' and {chosen} {order}"
-    for name, sql in list(db.execute(made, patterns)):
+    tables_query = f"select name, sql from sqlite_schema where type = 'table' and {condition} {order}"
+    for name, sql in list(db.execute(tables_query, patterns)):
         if name in ("sqlite_stat3", "sqlite_stat4"):  # many builds of SQLite lack them
             continue
         if sql.upper().startswith("CREATE VIRTUAL TABLE"):
-            if not virtual:
+            if not has_virtual_tables:
                 yield "PRAGMA writable_schema=ON;\n"
-            virtual = True
+            has_virtual_tables = True
             row = f"'table',{literal(name)},{literal(name)},0,{literal(sql)}"
             yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql) VALUES({row});\n"
             continue
@@ -229,17 +234,21 @@ def _dump(db: apsw.Connection, patterns: Sequence[str]) -> Iterator[str]:
         elif name.startswith("sqlite_stat"):
             yield "ANALYZE sqlite_schema;\n"
         else:
-            yield _ended(sql)
-        columns = [one for (one,) in db.execute("select name from pragma_table_xinfo(?) where hidden = 0", (name,))]
-        answered = answer(db, f"select {', '.join(map(name_of, columns))} from {name_of(name)}")
+            yield _with_semicolon(sql)
+        columns = [
+            column for (column,) in db.execute("select name from pragma_table_xinfo(?) where hidden = 0", (name,))
+        ]
+        answered = answer(db, f"select {', '.join(map(quote_identifier, columns))} from {quote_identifier(name)}")
         yield from Style("insert", table=name).text(*answered[:2])
-    later = f"select sql from sqlite_schema where type <> 'table' and {chosen} order by type desc, rowid"
-    yield from [_ended(sql) for (sql,) in db.execute(later, patterns)]
+    other_objects_query = (
+        f"select sql from sqlite_schema where type <> 'table' and {condition} order by type desc, rowid"
+    )
+    yield from [_with_semicolon(sql) for (sql,) in db.execute(other_objects_query, patterns)]
     yield "COMMIT;\n"
-    if virtual:
+    if has_virtual_tables:
         yield "PRAGMA writable_schema=RESET;\n"  # reads the new schema
 
 
-def _ended(sql: str) -> str:
-    """Adds a semicolon that is not part of a comment."""
+def _with_semicolon(sql: str) -> str:
+    """Terminates a statement. If it ends with a comment, the semicolon goes on a new line."""
     return f"{sql};\n" if apsw.complete(f"{sql};") else f"{sql}\n;\n"

@@ -1,4 +1,4 @@
-"""`lastgood state …`: reads and writes the state of a space by its fields."""
+"""`lastgood state …` and `lastgood log`: read, write and compare saved states, and show the history of a field."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ from lastgood_server.tools.cli.state_import import JSON_HEADERS, import_
 from lastgood_server.tools.cli.state_table import StateTable
 
 CHANGES_MAX: Final = 1000
-AUTHORS_SHOWN: Final = 20
+AUTHORS_SHOWN_MAX: Final = 20
 LOGGED_FIELDS_MAX: Final = 20  # for each save
-_GENERATED: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # names that the SDK gives to saves
-_NUMBERED: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
+_SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # names that the SDK gives to saves
+_DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
 
 
 @click.group(epilog="\b\nExample:\n  lastgood state show room-17 players/ann/gold")
@@ -58,19 +58,19 @@ state.add_command(import_)
 @client_options
 def show(client: Client, space: tuple[str, str | None], path: str, at: str | None) -> None:
     """Show the current or a past state, or only the field at PATH (such as players/ann/gold)."""
-    name, ref = with_moment(space, at)
+    name, past_moment = with_moment(space, at)
     params = {"path": pointer(path)}
 
-    async def ask(store: lastgood.Store) -> bytes:
-        home = await store.home(name)
-        if ref is not None:
-            params["at"] = await home.moment_text(ref)
-        return (await home.door.request("GET", f"{_path(name)}", params=params)).body
+    async def fetch_state(store: lastgood.Store) -> bytes:
+        cluster = await store.home(name)
+        if past_moment is not None:
+            params["at"] = await cluster.moment_text(past_moment)
+        return (await cluster.door.request("GET", f"{_state_url(name)}", params=params)).body
 
     try:
-        client.out.json(client.run(ask))
+        client.out.json(client.run(fetch_state))
     except Failure as error:
-        if error.document["code"] != "not_found" or ref is not None or not path.startswith("@"):
+        if error.document["code"] != "not_found" or past_moment is not None or not path.startswith("@"):
             raise
         raise Failure(f"{error.message}\n{_moment_hint(name, path)}", lines=True, **error.document) from None
 
@@ -99,47 +99,47 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
 
     async def print_states(store: lastgood.Store) -> None:
         listing = StateListing(store, request, exact.decoder(StatePage))
-        printed = incomplete = 0
+        row_count = incomplete_count = 0
         table = StateTable(client.out, path, request.where)
         async for row in listing:
-            listed = row
+            full_row = row
             if row.state is msgspec.UNSET and (row.too_large or not path):  # nodes of 0.7.0 do not set `too_large`
                 try:
-                    listed = await _with_large_state(store, row, request.path)
+                    full_row = await _with_large_state(store, row, request.path)
                 except lastgood.Refused as error:
                     warn(f"cannot read the state of {row.space}: {error}")
-                    incomplete += 1
-            printed += 1
+                    incomplete_count += 1
+            row_count += 1
             if client.out.terminal:
-                table.add(listed)
+                table.add(full_row)
                 continue
-            columns = listed.space, listed.etag, moment(listed.changed) or "-", _short(listed.state)
-            client.out.line(listed, "  ".join(columns))
-        if not printed:
+            columns = full_row.space, full_row.etag, moment(full_row.changed) or "-", _short_json(full_row.state)
+            client.out.line(full_row, "  ".join(columns))
+        if not row_count:
             client.out.say("no matching states")
         elif client.out.terminal:
             table.flush()
-            matches = f"{printed:,} of {counted(listing.seen, 'space')} matched"
-            client.out.say(matches if where else counted(printed, "state"))
+            matches = f"{row_count:,} of {counted(listing.seen, 'space')} matched"
+            client.out.say(matches if where else counted(row_count, "state"))
         if listing.unknown:
-            _warn_of_unknown(listing, request.where)
-        if incomplete:
-            raise Failure(f"the listing is incomplete: {incomplete:,} of its {printed:,} rows have no value")
+            _warn_of_skipped_spaces(listing, request.where)
+        if incomplete_count:
+            raise Failure(f"the listing is incomplete: {incomplete_count:,} of its {row_count:,} rows have no value")
 
     client.run(print_states)
 
 
 async def _with_large_state(store: lastgood.Store, row: ListedState, path: str) -> ListedState:
     """Loads the value of the listed version, which did not fit into a page."""
-    door = (await store.home(row.space)).door
-    reply = await door.request("GET", _path(row.space), params={"path": path})
+    http = (await store.home(row.space)).door
+    response = await http.request("GET", _state_url(row.space), params={"path": path})
     listed_lvc = row.etag.strip('"').rpartition("-")[2]
-    if reply.headers["X-Lastgood-LVC"] != listed_lvc:
-        reply = await door.request("GET", _path(row.space), params={"path": path, "at": f"lvc:{listed_lvc}"})
-    return ListedState(row.space, row.etag, row.changed, exact.decode(reply.body))
+    if response.headers["X-Lastgood-LVC"] != listed_lvc:
+        response = await http.request("GET", _state_url(row.space), params={"path": path, "at": f"lvc:{listed_lvc}"})
+    return ListedState(row.space, row.etag, row.changed, exact.decode(response.body))
 
 
-def _warn_of_unknown(listing: StateListing, where: str | None) -> None:
+def _warn_of_skipped_spaces(listing: StateListing, where: str | None) -> None:
     text = f"skipped {listing.unknown:,} of {listing.seen:,} spaces that have no readable state"
     if where is not None:
         text += (
@@ -163,14 +163,14 @@ def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create
 
     async def replace(store: lastgood.Store) -> Written:
         if if_lvc is None:
-            return await _replace(store, space, body, create=create)
-        there = await store.space_info(space)
-        return await _replace(store, space, body, f'"{there.uid}-{there.epoch}-{if_lvc}"', if_lvc)
+            return await _put_state(store, space, body, create=create)
+        info = await store.space_info(space)
+        return await _put_state(store, space, body, f'"{info.uid}-{info.epoch}-{if_lvc}"', if_lvc)
 
-    _tell_written(client, space, client.run(replace))
+    _print_saved(client, space, client.run(replace))
 
 
-async def _replace(
+async def _put_state(
     store: lastgood.Store,
     space: str,
     body: bytes,
@@ -179,25 +179,25 @@ async def _replace(
     *,
     create: bool = False,
 ) -> Written:
-    """Replaces the state. `etag`: only if the space still has that state, which it had at `lvc`."""
+    """Replaces the state, provided that it matches `etag` if one is given. `lvc` is only for the error message."""
     headers = {**JSON_HEADERS, "Idempotency-Key": store.idempotency_key(), **({"If-Match": etag} if etag else {})}
     try:
-        reply = await (await store.home(space)).door.request(
+        response = await (await store.home(space)).door.request(
             "PUT",
-            _path(space),
+            _state_url(space),
             params={"create": "true"} if create else None,
             headers=headers,
             body=body,
             changing=True,
         )
     except lastgood.PreconditionFailed as error:
-        words = f"{space} is no longer at LVC {lvc}; `lastgood state diff {space} lvc:{lvc}` shows what changed"
-        raise Failure(words, code=error.code) from None
-    return msgspec.json.decode(reply.body, type=Written)
+        message = f"{space} is no longer at LVC {lvc}; `lastgood state diff {space} lvc:{lvc}` shows what changed"
+        raise Failure(message, code=error.code) from None
+    return msgspec.json.decode(response.body, type=Written)
 
 
-def _tell_written(client: Client, space: str, done: Written) -> None:
-    client.out.line(done, f"saved {space}: lvc {done.lvc}, epoch {done.epoch}")
+def _print_saved(client: Client, space: str, save_result: Written) -> None:
+    client.out.line(save_result, f"saved {space}: lvc {save_result.lvc}, epoch {save_result.epoch}")
 
 
 @state.command(epilog="\b\nExample:\n  EDITOR=nano lastgood state edit room-17")
@@ -209,35 +209,35 @@ def edit(client: Client, space: str) -> None:
     If another client saves while you are editing, the command fails and keeps your edits in a file.
     """
 
-    async def ask(store: lastgood.Store) -> Reply:
-        return await (await store.home(space)).door.request("GET", _path(space))
+    async def fetch_state(store: lastgood.Store) -> Reply:
+        return await (await store.home(space)).door.request("GET", _state_url(space))
 
-    found = client.run(ask)
-    before = msgspec.json.format(found.body, indent=2) + b"\n"
-    folder = Path(mkdtemp(prefix="lastgood-"))
-    file = folder / f"{space}.json"
-    file.write_bytes(before)
+    original = client.run(fetch_state)
+    original_json = msgspec.json.format(original.body, indent=2) + b"\n"
+    directory = Path(mkdtemp(prefix="lastgood-"))
+    file = directory / f"{space}.json"
+    file.write_bytes(original_json)
     try:
-        done = _edited(client, space, file, found)
+        save_result = _edit_and_save(client, space, file, original)
     except (click.ClickException, click.Abort):
-        if file.exists() and file.read_bytes() != before:
+        if file.exists() and file.read_bytes() != original_json:
             click.echo(f"nothing was saved; your text is in {file}", err=True)
         else:
-            rmtree(folder)
+            rmtree(directory)
         raise
-    rmtree(folder)
-    if done is None:
+    rmtree(directory)
+    if save_result is None:
         client.out.document(None, lambda: client.out.say("nothing was changed"))
     else:
-        _tell_written(client, space, done)
+        _print_saved(client, space, save_result)
 
 
-def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | None:
+def _edit_and_save(client: Client, space: str, file: Path, original: Reply) -> Written | None:
     """Lets the user edit the state until it can be saved, or the user gives up. Returns None if it has not changed."""
 
     async def replace(store: lastgood.Store) -> Written | lastgood.BadRequest:
         try:
-            return await _replace(store, space, body, found.headers["ETag"], found.headers["X-Lastgood-LVC"])
+            return await _put_state(store, space, body, original.headers["ETag"], original.headers["X-Lastgood-LVC"])
         except lastgood.BadRequest as error:
             return error
 
@@ -247,21 +247,21 @@ def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | N
             text = decode_text(file.read_bytes())
             check_names(text)
             body = text.encode()
-            if _spelled(body) == _spelled(found.body):
+            if _normalize_json(body) == _normalize_json(original.body):
                 return None
         except ValueError as error:
-            wrong = str(error)
+            problem = str(error)
         else:
-            done = client.run(replace)
-            if isinstance(done, Written):
-                return done
-            wrong = done.detail
-        click.echo(readable(f"{file.name} cannot be saved: {wrong}"), err=True)
+            save_result = client.run(replace)
+            if isinstance(save_result, Written):
+                return save_result
+            problem = save_result.detail
+        click.echo(readable(f"{file.name} cannot be saved: {problem}"), err=True)
         click.confirm("Edit it again?", default=True, abort=True, err=True)
 
 
-def _spelled(body: bytes) -> str:
-    """Returns JSON in one spelling of its texts and spaces. Raises ValueError."""
+def _normalize_json(body: bytes) -> str:
+    """Returns a form of the JSON that is independent of whitespace and string escapes. Raises ValueError."""
     return repr(json.loads(body, parse_float=exact.number_of))
 
 
@@ -278,8 +278,8 @@ def diff(client: Client, source: tuple[str, str | None], first: str | None, seco
     """
     space, *moments = compared_moments(source, first, second)
     older, newer = (MOMENT_OR_LIVE.convert(text, None, None) for text in moments)
-    found = client.run(lambda store: difference(store, space, older, newer))
-    client.out.document(found, lambda: tell(client.out, found))
+    state_diff = client.run(lambda store: fetch_diff(store, space, older, newer))
+    client.out.document(state_diff, lambda: print_diff(client.out, state_diff))
 
 
 @click.command(
@@ -301,37 +301,37 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
     If MOMENT is given, the list starts there. The oldest known value has no time, because it may predate the retained
     history.
     """
-    name, ref = space
+    name, start_moment = space
 
-    async def ask(store: lastgood.Store) -> None:
+    async def print_log(store: lastgood.Store) -> None:
         shows_differences = client.out.terminal and not pointer(path)
         values_max = limit + 1 if limit and shows_differences else limit  # the last save needs the state before it
         newer: FieldValue | None = None
         count = 0
         has_value = False
-        async for entry in (await store.space(name))._log(path, ref, values_max, exact.decoder(FieldLog)):
+        async for entry in (await store.space(name))._log(path, start_moment, values_max, exact.decoder(FieldLog)):
             if not shows_differences:
-                client.out.line(entry, _log_line(entry, _short(entry.value), is_compact=client.out.terminal))
+                client.out.line(entry, _log_line(entry, _short_json(entry.value), is_compact=client.out.terminal))
             elif newer is not None:
                 await _print_save(client.out, store, name, entry, newer)
             newer = entry
             count += 1
             has_value |= entry.value is not msgspec.UNSET
-        if not has_value and ref is None and path.startswith("@"):
+        if not has_value and start_moment is None and path.startswith("@"):
             warn(_moment_hint(name, path))
         if newer is None:
             client.out.say(f"no history was found for {path or 'a state'}")
         elif shows_differences and count != values_max:
             client.out.say(_log_line(newer))
-            client.out.say(f"  oldest state: {cut(_short(newer.value), 60)}")
+            client.out.say(f"  oldest state: {cut(_short_json(newer.value), 60)}")
 
-    client.run(ask)
+    client.run(print_log)
 
 
 def _log_line(entry: FieldValue, value: str = "", *, is_compact: bool = True) -> str:
     version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
-    is_named = entry.tx_id and not _NUMBERED.fullmatch(entry.tx_id)
-    if is_compact and _GENERATED.fullmatch(entry.tx_id or ""):  # the line has to fit into 80 columns
+    is_named = entry.tx_id and not _DEFAULT_TX_ID.fullmatch(entry.tx_id)
+    if is_compact and _SDK_TX_ID.fullmatch(entry.tx_id or ""):  # the line has to fit into 80 columns
         is_named = False
     facts = [f"({entry.tx_id})" if is_named else "", f"by {who}" if (who := author(entry)) else ""]
     return "  ".join(filter(None, (version.ljust(32 if is_compact and value else 37), value, *facts)))
@@ -344,26 +344,26 @@ async def _print_save(out: Output, store: lastgood.Store, space: str, older: Fie
     if older.value is msgspec.UNSET or newer.value is msgspec.UNSET:  # empty, or not a saved state
         changes = [FieldChange("", older.value, newer.value)]
     else:
-        changes = (await difference(store, space, *moments)).changes
+        changes = (await fetch_diff(store, space, *moments)).changes
     for change in changes[:LOGGED_FIELDS_MAX]:
         out.say(f"  {change_text(change)}")
     if len(changes) > LOGGED_FIELDS_MAX:
         out.say(f"  … more fields: lastgood state diff {shell_word(space)} {' '.join(moments)}")
 
 
-async def difference(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
+async def fetch_diff(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
     """Compares two states. Raises Refused if the space has no saved state."""
-    home = await store.home(space)
-    moments = [moment if moment == "live" else await home.moment_text(moment) for moment in (first, second)]
+    cluster = await store.home(space)
+    moments = [moment if moment == "live" else await cluster.moment_text(moment) for moment in (first, second)]
     params = {"from": moments[0], "to": moments[1], "limit": str(CHANGES_MAX)}
-    reply = await home.door.request("GET", f"{_path(space)}/diff", params=params)
-    return exact.decoder(StateDiff)(reply.body)
+    response = await cluster.door.request("GET", f"{_state_url(space)}/diff", params=params)
+    return exact.decoder(StateDiff)(response.body)
 
 
-def tell(out: Output, found: StateDiff) -> None:
+def print_diff(out: Output, state_diff: StateDiff) -> None:
     """Prints a line for each field: `players/ann/gold: 20 → -5`."""
-    tell_changes(out, found.changes, more=found.more)
-    if not found.changes:
+    tell_changes(out, state_diff.changes, more=state_diff.more)
+    if not state_diff.changes:
         out.say("no field differs")
 
 
@@ -375,21 +375,21 @@ def tell_changes(out: Output, changes: list[FieldChange], *, more: bool) -> None
 
 
 def tell_other_authors(out: Output, names: list[str]) -> None:
-    """Prints what `--by` could have named."""
+    """Prints the other authors that the user could select with `--by`."""
     if names:
-        more = f" … ({AUTHORS_SHOWN} of {len(names):,}; --json has all)" if len(names) > AUTHORS_SHOWN else ""
-        out.say(f"authors of other changes: {', '.join(map(shell_word, names[:AUTHORS_SHOWN]))}{more}")
+        more = f" … ({AUTHORS_SHOWN_MAX} of {len(names):,}; --json has all)" if len(names) > AUTHORS_SHOWN_MAX else ""
+        out.say(f"authors of other changes: {', '.join(map(shell_word, names[:AUTHORS_SHOWN_MAX]))}{more}")
 
 
 def change_text(change: FieldChange) -> str:
     """Formats a change as `players/ann/gold: 20 → -5`, with a path that `--only` and `log` take."""
     path = change.item_path or change.path
-    return f"{path.removeprefix('/') or '(all)'}: {_short(change.before)} → {_short(change.after)}"
+    return f"{path.removeprefix('/') or '(all)'}: {_short_json(change.before)} → {_short_json(change.after)}"
 
 
-def _short(value: object) -> str:
+def _short_json(value: object) -> str:
     return "(none)" if value is msgspec.UNSET else cut(json_text(value))
 
 
-def _path(space: str) -> str:
+def _state_url(space: str) -> str:
     return f"/v1/spaces/{quote(space)}/state"

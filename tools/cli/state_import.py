@@ -62,68 +62,76 @@ def import_(client: Client, file: IO[bytes], key: str | None, value: str | None,
     if value is not None and key is None:
         raise click.UsageError("--value requires --key")
     layout = Layout(key, value, prefix)
-    job = _Import(replace=replace, timeout_s=client.timeout_s)
+    importer = _Importer(replace=replace, timeout_s=client.timeout_s)
 
     async def run(store: lastgood.Store) -> None:
         try:
-            await job.run(store, read_documents(file, layout))
+            await importer.run(store, read_documents(file, layout))
         except lastgood.LastgoodError as error:
             cause = failure(error, local=client.local)
-            text = f"{cause.message}\n{job.counts} so far; run the command again to continue"
-            document = cause.document | msgspec.structs.asdict(job.counts)
+            text = f"{cause.message}\n{importer.counts} so far; run the command again to continue"
+            document = cause.document | msgspec.structs.asdict(importer.counts)
             raise Failure(text, exit_code=cause.exit_code, lines=True, **document) from None
 
     try:
         if file.seekable():
-            job.check(file, layout)
+            importer.check(file, layout)
         client.run(run, doing="importing")
     except BadDocument as error:
-        raise Failure(f"{error}; {job.counts}", code="bad_request", **msgspec.structs.asdict(job.counts)) from None
-    if job.counts.failed:
-        raise Failure(str(job.counts), code="import_failed", **msgspec.structs.asdict(job.counts))
-    client.out.line(job.counts, str(job.counts))
-    if job.counts.skipped:
+        raise Failure(
+            f"{error}; {importer.counts}", code="bad_request", **msgspec.structs.asdict(importer.counts)
+        ) from None
+    if importer.counts.failed:
+        raise Failure(str(importer.counts), code="import_failed", **msgspec.structs.asdict(importer.counts))
+    client.out.line(importer.counts, str(importer.counts))
+    if importer.counts.skipped:
         client.out.say("use --replace to overwrite existing states")
 
 
-class _Import:
+class _Importer:
+    """Saves documents in batches, retries temporary failures, and counts the outcomes."""
+
     def __init__(self, *, replace: bool, timeout_s: float, clock_s: Callable[[], float] = monotonic) -> None:
         self.counts = Counts()
         self._replace, self._timeout_s, self._clock_s = replace, timeout_s, clock_s
-        self._total = 0  # unknown for a pipe
+        self._document_count = 0  # unknown for a pipe
         self._progress_due_s = clock_s() + PROGRESS_INTERVAL_S
 
     def check(self, file: IO[bytes], layout: Layout) -> None:
         """Reads the file once in advance, so that a malformed file changes nothing."""
         start = file.tell()
         for _ in read_documents(file, layout):
-            self._total += 1
-            self._show_progress(f"checked {self._total:,} documents")
+            self._document_count += 1
+            self._show_progress(f"checked {self._document_count:,} documents")
         file.seek(start)
 
     async def run(self, store: lastgood.Store, documents: Iterator[Document]) -> None:
-        batches, done = _batches(documents), 0
+        batches, processed_count = _batches(documents), 0
         # A slow pipe must not block the event loop, which keeps the connections alive.
         while batch := await asyncio.to_thread(lambda: next(batches, None)):
             by_cluster = defaultdict[lastgood.Store, list[Document]](list)
             for document in batch:
                 by_cluster[await store.home(document.space)].append(document)
-            for cluster, share in by_cluster.items():
-                await self._save(cluster, share)
+            for cluster, cluster_documents in by_cluster.items():
+                await self._save(cluster, cluster_documents)
             if self.counts.failed >= FAILURES_MAX:
                 raise BadDocument(batch[-1].line, f"stopped because at least {FAILURES_MAX} documents were rejected")
-            done += len(batch)
-            self._show_progress(f"{done / self._total:.0%}: {self.counts}" if self._total else str(self.counts))
+            processed_count += len(batch)
+            self._show_progress(
+                f"{processed_count / self._document_count:.0%}: {self.counts}"
+                if self._document_count
+                else str(self.counts)
+            )
 
     async def _save(self, cluster: lastgood.Store, documents: list[Document]) -> None:
         lines = {document.space: document.line for document in documents}
-        pending = {document.space: self._request(cluster, document) for document in documents}
+        pending_saves = {document.space: self._build_save(cluster, document) for document in documents}
         deadline_s = self._clock_s() + self._timeout_s
         while True:
             errors: list[SaveResult] = []
-            for result in await _send(cluster, list(pending.values())):
-                if self._count(result, lines[result.space]):
-                    del pending[result.space]
+            for result in await _send(cluster, list(pending_saves.values())):
+                if self._record_result(result, lines[result.space]):
+                    del pending_saves[result.space]
                 else:
                     errors.append(result)
             if not errors:
@@ -133,7 +141,7 @@ class _Import:
                     raise from_problem(error.status or 500, msgspec.to_builtins(error), changing=True)
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    def _request(self, cluster: lastgood.Store, document: Document) -> StateSave:
+    def _build_save(self, cluster: lastgood.Store, document: Document) -> StateSave:
         save = StateSave(space=document.space, state=msgspec.Raw(document.state), create=True)
         if self._replace:
             save.tx_id = cluster.idempotency_key()
@@ -141,8 +149,8 @@ class _Import:
             save.if_none_match = "*"  # a retry is harmless, so it need not occupy an idempotency key
         return save
 
-    def _count(self, result: SaveResult, line: int) -> bool:
-        """Returns False if the save failed for a reason other than its document."""
+    def _record_result(self, result: SaveResult, line: int) -> bool:
+        """Counts a final outcome. Returns False if the save failed for a reason unrelated to its document."""
         if result.status == 200:
             self.counts.imported += 1
         elif result.code == "precondition_failed":
@@ -177,12 +185,12 @@ async def _send(cluster: lastgood.Store, saves: list[StateSave]) -> list[SaveRes
     if len(saves[0].state) > BATCH_BYTES_MAX:
         return [await _send_large(cluster, saves[0])]
     body = msgspec.json.encode({"atomic": False, "saves": saves})
-    reply = await cluster.door.request("POST", "/v1/states", headers=JSON_HEADERS, body=body, changing=True)
-    return msgspec.json.decode(reply.body, type=StatesSaved).saved
+    response = await cluster.door.request("POST", "/v1/states", headers=JSON_HEADERS, body=body, changing=True)
+    return msgspec.json.decode(response.body, type=StatesSaved).saved
 
 
 async def _send_large(cluster: lastgood.Store, save: StateSave) -> SaveResult:
-    """A single save has a higher size limit than a batch."""
+    """Sends one save in a request of its own, which has a higher size limit than a batch."""
     params = {"create": "true"} | ({"tx_id": save.tx_id} if save.tx_id else {})
     headers = JSON_HEADERS | ({"If-None-Match": "*"} if save.if_none_match else {})
     path = f"/v1/spaces/{save.space}/state"

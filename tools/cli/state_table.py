@@ -27,9 +27,9 @@ class StateTable:
         self._where = None if path else where
         self._rows: list[tuple[str, str | None, str]] = []
 
-    def add(self, listed: ListedState) -> None:
-        value = "(none)" if listed.state is UNSET else self._matching_fields(listed.state) or json_text(listed.state)
-        self._rows.append((listed.space, moment(listed.changed), cut(value, VALUE_CHARS_MAX)))
+    def add(self, row: ListedState) -> None:
+        value = "(none)" if row.state is UNSET else self._matching_fields(row.state) or json_text(row.state)
+        self._rows.append((row.space, moment(row.changed), cut(value, VALUE_CHARS_MAX)))
         if len(self._rows) == ROWS_MAX:
             self.flush()
 
@@ -38,11 +38,12 @@ class StateTable:
             return
         name_chars = max(len("space"), *(len(space) for space, _, _ in self._rows))
         value_chars = max(shutil.get_terminal_size().columns - name_chars - FIXED_CHARS, VALUE_CHARS_MIN)
-        rows = [(space, changed, cut(value, value_chars)) for space, changed, value in self._rows]
+        rows = [(space, changed_at, cut(value, value_chars)) for space, changed_at, value in self._rows]
         self._out.table(["space", "changed", "value"], rows)
         self._rows.clear()
 
     def _matching_fields(self, state: object) -> str:
+        """Formats the fields that make the state match the condition. Returns "" if there are none."""
         if self._where is None:
             return ""
         fields: dict[str, object] = {}
@@ -51,7 +52,7 @@ class StateTable:
             matches = [binding for binding, is_match in condition.judge(state).items() if is_match]
             for binding in matches:
                 for path in condition.paths:
-                    members = iter(binding)
-                    names = [str(next(members)) if name is None else name for name in path.names]
+                    wildcard_keys = iter(binding)
+                    names = [str(next(wildcard_keys)) if name is None else name for name in path.names]
                     fields["/".join(map(escaped, names))] = path.find(state, binding)
         return ", ".join(f"{name}: {json_text(value)}" for name, value in fields.items() if value is not ABSENT)

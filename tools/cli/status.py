@@ -1,4 +1,4 @@
-"""`lastgood status`, `watch`, `transfers` and `history`: shows the state of the cluster."""
+"""`lastgood status` and `lastgood safe-to-restart`: report the health of a cluster or fleet."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.probe import ask as probe
 from lastgood_server.tools.probe import why_not_ready
 
-SOON_S: Final = 86_400  # warn if a disk will be full by then
+DISK_FULL_WARNING_S: Final = 86_400  # warn if a disk will be full by then
 KEYS_FULL_RATIO: Final = 0.95  # from here on, one large transaction can exceed the limit
-CLOCK_S: Final = 5
+CLOCK_SKEW_WARNING_S: Final = 5
 ELECTION_WAIT_S: Final = 2.0  # on a terminal; scripts wait for a starting cluster until --timeout
-KEPT: Final = "all_spaces_have for_the_last limited_by reason"
-REASONS: Final = {
+RETENTION_COLUMNS: Final = "all_spaces_have for_the_last limited_by reason"
+RETENTION_LIMIT_REASONS: Final = {
     "archive_full": "the archive is full (archive_bytes)",
     "disk_full": "the disk was nearly full",
     "write_rate": "data was overwritten faster than it could be archived",
@@ -72,45 +72,50 @@ def status(client: Client) -> None:
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
-    down: dict[str, str] = {}
-    misplaced: dict[str, lastgood.SpacesFound] = {}
+    errors_by_cluster: dict[str, str] = {}
+    misplaced_spaces: dict[str, lastgood.SpacesFound] = {}
 
-    async def ask(store: lastgood.Store) -> lastgood.ClusterStatus:
-        found = await store.cluster()
-        if found.leader is None and store.stream.fleet == "?":
-            found = await _await_first_leader(client, store)
+    async def fetch_status(store: lastgood.Store) -> lastgood.ClusterStatus:
+        cluster = await store.cluster()
+        if cluster.leader is None and store.stream.fleet == "?":
+            cluster = await _await_first_leader(client, store)
         if (fleet := await store.fleet()) is not None:
-            clusters.update(await fleet.all(lambda one: one.cluster()))
+            clusters.update(await fleet.all(lambda cluster_store: cluster_store.cluster()))
             with suppress(lastgood.Unavailable, lastgood.NoAnswer, lastgood.NoLeader):  # of the first cluster
                 open_steps.extend(await fleet.steps.open_steps())
-            down.update({name: why for name, why in fleet.down.items() if name not in clusters})
-            misplaced.update(await fleet.misplaced())
-        return found
+            errors_by_cluster.update({name: reason for name, reason in fleet.down.items() if name not in clusters})
+            misplaced_spaces.update(await fleet.misplaced())
+        return cluster
 
-    cluster = client.run(ask)
+    cluster = client.run(fetch_status)
     if clusters:
-        _show_fleet(client, clusters, open_steps, down, misplaced)
+        _show_fleet(client, clusters, open_steps, errors_by_cluster, misplaced_spaces)
         return
     _show_cluster(client, cluster)
 
 
 async def _await_first_leader(client: Client, store: lastgood.Store) -> lastgood.ClusterStatus:
-    """A node that has just started needs a leader to learn whether it belongs to a fleet. If none is elected, prints
-    that node's own view and fails."""
+    """Waits for a leader, which a node that has just started needs to learn whether it belongs to a fleet.
+
+    If none is elected, prints that node's own view and fails.
+    """
     try:
         async with asyncio.timeout(ELECTION_WAIT_S if client.out.terminal else None):
             await store.fleet()
     except (TimeoutError, lastgood.NoLeader, lastgood.NoAnswer) as error:
-        failed = failure(error)
-        _show_cluster(client, await store.cluster(), error=failed.document)
+        command_failure = failure(error)
+        _show_cluster(client, await store.cluster(), error=command_failure.document)
         if not client.out.terminal:
-            click.echo(f"Error: {failed.message}", err=True)
-        raise click.exceptions.Exit(failed.exit_code) from None
+            click.echo(f"Error: {command_failure.message}", err=True)
+        raise click.exceptions.Exit(command_failure.exit_code) from None
     return await store.cluster()
 
 
 def _is_forming(client: Client, cluster: lastgood.ClusterStatus) -> bool:
-    """A restarted node may not know its cluster's identity either, so only the readiness checks can decide this."""
+    """Returns whether the cluster is still waiting for its initial members.
+
+    A restarted node may not know its cluster's identity either, so only the readiness checks can decide this.
+    """
     if cluster.identity:
         return False
     for url in client.endpoints:
@@ -123,20 +128,20 @@ def _is_forming(client: Client, cluster: lastgood.ClusterStatus) -> bool:
 def _show_cluster(client: Client, cluster: lastgood.ClusterStatus, **json_fields: object) -> None:
     out = client.out
     is_forming = _is_forming(client, cluster)
-    shown = with_readiness(cluster, is_forming=is_forming)
+    displayed_status = with_readiness(cluster, is_forming=is_forming)
 
-    def human() -> None:
+    def print_text() -> None:
         warnings = [*_warnings(cluster, Secrets(client.cacert))]
         if out.terminal:
             out.paragraph(waiting_text(cluster) if is_forming else verdict(cluster, has_warnings=bool(warnings)))
-            _print_overview(out, shown, warnings)
+            _print_overview(out, displayed_status, warnings)
             return
-        members = "cluster=cluster_id leader term committed=commit_index applied=applied_index level=cluster_version"
-        out.show(cluster, members)
-        members = "node=id role state reachable free full_in restart lag=lag_entries http version level history"
-        out.show([_row(node) for node in shown.nodes], members)
-        if kept := _kept(cluster):
-            out.show(kept, KEPT)
+        fields = "cluster=cluster_id leader term committed=commit_index applied=applied_index level=cluster_version"
+        out.show(cluster, fields)
+        columns = "node=id role state reachable free full_in restart lag=lag_entries http version level history"
+        out.show([_node_row(node) for node in displayed_status.nodes], columns)
+        if retention_rows := _retention_rows(cluster):
+            out.show(retention_rows, RETENTION_COLUMNS)
         for warning in warnings:
             out.say(warning)
         if is_forming:
@@ -144,30 +149,32 @@ def _show_cluster(client: Client, cluster: lastgood.ClusterStatus, **json_fields
 
     if is_forming:
         json_fields["waiting_for"] = unreachable_ids(cluster)
-    out.document(msgspec.structs.asdict(shown) | json_fields, human)
+    out.document(msgspec.structs.asdict(displayed_status) | json_fields, print_text)
 
 
 def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list[str]) -> None:
     """Prints what follows the verdict on a terminal."""
-    rows = [_row(node) | {"state": node_state(node)} for node in cluster.nodes]
+    rows = [_node_row(node) | {"state": node_state(node)} for node in cluster.nodes]
     out.show(rows, "node=id role state free lag=lag_entries version history")
     if cluster.identity:
         out.paragraph(f"Cluster {cluster.cluster_id} is at feature level {cluster.cluster_version}.")
-        previous = None
-        for row in _kept(cluster):
+        previous_retention = None
+        for row in _retention_rows(cluster):
             limits = [row["limited_by"] and f"limited by {row['limited_by']}", row["reason"]]
             retention = "; ".join(filter(None, [row["for_the_last"], *limits]))
-            if retention != previous:  # a finer resolution includes the coarser ones
+            if retention != previous_retention:  # a finer resolution includes the coarser ones
                 out.paragraph(f"{row['all_spaces_have'].replace('each', 'Every')} is retained for {retention}.")
-            previous = retention
+            previous_retention = retention
     for warning in warnings:
         out.paragraph(f"Warning: {warning}")
 
 
-def _print_fleet_overview(client: Client, clusters: dict[str, lastgood.ClusterStatus], down: dict[str, str]) -> None:
+def _print_fleet_overview(
+    client: Client, clusters: dict[str, lastgood.ClusterStatus], errors_by_cluster: dict[str, str]
+) -> None:
     out = client.out
     warnings = {name: [*_warnings(cluster, Secrets(client.cacert))] for name, cluster in clusters.items()}
-    for name in down:
+    for name in errors_by_cluster:
         out.paragraph(f"Cluster {name}: Unavailable: no node responded.")
     for name, cluster in clusters.items():
         out.paragraph(f"Cluster {name}: {verdict(cluster, has_warnings=bool(warnings[name]))}")
@@ -181,42 +188,46 @@ def _show_fleet(
     client: Client,
     clusters: dict[str, lastgood.ClusterStatus],
     open_steps: list[str],
-    down: dict[str, str],
-    misplaced: dict[str, lastgood.SpacesFound],
+    errors_by_cluster: dict[str, str],
+    misplaced_spaces: dict[str, lastgood.SpacesFound],
 ) -> None:
     """Shows all clusters of a fleet as one."""
-    shown = {name: with_readiness(cluster) for name, cluster in clusters.items()}
+    displayed_statuses = {name: with_readiness(cluster) for name, cluster in clusters.items()}
 
     def print_tables() -> None:
-        rows = [{"cluster": name, **_row(node)} for name, one in shown.items() for node in one.nodes]
+        rows = [{"cluster": name, **_node_row(node)} for name, one in displayed_statuses.items() for node in one.nodes]
         client.out.show(
             rows, "cluster node=id role state reachable free full_in restart lag=lag_entries http version history"
         )
-        if kept := [{"cluster": name, **row} for name, one in clusters.items() for row in _kept(one)]:
-            client.out.show(kept, f"cluster {KEPT}")
+        if retention_rows := [
+            {"cluster": name, **row} for name, one in clusters.items() for row in _retention_rows(one)
+        ]:
+            client.out.show(retention_rows, f"cluster {RETENTION_COLUMNS}")
         for name, one in clusters.items():
             for warning in _warnings(one, Secrets(client.cacert)):
                 client.out.say(f"cluster {name}: {warning}")
 
-    def human() -> None:
+    def print_text() -> None:
         if client.out.terminal:
-            _print_fleet_overview(client, clusters, down)
+            _print_fleet_overview(client, clusters, errors_by_cluster)
         else:
             print_tables()
         for step in open_steps:
             client.out.say(step)
-        for name, found in misplaced.items():
+        for name, found in misplaced_spaces.items():
             more = f" and {found.count - len(found.spaces):,} more" if found.count > len(found.spaces) else ""
             client.out.say(
                 f"cluster {name} has spaces that clients cannot find, because they belong in another cluster: "
                 f"{', '.join(names[name])}{more}. Use --cluster {name} to read or delete them"
             )
 
-    names = {name: [one.name for one in found.spaces] for name, found in misplaced.items()}
-    client.out.document({"clusters": shown, "open": open_steps, "down": down, "misplaced": names}, human)
+    names = {name: [one.name for one in found.spaces] for name, found in misplaced_spaces.items()}
+    client.out.document(
+        {"clusters": displayed_statuses, "open": open_steps, "down": errors_by_cluster, "misplaced": names}, print_text
+    )
 
 
-def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
+def _node_row(node: lastgood.NodeStatus) -> dict[str, Any]:
     disk = node.disk
     return {
         **msgspec.structs.asdict(node),
@@ -228,8 +239,8 @@ def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
     }
 
 
-def _kept(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
-    """Rows that tell how far back all spaces can go. Nodes before 0.6.0 report only the seconds."""
+def _retention_rows(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
+    """Describes the retention that all spaces have at each resolution. Nodes before 0.6.0 report only seconds."""
     rows = (
         ("each change", "changes", cluster.archive_changes_s, cluster.archive_changes_space),
         ("each second", "seconds", cluster.archive_s, cluster.archive_space),
@@ -237,28 +248,28 @@ def _kept(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
     )
     return [
         {
-            "all_spaces_have": what,
-            "for_the_last": span_text(seconds),
-            "limited_by": space,
-            "reason": _reason(cluster, resolution),
+            "all_spaces_have": label,
+            "for_the_last": span_text(retention_s),
+            "limited_by": limiting_space,
+            "reason": _retention_limit_reason(cluster, resolution),
         }
-        for what, resolution, seconds, space in rows
-        if seconds is not None
+        for label, resolution, retention_s, limiting_space in rows
+        if retention_s is not None
     ]
 
 
-def _reason(cluster: lastgood.ClusterStatus, resolution: str) -> str | None:
+def _retention_limit_reason(cluster: lastgood.ClusterStatus, resolution: str) -> str | None:
     code = cluster.archive_reasons.get(resolution)
-    return code and REASONS.get(code, code)
+    return code and RETENTION_LIMIT_REASONS.get(code, code)
 
 
-def _copy_text(copy: lastgood.Transfer) -> str:
-    facts = [f"gets a transfer from {copy.peer or 'another node'}"]
-    if copy.total_bytes:
-        facts.append(f"{size_text(copy.done_bytes)} of {size_text(copy.total_bytes)}")
-    if copy.eta_s:
-        facts.append(f"{span_text(copy.eta_s)} left")
-    return ", ".join(facts) + (f"; {copy.state}: {copy.reason}" if copy.reason else "")
+def _transfer_text(transfer: lastgood.Transfer) -> str:
+    details = [f"gets a transfer from {transfer.peer or 'another node'}"]
+    if transfer.total_bytes:
+        details.append(f"{size_text(transfer.done_bytes)} of {size_text(transfer.total_bytes)}")
+    if transfer.eta_s:
+        details.append(f"{span_text(transfer.eta_s)} left")
+    return ", ".join(details) + (f"; {transfer.state}: {transfer.reason}" if transfer.reason else "")
 
 
 def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
@@ -276,7 +287,7 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         if node.unanswered:
             yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
         if node.copy is not None:
-            yield f"{node.id}: {_copy_text(node.copy)}"
+            yield f"{node.id}: {_transfer_text(node.copy)}"
         if incomplete := why_incomplete(node):
             yield incomplete
         if node.history is not None and node.history.lost_gaps:
@@ -284,9 +295,9 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         if disk is not None and disk.full:
             left = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
             yield f"{node.id}: the disk is full: {left}. Free space there, or delete spaces: `space list --sort size`"
-        elif disk is not None and disk.full_in_s is not None and disk.full_in_s < SOON_S:
+        elif disk is not None and disk.full_in_s is not None and disk.full_in_s < DISK_FULL_WARNING_S:
             yield f"{node.id}: the disk will be full in {span_text(disk.full_in_s)} at the current rate"
-        if abs(ahead_s) >= CLOCK_S:
+        if abs(ahead_s) >= CLOCK_SKEW_WARNING_S:
             side = "ahead of" if ahead_s > 0 else "behind"
             yield f"{node.id}: the clock is {span_text(abs(ahead_s))} {side} the others"
     for other in cluster.others:
@@ -296,7 +307,7 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             "docs/recovery.md#two-clusters-run"
         )
     if cluster.archive_space is not None and cluster.archive_s is not None:
-        reason = _reason(cluster, "seconds") or "it has a large share of the archive (archive_bytes)"
+        reason = _retention_limit_reason(cluster, "seconds") or "it has a large share of the archive (archive_bytes)"
         yield f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: {reason}"
     for node_id in cluster.certificates_refused:
         yield f"{node_id}: cannot load its TLS files and still uses the previous certificate; see its log"
@@ -310,8 +321,10 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
 
 
 def _storage_warnings(cluster: lastgood.ClusterStatus) -> Iterator[str]:
-    """Nodes count the requests that a full disk or a full key-value store refused together, so the cause is taken from
-    what is full now."""
+    """Warns of a nearly full key-value store, and of requests that were refused for lack of capacity.
+
+    Nodes have one counter for full disks and a full key-value store, so the cause is inferred from what is full now.
+    """
     causes = (
         ["too few nodes have free disk space"] if any(node.disk and node.disk.full for node in cluster.nodes) else []
     )
@@ -337,7 +350,7 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
     A warning is printed if no other running member has the full history. It does not affect the exit status.
     """
 
-    async def ask(store: lastgood.Store) -> lastgood.SafeRestart:
+    async def wait_until_safe(store: lastgood.Store) -> lastgood.SafeRestart:
         deadline = time.monotonic() + wait_s
         while True:
             try:
@@ -350,10 +363,10 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
                     raise
             await asyncio.sleep(LOOK_S)
 
-    found = client.run(ask)
-    if found.warning:
-        warn(found.warning)
-    client.out.document(found, lambda: client.out.say(f"{node} can be restarted"))
+    response = client.run(wait_until_safe)
+    if response.warning:
+        warn(response.warning)
+    client.out.document(response, lambda: client.out.say(f"{node} can be restarted"))
 
 
 @click.command(
@@ -361,24 +374,24 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
     "  lastgood watch --exec './load --now' room-17"
 )
 @click.argument("space", type=SPACE, required=False)
-@click.option("--space", "named", type=SPACE, default=None, help="Only events of this space.")
+@click.option("--space", "space_option", type=SPACE, default=None, help="Only events of this space.")
 @click.option("--types", default=None, metavar="TYPE,…", help="Only events of these types.")
 @click.option(
     "--after", type=NATURAL, default=None, help="Start after this event; 0 starts at the oldest retained event."
 )
 @click.option("--count", type=Integer(1), default=None, help="Exit after this many events.")
-@click.option("--exec", "words", type=PROGRAM, metavar="CMD", help="Run CMD FILE with each new state of SPACE.")
+@click.option("--exec", "argv", type=PROGRAM, metavar="CMD", help="Run CMD FILE with each new state of SPACE.")
 @click.option("--every", "every_s", type=EVERY, default=None, help="Polling interval for --exec.  [default: 2s]")
 @click.option("--unconfirmed", is_flag=True, help="With --exec: include the writes of open updates.")
 @client_options
 def watch(
     client: Client,
     space: str | None,
-    named: str | None,
+    space_option: str | None,
     types: str | None,
     after: int | None,
     count: int | None,
-    words: list[str] | None,
+    argv: list[str] | None,
     every_s: int | None,
     unconfirmed: bool,
 ) -> None:
@@ -389,34 +402,40 @@ def watch(
     are delivered immediately, followed by the old state if the update is rolled back. If CMD fails, it is retried
     later.
     """
-    if space is not None and named is not None:
+    if space is not None and space_option is not None:
         raise click.UsageError("SPACE and --space are mutually exclusive")
-    space = space or named
-    if words is not None:
+    space = space or space_option
+    if argv is not None:
         if space is None or types is not None or after is not None or count is not None:
             raise click.UsageError("--exec requires a SPACE and cannot be combined with --types, --after or --count")
-        _hand_over(client, space, words, every_s or 2, unconfirmed)
+        _exec_watcher(client, space, argv, every_s or 2, unconfirmed)
     if every_s is not None or unconfirmed:
         raise click.UsageError("--every and --unconfirmed require --exec")
-    wanted = [name.strip() for name in types.split(",") if name.strip()] if types else None
+    event_types = [name.strip() for name in types.split(",") if name.strip()] if types else None
 
-    async def follow(store: lastgood.Store) -> None:
+    async def print_events(store: lastgood.Store) -> None:
         await store.fleet()  # from then on the events are those of all its clusters
-        async for event in first(store.events(space=space, types=wanted, after=after), count):
-            named = {"seq": event.seq, "index": event.index, "type": event.type, "space": event.space, "at": event.at}
-            client.out.line(named | event.facts, _event_text(event))
+        async for event in first(store.events(space=space, types=event_types, after=after), count):
+            common_fields = {
+                "seq": event.seq,
+                "index": event.index,
+                "type": event.type,
+                "space": event.space,
+                "at": event.at,
+            }
+            client.out.line(common_fields | event.facts, _event_text(event))
 
     try:
-        client.run(follow, doing="waiting for events; press Ctrl-C to stop")
+        client.run(print_events, doing="waiting for events; press Ctrl-C to stop")
     except KeyboardInterrupt:
         return
 
 
-def _hand_over(client: Client, space: str, words: list[str], every_s: int, unconfirmed: bool) -> NoReturn:
-    """Replaces this process by the watcher, which does not need the modules loaded here."""
+def _exec_watcher(client: Client, space: str, argv: list[str], every_s: int, unconfirmed: bool) -> NoReturn:
+    """Replaces this process with the watcher, which does not need the modules that the CLI has loaded."""
     job = Job(
         space,
-        words,
+        argv,
         client.endpoints,
         client.token_file,
         client.cacert,
@@ -425,18 +444,18 @@ def _hand_over(client: Client, space: str, words: list[str], every_s: int, uncon
         client.out.as_json,
         unconfirmed,
     )
-    python = [sys.executable, "-P", "-m", Job.__module__, json_text(job._asdict())]
-    os.execv(sys.executable, python)
+    watcher_argv = [sys.executable, "-P", "-m", Job.__module__, json_text(job._asdict())]
+    os.execv(sys.executable, watcher_argv)
 
 
 def _event_text(event: lastgood.Event) -> str:
-    facts = " ".join(
+    details = " ".join(
         f"{name}={value if isinstance(value, str) else json_text(value)}"
         for name, value in event.facts.items()
         if value is not None
     )
-    number = "-" if event.seq is None else str(event.seq)
-    return f"{moment(event.at) or '-'}  {number:>6}  {event.type:<19} {event.space or '-'}  {facts}".rstrip()
+    sequence_number = "-" if event.seq is None else str(event.seq)
+    return f"{moment(event.at) or '-'}  {sequence_number:>6}  {event.type:<19} {event.space or '-'}  {details}".rstrip()
 
 
 @click.command(epilog="\b\nExample:\n  lastgood transfers --json")
@@ -444,45 +463,45 @@ def _event_text(event: lastgood.Event) -> str:
 def transfers(client: Client) -> None:
     """Show running transfers and those that finished in the last ten minutes."""
 
-    async def ask_one(url: str) -> list[lastgood.Transfer] | lastgood.LastgoodError:
+    async def fetch_transfers(url: str) -> list[lastgood.Transfer] | lastgood.LastgoodError:
         try:
             async with client.connect([url]) as store:
                 return await store.transfers()
         except lastgood.LastgoodError as error:
             return error
 
-    answers = dict(zip(client.endpoints, client.at_each(ask_one), strict=True))
-    failures = [answer for answer in answers.values() if isinstance(answer, lastgood.LastgoodError)]
-    if len(failures) == len(answers):
+    responses = dict(zip(client.endpoints, client.at_each(fetch_transfers), strict=True))
+    failures = [response for response in responses.values() if isinstance(response, lastgood.LastgoodError)]
+    if len(failures) == len(responses):
         raise failure(failures[0])
-    found = [
-        {"endpoint": url, **msgspec.structs.asdict(one)}
-        for url, answer in answers.items()
-        if isinstance(answer, list)
-        for one in answer
+    rows = [
+        {"endpoint": url, **msgspec.structs.asdict(transfer)}
+        for url, response in responses.items()
+        if isinstance(response, list)
+        for transfer in response
     ]
-    members = (
+    columns = (
         "endpoint purpose dir=direction peer state codec done=done_bytes total=total_bytes resent=resent_bytes "
         "resumes rate=rate_bytes_per_s limit=limit_bytes_per_s eta_s"
     )
     if client.out.terminal:
-        members = "endpoint dir=direction peer state done=done_bytes total=total_bytes resumes rate=rate_bytes_per_s"
-    sizes = dict.fromkeys(("done_bytes", "total_bytes", "resent_bytes"), size_text)
-    rates = dict.fromkeys(("rate_bytes_per_s", "limit_bytes_per_s"), rate_text)
+        columns = "endpoint dir=direction peer state done=done_bytes total=total_bytes resumes rate=rate_bytes_per_s"
+    size_formatters = dict.fromkeys(("done_bytes", "total_bytes", "resent_bytes"), size_text)
+    rate_formatters = dict.fromkeys(("rate_bytes_per_s", "limit_bytes_per_s"), rate_text)
 
-    def human() -> None:
-        client.out.show(found, members, **sizes, **rates)
-        for one in found:
-            if one["reason"] is not None:
-                client.out.say(f"{one['endpoint']} {one['purpose']} {one['direction']}: {one['reason']}")
+    def print_text() -> None:
+        client.out.show(rows, columns, **size_formatters, **rate_formatters)
+        for row in rows:
+            if row["reason"] is not None:
+                client.out.say(f"{row['endpoint']} {row['purpose']} {row['direction']}: {row['reason']}")
 
-    client.out.document(found, human)
+    client.out.document(rows, print_text)
 
 
 # ------------------------------------------------------------------
 # `lastgood history`: shows the latest activity, with a line for each action and each trouble.
 
-NEWEST_S: Final = 3.0  # after that the node answers from what it knows itself
+CONSISTENT_READ_TIMEOUT_S: Final = 3.0  # after that the node answers from what it knows itself
 
 
 @click.command(epilog="\b\nExample:\n  lastgood history\n  lastgood history --limit 5 --json")
@@ -500,26 +519,26 @@ def history(client: Client, limit: int) -> None:
     Node faults are limited to those that the responding node has seen since it started.
     """
 
-    async def newest(store: lastgood.Store) -> list[lastgood.Happening]:
+    async def fetch_events(store: lastgood.Store) -> list[lastgood.Happening]:
         try:
-            async with asyncio.timeout(NEWEST_S):
+            async with asyncio.timeout(CONSISTENT_READ_TIMEOUT_S):
                 return await store.history(limit=limit)
         except (TimeoutError, lastgood.LastgoodError):  # without a majority there is something to show too
             return await store.history(limit=limit, stale=True)
 
-    found = client.run(newest)
+    events = client.run(fetch_events)
 
-    def human() -> None:
-        for one in found:
-            _print_happening(client.out, one)
-            for step in one.steps:
+    def print_text() -> None:
+        for event in events:
+            _print_event(client.out, event)
+            for step in event.steps:
                 click.echo(readable(f"  {moment(step.at)}  {step.what}{f' by {step.by}' if step.by else ''}"))
 
-    client.out.document(found, human)
+    client.out.document(events, print_text)
 
 
-def _print_happening(out: Output, event: lastgood.Happening) -> None:
-    what, *facts = _description(event)
+def _print_event(out: Output, event: lastgood.Happening) -> None:
+    what, *facts = _describe_event(event)
     label, undo = "undo it", None
     if event.undo and event.service is None:
         undo = f"lastgood rollback {event.undo}{f' --only {shell_word(event.only)}' if event.only else ''}"
@@ -538,7 +557,7 @@ def _print_happening(out: Output, event: lastgood.Happening) -> None:
         out.say(f"  undo: {undo}")
 
 
-def _description(one: lastgood.Happening) -> list[str]:
+def _describe_event(one: lastgood.Happening) -> list[str]:
     facts = []
     if who := author(one):
         facts.append(f"by {who}")

@@ -1,4 +1,4 @@
-"""`lastgood token new`: makes a token, and the line that registers it at the nodes."""
+"""`lastgood token new`: creates a token, and the line that registers it in each node's token file."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], ou
     The line contains only a digest, from which the token cannot be derived. With --out, only the line is printed. A
     token with only --spaces has no access to keys, and a token with only --keys has no access to spaces.
     """
-    made = new_token()
-    limits = Prefixes(spaces, keys).words
-    with wrong_usage(ValueError, what=f"{' '.join(limits)}: " if limits else ""):
-        line = token_line(made, role, name, limits)
+    secret = new_token()
+    restrictions = Prefixes(spaces, keys).words
+    with wrong_usage(ValueError, what=f"{' '.join(restrictions)}: " if restrictions else ""):
+        line = token_line(secret, role, name, restrictions)
     if out is not None:
         if out.exists():
             raise Failure(f"{out} already exists", code="conflict")
         with wrong_usage(OSError, what=f"--out {out}: "):
-            write_atomically(out, made + "\n", mode=0o600)
+            write_atomically(out, secret + "\n", mode=0o600)
         document, text = {"token": None, "file": str(out), "line": line}, line
     else:
-        document, text = {"token": made, "file": None, "line": line}, f"token  {made}\nline   {line}"
+        document, text = {"token": secret, "file": None, "line": line}, f"token  {secret}\nline   {line}"
     Output(as_json=as_json).document(document, lambda: click.echo(text))

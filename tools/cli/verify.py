@@ -1,4 +1,4 @@
-"""`lastgood verify`: checks everything that a stopped node has stored."""
+"""`lastgood verify`: checks all the data of stopped nodes. For running nodes, see `verify_running`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
 from lastgood_server.cluster.telemetry.logs import plain
 from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.checkpoint.verify import VerifyReport
-from lastgood_server.node.checkpoint.verify import verify as verify_folder
+from lastgood_server.node.checkpoint.verify import verify as verify_directory
 from lastgood_server.tools.cli.client import (
     REFUSED,
     Client,
@@ -34,11 +34,11 @@ from lastgood_server.tools.localfiles import BadClusterFile, read_cluster
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
 
-FACTS: Final = (
+REPORT_FIELDS: Final = (
     "checkpoint_index journal_segments journal_frames journal_bytes undo_records undo_bytes rows spaces snapshots "
     "roots leaves pages page_bytes archive_bytes"
 )
-_MARKS: Final = ("identity", "journal")  # exist only in a node's data directory
+_DATA_DIRECTORY_MARKERS: Final = ("identity", "journal")  # exist only in a node's data directory
 
 
 @click.command(
@@ -46,11 +46,11 @@ _MARKS: Final = ("identity", "journal")  # exist only in a node's data directory
     "\n  lastgood verify --endpoints 10.0.0.1:7801,10.0.0.2:7801,10.0.0.3:7801   # while they run"
 )
 @click.argument(
-    "folder", metavar="[DIR]", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path)
+    "directory", metavar="[DIR]", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path)
 )
 @raw_client_options
 def verify(
-    folder: Path | None,
+    directory: Path | None,
     endpoints: str | None,
     token_file: str | None,
     cacert: str | None,
@@ -64,152 +64,164 @@ def verify(
     intact.
     """
     out = Output(as_json=as_json)
-    if folder is None:
+    if directory is None:
         verify_running(make_client(endpoints, token_file, cacert, timeout_s, as_json))
         return
     documents: list[dict[str, Any]] = []
-    for data in _data_folders(folder):
-        report = _check(data)
-        documents.append(_document(data, report))
+    for data_directory in _find_data_directories(directory):
+        report = _verify_stopped_node(data_directory)
+        documents.append(_report_document(data_directory, report))
         if not as_json:
-            _show(out, data, report)
-    whole = all(one["whole"] for one in documents)
+            _print_report(out, data_directory, report)
+    is_intact = all(document["whole"] for document in documents)
     if as_json:
-        click.echo(json_text({"whole": whole, "nodes": documents}))
-    if not whole:
+        click.echo(json_text({"whole": is_intact, "nodes": documents}))
+    if not is_intact:
         raise SystemExit(REFUSED)
 
 
-def _data_folders(folder: Path) -> list[Path]:
+def _find_data_directories(directory: Path) -> list[Path]:
     """Returns the data directories that DIR names. Raises UsageError."""
     with wrong_usage(BadClusterFile):
-        cluster = read_cluster(folder)
+        cluster = read_cluster(directory)
     if cluster is not None:
-        return [Path(node.data) for node in cluster.nodes]
-    for data in (folder, folder / "data"):
-        if any((data / mark).exists() for mark in _MARKS):
-            return [data]
-    raise click.UsageError(f"{folder} is neither a node's data directory nor the directory of a local cluster")
+        return [Path(node.data_directory) for node in cluster.nodes]
+    for data_directory in (directory, directory / "data"):
+        if any((data_directory / marker).exists() for marker in _DATA_DIRECTORY_MARKERS):
+            return [data_directory]
+    raise click.UsageError(f"{directory} is neither a node's data directory nor the directory of a local cluster")
 
 
-def _check(data: Path) -> VerifyReport:
+def _verify_stopped_node(data_directory: Path) -> VerifyReport:
     """Checks a data directory. Holds its lock, so that no node starts meanwhile. Raises Failure if one is running."""
     try:
-        lock = DataLock.take(data)
+        lock = DataLock.take(data_directory)
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first, or verify it while it runs with --endpoints") from None
     except OSError as error:
-        raise Failure(f"{data} cannot be checked: {plain(error)}") from None
+        raise Failure(f"{data_directory} cannot be checked: {plain(error)}") from None
     try:
-        with _progress(data) as progress:
+        with _show_progress(data_directory) as progress:
             try:
-                report = verify_folder(RealDisk(), str(data), progress=progress)
+                report = verify_directory(RealDisk(), str(data_directory), progress=progress)
             except Corrupt as error:  # the damage keeps the rest of the state from being read
                 report = VerifyReport(damages=[error])
-            report.archive_bytes, damages = verify_archive(data)
-            report.damages += damages
+            report.archive_bytes, archive_errors = verify_archive(data_directory)
+            report.damages += archive_errors
             return report
     except OSError as error:
-        raise Failure(f"{data} cannot be read: {error}") from None
+        raise Failure(f"{data_directory} cannot be read: {error}") from None
     finally:
         lock.release()
 
 
 @contextmanager
-def _progress(data: Path) -> Iterator[Callable[[VerifyReport], None] | None]:
+def _show_progress(data_directory: Path) -> Iterator[Callable[[VerifyReport], None] | None]:
     if not sys.stderr.isatty():
         yield None
         return
     from rich.console import Console
 
-    with Console(stderr=True).status(f"verifying {data}") as status:
-        yield lambda report: status.update(f"verifying {data}: {report.pages} pages, {report.journal_frames} frames")
+    with Console(stderr=True).status(f"verifying {data_directory}") as status:
+        yield lambda report: status.update(
+            f"verifying {data_directory}: {report.pages} pages, {report.journal_frames} frames"
+        )
 
 
-def _document(data: Path, report: VerifyReport) -> dict[str, Any]:
-    torn = report.torn
+def _report_document(data_directory: Path, report: VerifyReport) -> dict[str, Any]:
+    """Returns the JSON report. Its keys are released: `whole` means intact, and `damages` lists the corruption."""
+    torn_tail = report.torn
     return {
-        "folder": str(data),
+        "folder": str(data_directory),
         "whole": not report.damages,
-        **{name: getattr(report, name) for name in FACTS.split()},
-        "torn_tail": None if torn is None else {"path": torn.path, "offset": torn.offset, "bytes": torn.nbytes},
+        **{name: getattr(report, name) for name in REPORT_FIELDS.split()},
+        "torn_tail": None
+        if torn_tail is None
+        else {"path": torn_tail.path, "offset": torn_tail.offset, "bytes": torn_tail.nbytes},
         "damages": [
-            {"path": str(one.path), "offset": one.offset, "expected": str(one.expected), "found": str(one.found)}
-            for one in report.damages
+            {
+                "path": str(error.path),
+                "offset": error.offset,
+                "expected": str(error.expected),
+                "found": str(error.found),
+            }
+            for error in report.damages
         ],
     }
 
 
-def _show(out: Output, data: Path, report: VerifyReport) -> None:
-    read = report.journal_bytes + report.undo_bytes + report.page_bytes + report.archive_bytes
-    out.say(f"{data}: {_verdict(out, report.damages, read)}")
+def _print_report(out: Output, data_directory: Path, report: VerifyReport) -> None:
+    read_bytes = report.journal_bytes + report.undo_bytes + report.page_bytes + report.archive_bytes
+    out.say(f"{data_directory}: {verdict_text(out, report.damages, read_bytes)}")
     if not out.terminal:
-        out.show(report, FACTS)
+        out.show(report, REPORT_FIELDS)
     if report.torn is not None:
-        what = "incomplete last write" if out.terminal else "torn tail"
-        out.say(f"{what}, never acknowledged: {report.torn.nbytes} bytes at {report.torn.path}:{report.torn.offset}")
-    for damage in report.damages:
-        out.say(f"DAMAGED {damage}")
+        label = "incomplete last write" if out.terminal else "torn tail"
+        out.say(f"{label}, never acknowledged: {report.torn.nbytes} bytes at {report.torn.path}:{report.torn.offset}")
+    for error in report.damages:
+        out.say(f"DAMAGED {error}")
 
 
 # ------------------------------------------------------------------
 # `lastgood verify --endpoints`: running nodes check what they have stored.
 
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 _decode: Final = msgspec.msgpack.Decoder(dict[str, Any]).decode
-RUNNING_FACTS: Final = (
+RUNNING_REPORT_FIELDS: Final = (
     "applied_index journal_segments journal_frames journal_bytes undo_records undo_bytes rows row_bytes pages "
     "page_bytes pages_unhashed pages_rotten"
 )
 
 
 def verify_running(client: Client) -> None:
-    """Lets every endpoint check all that it has stored, and waits for the results. Exits with 1 if any damage is
-    found."""
-    doing = f"checking all data stored on {counted(len(client.endpoints), 'node')}"
+    """Starts a verification on every endpoint and prints the results. Exits with 1 unless all data is intact."""
+    activity = f"checking all data stored on {counted(len(client.endpoints), 'node')}"
     try:
-        found = client.at_each(partial(_one, client), doing=doing)
+        reports = client.at_each(partial(_verify_node, client), doing=activity)
     except (lastgood.LastgoodError, OSError) as error:
         raise failure(error) from None
-    whole = all(one["whole"] for one in found)
+    is_intact = all(report["whole"] for report in reports)
     if client.out.as_json:
-        click.echo(json_text({"whole": whole, "nodes": found}))
+        click.echo(json_text({"whole": is_intact, "nodes": reports}))
     else:
-        for one in found:
-            _show_running(client, one)
-    if not whole:
+        for report in reports:
+            _print_node_report(client, report)
+    if not is_intact:
         raise SystemExit(REFUSED)
 
 
-async def _one(client: Client, endpoint: str) -> dict[str, Any]:
+async def _verify_node(client: Client, endpoint: str) -> dict[str, Any]:
+    """Starts a verification pass and polls until it has finished. A restart resets the node's pass number."""
     async with client.connect([endpoint]) as store:
-        begun: dict[str, Any] = await store.stream.call("postVerify", requests.Nothing(), _decode, changing=False)
+        initial_report: dict[str, Any] = await store.stream.call(
+            "postVerify", requests.Nothing(), _decode, changing=False
+        )
         while True:
-            found: dict[str, Any] = await store.stream.call("getVerify", requests.Nothing(), _decode, changing=False)
-            if found["state"] == "done" and found["pass"] >= begun["pass"]:
-                return found
-            if found["pass"] < begun["pass"]:
+            report: dict[str, Any] = await store.stream.call("getVerify", requests.Nothing(), _decode, changing=False)
+            if report["state"] == "done" and report["pass"] >= initial_report["pass"]:
+                return report
+            if report["pass"] < initial_report["pass"]:
                 raise lastgood.Unavailable(f"{endpoint} was restarted during verification; run the command again")
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _verdict(out: Output, damages: Sequence[object], read_bytes: int, corrupt_pages: int = 0) -> str:
+def verdict_text(out: Output, errors: Sequence[object], read_bytes: int, corrupt_pages: int = 0) -> str:
     size = size_text(read_bytes)
     if not out.terminal:  # scripts look for the released wording
         pages = f", {corrupt_pages} corrupt pages found" if corrupt_pages else ""
-        return f"{f'{len(damages)} damages' if damages else 'whole'}; {size} read{pages}"
-    if damages:
-        return f"CORRUPT: {counted(len(damages), 'error')} in {size}"
+        return f"{f'{len(errors)} damages' if errors else 'whole'}; {size} read{pages}"
+    if errors:
+        return f"CORRUPT: {counted(len(errors), 'error')} in {size}"
     if corrupt_pages:
         return f"{counted(corrupt_pages, 'corrupt page')} found in {size}; no corruption remains"
     return f"no corruption in {size}"
 
 
-def _show_running(client: Client, found: dict[str, Any]) -> None:
+def _print_node_report(client: Client, report: dict[str, Any]) -> None:
     out = client.out
-    read = found["journal_bytes"] + found["undo_bytes"] + found["row_bytes"] + found["page_bytes"]
-    out.say(f"{found['node']}: {_verdict(out, found['damages'], read, found['pages_rotten'])}")
+    read_bytes = report["journal_bytes"] + report["undo_bytes"] + report["row_bytes"] + report["page_bytes"]
+    out.say(f"{report['node']}: {verdict_text(out, report['damages'], read_bytes, report['pages_rotten'])}")
     if not out.terminal:
-        out.show(found, RUNNING_FACTS)
-    for damage in found["damages"]:
-        out.say(f"DAMAGED {damage}")
+        out.show(report, RUNNING_REPORT_FIELDS)
+    for error in report["damages"]:
+        out.say(f"DAMAGED {error}")

@@ -21,7 +21,7 @@ from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.recover import look
+from lastgood_server.tools.cli.recover import inspect_survivor
 from lastgood_server.tools.local import LocalClusterError
 from tests import tars
 from tests.system.contract_client import get
@@ -36,7 +36,7 @@ KILLED = """
 import os, signal, sys
 from lastgood_server.cluster import identity
 from lastgood_server.cluster.system import real_system
-from lastgood_server.tools.cli.recover import refound
+from lastgood_server.tools.cli.recover import recover_as_new_cluster
 from lastgood_server.wal.journal import RaftJournal
 
 left = int(sys.argv[2])
@@ -52,7 +52,7 @@ def counted(step):
 steps = [(identity, "rename_cluster"), *((RaftJournal, name) for name in ("set_term", "append", "sync_now"))]
 for owner, name in steps:
     setattr(owner, name, counted(getattr(owner, name)))
-refound(real_system(), sys.argv[1], "new")
+recover_as_new_cluster(real_system(), sys.argv[1], "new")
 """
 
 
@@ -81,7 +81,7 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
 
     user.run("recover", tmp_path, "--yes", code=2)  # no data directory
     owner = Path(left.data, "identity").read_bytes()
-    survivor = look(real_system(), left.data)
+    survivor = inspect_survivor(real_system(), left.data)
     asked = user.run("recover", left.data, "--as", "new", code=1)
     assert f"its log up to term {survivor.last_term}, entry {survivor.last_index}." in asked
     assert "never received" in asked and Path(left.data, "identity").read_bytes() == owner
@@ -151,6 +151,6 @@ def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
         again = CliRunner().invoke(cli, ["recover", str(copy), "--as", "new", "--yes"])
         assert ("start it" if again.exit_code == 0 else "its only member: start it with that ID") in again.output
         codes.append(again.exit_code)
-        found = look(real_system(), str(copy))
+        found = inspect_survivor(real_system(), str(copy))
         assert (found.cluster_id, found.members) == ("new", ("n1",))
     assert codes[:5] == [0] * 5, "it was not finished, and the same command was refused"

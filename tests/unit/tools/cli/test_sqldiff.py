@@ -8,7 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from lastgood_server.tools.cli.sql import OTHER, RowChange, changes
+from lastgood_server.tools.cli.sql import BEFORE_SCHEMA, RowChange, diff_databases
 
 Compare = Callable[[str, str], list[RowChange]]
 
@@ -28,8 +28,8 @@ def compare(tmp_path: Path) -> Compare:
                 db.create_scalar_function("price", lambda value: value, 1, deterministic=True)
                 db.execute(script)
         seen = apsw.Connection(str(tmp_path / "new"))
-        seen.execute(f"attach ? as {OTHER}", (str(tmp_path / "old"),))
-        return list(changes(seen))
+        seen.execute(f"attach ? as {BEFORE_SCHEMA}", (str(tmp_path / "old"),))
+        return list(diff_databases(seen))
 
     return compare
 

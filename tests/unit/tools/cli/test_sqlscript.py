@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from lastgood_server.tools.cli.sqlscript import Runner, Stopped, Style, statements, text_lines
+from lastgood_server.tools.cli.sqlscript import ScriptFailed, SqlRunner, Style, split_statements, text_lines
 from lastgood_server.tools.cli.sqlshell import Shell, dump
 
 Run = Callable[..., str]
@@ -27,11 +27,11 @@ def run(db: apsw.Connection) -> Run:
     """Runs a script, and returns what it printed."""
 
     def run(script: str | bytes, style: Style | None = None) -> str:
-        runner = Runner(db, style or Style("list"))
+        runner = SqlRunner(db, style or Style("list"))
         runner.stdout = printed = io.StringIO()
         shell = Shell(runner, "shop.db")
         raw = script if isinstance(script, bytes) else script.encode()
-        runner.script(shell.process_command, text_lines(io.BytesIO(raw)))
+        runner.run_scripts(shell.process_command, text_lines(io.BytesIO(raw)))
         return printed.getvalue()
 
     return run
@@ -53,7 +53,7 @@ from a"""
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 def test_scripts_accept_common_encodings_and_line_endings(run: Run, encoding: str, ends: str) -> None:
     script = SCRIPT.replace("\n", ends).encode(encoding)
-    assert [line for line, _ in statements(text_lines(io.BytesIO(script)))] == [2, 5, 6, 6, 9]
+    assert [line for line, _ in split_statements(text_lines(io.BytesIO(script)))] == [2, 5, 6, 6, 9]
     assert run(script) == "é;\n\n2\n"
 
 
@@ -75,9 +75,9 @@ def test_the_first_error_ends_a_script(
     db: apsw.Connection, run: Run, script: str, line: int, kept: int, left: list[tuple[int]]
 ) -> None:
     run("create table a(x)")
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(ScriptFailed) as stopped:
         run(script)
-    assert (stopped.value.line, stopped.value.kept) == (line, kept)
+    assert (stopped.value.line, stopped.value.committed_line) == (line, kept)
     if db.in_transaction:
         db.execute("rollback")  # as the end of a connection does
     assert db.execute("select * from a").fetchall() == left
@@ -254,7 +254,7 @@ def test_only_a_declared_type_changes_an_imported_value(run: Run, db: apsw.Conne
     db.execute("create table number(x integer); create table strict(x any) strict; create table loose(x any)")
     for table, shown in (("number", "1\n7\n"), ("strict", "1\n007\n")):
         assert run(f".import {tmp_path}/a.csv {table}\nselect x from {table}") == shown
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(ScriptFailed) as stopped:
         run(f".import {tmp_path}/a.csv loose")
     assert "line 2: column x is ANY and would convert '007' to a number" in str(stopped.value.__cause__)
     assert db.execute("select count(*) from loose").get == 0
@@ -278,7 +278,7 @@ def test_encoding_setting_applies_to_input_and_output_files(run: Run, tmp_path: 
 )
 def test_import_fails_if_data_would_be_lost(run: Run, tmp_path: Path, saved: bytes, says: str) -> None:
     (tmp_path / "items.csv").write_bytes(saved)
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(ScriptFailed) as stopped:
         run(f".import {tmp_path}/items.csv items")
     assert says in str(stopped.value.__cause__)
 
@@ -297,7 +297,7 @@ def test_change_counts_echo_timer_and_query_plans_are_printed(run: Run, capsys: 
 
 def test_included_script_stops_at_its_first_error(run: Run, tmp_path: Path) -> None:
     (tmp_path / "bad.sql").write_text("select 1;\nselect nothing")
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(ScriptFailed) as stopped:
         run(f"select 0;\n.read {tmp_path}/bad.sql")
     assert stopped.value.line == 2 and "line 2 of" in str(stopped.value.__cause__)
 
@@ -321,22 +321,22 @@ def test_failed_script_reports_changes_committed_by_dot_commands(
     Path("a.sql").write_text("insert into a values (1);")
     Path("half.sql").write_text("insert into a values (1); nonsense")
     run("create table a(x)")
-    with pytest.raises(Stopped) as stopped:
+    with pytest.raises(ScriptFailed) as stopped:
         run(script)
-    assert (stopped.value.line, stopped.value.kept) == (script.count("\n") + 1, kept)
+    assert (stopped.value.line, stopped.value.committed_line) == (script.count("\n") + 1, kept)
 
 
 def test_transaction_can_span_several_query_arguments(db: apsw.Connection) -> None:
-    with pytest.raises(Stopped) as stopped:
-        Runner(db, Style()).script(print, ["begin"], ["create table a(x)"], ["commit"], ["nonsense"])
-    assert stopped.value.kept and db.table_exists("main", "a")
+    with pytest.raises(ScriptFailed) as stopped:
+        SqlRunner(db, Style()).run_scripts(print, ["begin"], ["create table a(x)"], ["commit"], ["nonsense"])
+    assert stopped.value.committed_line and db.table_exists("main", "a")
 
 
 @pytest.mark.parametrize("command", [".restore {}/missing", ".restore {}/empty", ".open {}/copy\ndrop table a"])
 def test_dot_commands_that_would_destroy_the_database_are_rejected(run: Run, tmp_path: Path, command: str) -> None:
     (tmp_path / "empty").touch()
     run(f"create table a(x); insert into a values (1);\n.backup {tmp_path}/copy\ninsert into a values (2)")
-    with pytest.raises(Stopped):
+    with pytest.raises(ScriptFailed):
         run(command.format(tmp_path))
     assert run("select x from a") == "1\n2\n"
     assert run(f".restore {tmp_path}/copy\nselect x from a") == "1\n"
