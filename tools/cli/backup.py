@@ -26,14 +26,8 @@ from lastgood_server.tools.cli.backup_verify import VerifyJob
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
 from lastgood_server.tools.cli.output import Output, announced, readable, size_text, warn
 from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Integer, Word
-from lastgood_server.tools.cli.send import (
-    CAUGHT,
-    BucketOptions,
-    bucket_options,
-    codec_option,
-    is_bucket,
-    stopped,
-)
+from lastgood_server.tools.cli.send import CAUGHT, codec_option, stopped
+from lastgood_server.tools.cli.storage_locations import BucketOptions, bucket_options, is_bucket
 
 T = TypeVar("T")
 

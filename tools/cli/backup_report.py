@@ -15,12 +15,8 @@ from lastgood_server.tools.backups.packing import CHANGED_MIN
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.cli.client import Failure
 from lastgood_server.tools.cli.output import Output, notice
-from lastgood_server.tools.cli.send import (
-    CAUGHT,
-    BucketOptions,
-    open_objects,
-    stopped,
-)
+from lastgood_server.tools.cli.send import CAUGHT, stopped
+from lastgood_server.tools.cli.storage_locations import BucketOptions, open_objects
 
 T = TypeVar("T")
 LARGE_SPACE_BYTES: Final = 16 << 20

@@ -44,11 +44,8 @@ from lastgood_server.tools.cli.backup_report import (
 from lastgood_server.tools.cli.byte_progress import paced
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import readable, size_text
-from lastgood_server.tools.cli.send import (
-    CAUGHT,
-    BucketOptions,
-    stopped,
-)
+from lastgood_server.tools.cli.send import CAUGHT, stopped
+from lastgood_server.tools.cli.storage_locations import BucketOptions
 from lastgood_server.tools.cli.update import tell_on_trial
 from lastgood_server.tools.streams.outgoing import WrongPage
 

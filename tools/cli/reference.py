@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -14,14 +15,18 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools.cli.main import cli
 
 GENERATED_NOTICE: Final = "Generated from the code by `make reference`; do not edit."
-SHARED_OPTION_USES_MIN: Final = 20  # an option that so many commands have is listed once
+SHARED_OPTION_USES_MIN: Final = 20  # An option that at least this many commands have is listed only once.
+
+HelpRecord = tuple[str, str]  # an option's usage and its description
 
 
-def markdown_table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
-    lines = [list(head), ["---" for _ in head], *map(list, rows)]
-    return "".join(
-        "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in line) + " |\n" for line in lines
-    )
+def markdown_table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    lines = [list(headings), ["---" for _ in headings], *map(list, rows)]
+    return "".join("| " + " | ".join(map(_escape_cell, line)) + " |\n" for line in lines)
+
+
+def _escape_cell(text: str) -> str:
+    return " ".join(text.split()).replace("|", "\\|")
 
 
 def runnable_commands(command: click.Command, context: click.Context) -> Iterator[tuple[click.Command, click.Context]]:
@@ -35,25 +40,32 @@ def runnable_commands(command: click.Command, context: click.Context) -> Iterato
                 yield from runnable_commands(child, click.Context(child, info_name=name, parent=context))
 
 
+def _help_records(command: click.Command, context: click.Context) -> list[HelpRecord]:
+    options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
+    return [record for option in options if (record := option.get_help_record(context))]
+
+
+def _options_table(records: list[HelpRecord]) -> str:
+    return markdown_table(("option", "meaning"), ((f"`{usage}`", description) for usage, description in records))
+
+
 def commands_page() -> str:
-    found = list(runnable_commands(cli, click.Context(cli, info_name="lastgood")))
-    options = [
-        [record for one in command.params if isinstance(one, click.Option) and (record := one.get_help_record(context))]
-        for command, context in found
-    ]
-    every = [record for records in options for record in records]
-    shared = [record for record in dict.fromkeys(every) if every.count(record) >= SHARED_OPTION_USES_MIN]
+    commands = list(runnable_commands(cli, click.Context(cli, info_name="lastgood")))
+    records_per_command = [_help_records(command, context) for command, context in commands]
+    use_counts = Counter(record for records in records_per_command for record in records)
+    shared_records = [record for record, count in use_counts.items() if count >= SHARED_OPTION_USES_MIN]
 
-    def listed(records: list[tuple[str, str]]) -> str:
-        return markdown_table(("option", "meaning"), ((f"`{name}`", text) for name, text in records))
-
-    page = f"# Commands\n\n{GENERATED_NOTICE} `--help` also shows examples.\n\nMost commands take these options:\n\n{listed(shared)}"
-    for (command, context), records in zip(found, options, strict=True):
+    page = (
+        f"# Commands\n\n{GENERATED_NOTICE} `--help` also shows examples.\n\n"
+        f"Most commands take these options:\n\n{_options_table(shared_records)}"
+    )
+    for (command, context), records in zip(commands, records_per_command, strict=True):
         arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
-        introduction = " ".join((command.help or "").partition("\n\n")[0].split())
-        page += f"\n## {' '.join([context.command_path.removeprefix('lastgood '), *arguments])}\n\n{introduction}\n"
-        own = [record for record in records if record not in shared]
-        page += f"\n{listed(own)}" if own else ""
+        heading = " ".join([context.command_path.removeprefix("lastgood "), *arguments])
+        first_paragraph, _, _ = (command.help or "").partition("\n\n")
+        page += f"\n## {heading}\n\n{' '.join(first_paragraph.split())}\n"
+        if own_records := [record for record in records if record not in shared_records]:
+            page += f"\n{_options_table(own_records)}"
     return page
 
 
@@ -69,12 +81,13 @@ def routes_page() -> str:
     introduction = (
         "`GET /openapi.json` describes all parameters and responses. See the [HTTP guide](http.md) for examples."
     )
-    return f"# HTTP routes\n\n{GENERATED_NOTICE} {introduction}\n\n{markdown_table(('route', 'minimum role', 'meaning'), rows)}"
+    table = markdown_table(("route", "minimum role", "meaning"), rows)
+    return f"# HTTP routes\n\n{GENERATED_NOTICE} {introduction}\n\n{table}"
 
 
 def metrics_page() -> str:
     rows = sorted(
-        (f"`{metric.name}{'_total' * (metric.type == 'counter')}`", metric.type, metric.documentation)
+        (f"`{metric.name}{'_total' if metric.type == 'counter' else ''}`", metric.type, metric.documentation)
         for metric in Metrics().collect()
     )
     introduction = "`GET /metrics` serves these and the standard `process_*` metrics. See [monitoring](monitoring.md)."

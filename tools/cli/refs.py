@@ -81,7 +81,8 @@ class Duration(click.ParamType[Any]):
     name = "time"
 
     def __init__(self, minimum_s: float = 0.0, maximum_s: float = DAYS_MAX * 86_400.0) -> None:
-        self._minimum_s, self._maximum_s = minimum_s, maximum_s
+        self._minimum_s = minimum_s
+        self._maximum_s = maximum_s
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         text = str(value).strip()
@@ -98,7 +99,7 @@ class Age(Duration):
     """The age at which data is deleted."""
 
     def __init__(self) -> None:
-        super().__init__(1)
+        super().__init__(minimum_s=1)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
@@ -157,8 +158,9 @@ async def make_absolute(store: lastgood.Store, moment: Any) -> tuple[Any, str | 
     moment, because a snapshot label with that text takes precedence.
     """
     instant = await store.when(moment) if isinstance(moment, str) else None
-    is_relative = instant is not None and ago_of(moment) is not None
-    return f"{moment}={time_text(instant)}" if instant is not None and is_relative else moment, local_time_text(instant)
+    if instant is not None and ago_of(moment) is not None:
+        moment = f"{moment}={time_text(instant)}"
+    return moment, local_time_text(instant)
 
 
 def local_time_text(instant: datetime | None) -> str | None:
@@ -166,16 +168,22 @@ def local_time_text(instant: datetime | None) -> str | None:
     if instant is None:
         return None
     milliseconds = instant.microsecond // 1000
-    fraction = "" if milliseconds == 999 else f".{milliseconds:03}"  # a whole second means its end
+    # A time without a fraction denotes the end of that second.
+    fraction = "" if milliseconds == 999 else f".{milliseconds:03}"
     return f"{instant.astimezone():%Y-%m-%d %H:%M:%S{fraction} %Z}"
 
 
 def _parse_space_at(text: str) -> tuple[str, str | None] | None:
     """Splits `SPACE@MOMENT` at the first @. The moment may be a label, with or without its own @."""
-    name, at, rest = text.partition("@")
-    if not is_space_name(name) or not at:
-        return (name, None) if is_space_name(name) else None
-    return next(((name, ref) for ref in (rest, f"@{rest}") if is_moment(ref)), None)
+    name, separator, suffix = text.partition("@")
+    if not is_space_name(name):
+        return None
+    if not separator:
+        return name, None
+    for moment in (suffix, f"@{suffix}"):
+        if is_moment(moment):
+            return name, moment
+    return None
 
 
 def with_moment(source: tuple[str, str | None], other_moment: str | None) -> tuple[str, str | None]:
@@ -192,7 +200,8 @@ def compared_moments(source: tuple[str, str | None], first: str | None, second: 
     moments = [moment for moment in (inline_moment, first, second) if moment is not None]
     if not 1 <= len(moments) <= 2:
         raise click.UsageError(f"specify one or two moments to compare, as in `{space}@good` or `{space} @good live`")
-    return space, moments[0], _without_space(space, moments[1]) if moments[1:] else "live"
+    to_moment = _without_space(space, moments[1]) if len(moments) == 2 else "live"
+    return space, moments[0], to_moment
 
 
 def _without_space(space: str, moment: str) -> str:

@@ -98,19 +98,17 @@ def release(
     health_check = _build_check(check, prometheus)
 
     async def run_release(store: lastgood.Store) -> tuple[lastgood.Update, lastgood.RouteState]:
-        return await store.release(
-            service, version, check=health_check, tell=print_step, **options
-        ), await store.routes.get(service)
+        update = await store.release(service, version, check=health_check, tell=print_step, **options)
+        return update, await store.routes.get(service)
 
     try:
         update, route = client.run(run_release, doing=f"releasing {version}; Ctrl-C rolls it back")
     except KeyboardInterrupt:
         raise Failure(f"interrupted: {service} and its spaces roll back to before {version}") from None
-    others = () if route.rules is None else [one for one in route.rules.cohorts if one.target != version]
-    but = ", ".join(f"cohort {one.name}, which uses {one.target}" for one in others)
-    client.out.line(
-        update, f"all users{f' but {but},' * bool(but)} are routed to {version}: update {update.id} is {update.state}"
-    )
+    cohorts = () if route.rules is None else route.rules.cohorts
+    exceptions = [f"cohort {cohort.name}, which uses {cohort.target}" for cohort in cohorts if cohort.target != version]
+    users = f"all users but {', '.join(exceptions)}," if exceptions else "all users"
+    client.out.line(update, f"{users} are routed to {version}: update {update.id} is {update.state}")
 
 
 def _build_check(text: str | None, prometheus: str | None) -> Check | None:

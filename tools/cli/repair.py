@@ -107,14 +107,16 @@ def repair(
     """
     with wrong_usage(ValueError):
         check_name(name)
-    flags = steps, exact_steps, or_before, rolled_back_too, recreated_too, merge
-    if undo and (any(value is not None for value in (prefix, names, since, until, command)) or any(flags)):
+    has_repair_option = any(value is not None for value in (prefix, names, since, until, command))
+    has_repair_flag = any((steps, exact_steps, or_before, rolled_back_too, recreated_too, merge))
+    if undo and (has_repair_option or has_repair_flag):
         raise click.UsageError(
             "--undo applies to all spaces of the repair and accepts only --add, --ignore-deleted and --dry-run"
         )
     if add and not undo and not merge:
         raise click.UsageError("--add requires --undo or --merge")
-    if not undo and (not since or not command or (prefix is None) == (names is None)):
+    has_one_selector = (prefix is None) != (names is None)
+    if not undo and not (since and command and has_one_selector):
         raise click.UsageError("specify --since, --run, and either --prefix or --names")
     space_names = None if names is None else read_space_names(names)
 
@@ -138,7 +140,8 @@ def repair(
             exact_steps,
         )
         reuse_buffers()
-        async with of_script(command) as script:  # zstandard takes a fraction of the time of zlib
+        async with of_script(command) as script:
+            # Zstandard is several times faster than zlib.
             return await run.repair(
                 store, name, script, options, dry_run=dry_run, progress=_ProgressPrinter(), codec=zstandard
             )
@@ -149,7 +152,8 @@ def repair(
         except lastgood.LastgoodError as error:
             raise failure_with_notes(error, local=client.local) from None
 
-    client.run(lambda store: store.cluster())  # fails soon if no node answers; the repair itself waits for a new leader
+    # Fail quickly if no node responds. The repair itself waits longer, so that it survives an election.
+    client.run(lambda store: store.cluster())
     try:
         report = replace(client, unreachable_s=client.timeout_s).run(run_with_notes, doing="checking spaces")
     except KeyboardInterrupt:
@@ -165,13 +169,19 @@ def repair(
 
 def _print_report(out: Output, name: str, report: lastgood.Repaired, *, undo: bool, dry_run: bool) -> None:
     verb = "undone" if undo else "repaired"
-    facts = [f"{len(report.changed):,} of {report.seen:,} spaces {'would be ' * dry_run}{verb}"]
-    facts += [f"{report.earlier:,} {verb} by an earlier run"] * bool(report.earlier)
-    facts += [f"{len(report.left):,} left"] * bool(report.left)
-    facts += [f"{len(report.thinned):,} WITH MISSING STEPS"] * bool(report.thinned)
-    out.say("; ".join(facts))
+    counts = [f"{len(report.changed):,} of {report.seen:,} spaces {'would be ' if dry_run else ''}{verb}"]
+    if report.earlier:
+        counts.append(f"{report.earlier:,} {verb} by an earlier run")
+    if report.left:  # the spaces that were skipped
+        counts.append(f"{len(report.left):,} left")
+    if report.thinned:
+        counts.append(f"{len(report.thinned):,} WITH MISSING STEPS")
+    out.say("; ".join(counts))
     if report.examples:
-        rows = [(one.space, ", ".join(map(change_text, one.changes)) + " …" * one.more) for one in report.examples]
+        rows = [
+            (example.space, ", ".join(map(change_text, example.changes)) + (" …" if example.more else ""))
+            for example in report.examples
+        ]
         out.table(["space", "differs"], rows)
     if len(report.changed) > len(report.examples):
         out.say(f"… ({len(report.examples)} of {len(report.changed):,}; --json names all)")

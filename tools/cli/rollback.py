@@ -20,7 +20,7 @@ import lastgood
 from lastgood.answers import SpaceMended, StateDiff
 from lastgood.moments import time_of
 from lastgood.names import is_space_name
-from lastgood.rollbacks.record import UNDO_PREFIX
+from lastgood.rollbacks.record import UNDO_PREFIX as GROUP_UNDO_PREFIX
 from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
 from lastgood_server.tools.cli.output import Output, counted, moment, named, notice, shell_word, size_text
 from lastgood_server.tools.cli.refs import (
@@ -39,9 +39,9 @@ from lastgood_server.tools.cli.refs import (
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
 from lastgood_server.tools.cli.state import change_text, fetch_diff, print_diff, tell_other_authors
 
-ITEMS_SHOWN_MAX: Final = 20  # spaces
-CLI_PROGRAM: Final = "lastgood"  # this command, as the author of changes
-UNDO_LABEL_PREFIX: Final = "@before-rollback-"  # with a number that no other rollback has
+ITEMS_SHOWN_MAX: Final = 20  # in each list of spaces, prefixes or authors
+CLI_PROGRAM: Final = "lastgood"  # the program that is recorded as the author of this command's changes
+UNDO_LABEL_PREFIX: Final = "@before-rollback-"  # followed by a number that is unique to the rollback
 
 
 def _single_value(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
@@ -122,67 +122,113 @@ def rollback(
     latest state that does not match. With --only, other fields keep their current values, but valid changes to the
     selected field are also rolled back.
     """
-    chosen: dict[str, Any] = {
+    selection: dict[str, Any] = {
         "where": where,
         "only": only,
         "by": by,
         "names": None if names is None else read_space_names(names),
         "group_size": group_size,
     }
-    space, target = _detach_moment(space, target)
-    # A name such as 14:05 means a space only if another argument specifies the moment.
-    has_moment = (target, lvc, update) != (None, None, None)
-    is_space = space is not None and (is_space_name(space) if has_moment else means_space(space))
-    if any(one is not None for one in chosen.values()) or (space or "").startswith(UNDO_PREFIX):
-        if prefix is None and names is None and is_space:
-            space, target, chosen["names"] = target, None, [space]
-        if lvc is not None or if_lvc is not None or keep_new or target is not None:
+    # The first argument is a space or, if the space is omitted, the moment.
+    first_argument, second_argument = _detach_moment(space, target)
+    has_other_moment = any(value is not None for value in (second_argument, lvc, update))
+    starts_with_space = _is_space_argument(first_argument, has_other_moment=has_other_moment)
+    has_lvc_option = lvc is not None or if_lvc is not None
+    has_selection = any(value is not None for value in selection.values())
+    undoes_groups = (first_argument or "").startswith(GROUP_UNDO_PREFIX)
+
+    if has_selection or undoes_groups:
+        if prefix is None and names is None and starts_with_space:
+            selection["names"] = [first_argument]
+            first_argument = second_argument
+            second_argument = None
+        if has_lvc_option or keep_new or second_argument is not None:
             raise click.UsageError(
                 "--where, --only, --by, --names and --group-size accept one moment and cannot be combined with --lvc "
                 "or --keep-new"
             )
-        if (space is None) == (update is None) and (space is not None or where is None):
+        has_two_moments = first_argument is not None and update is not None
+        has_no_target = first_argument is None and update is None and where is None
+        if has_two_moments or has_no_target:
             raise click.UsageError("specify a moment to roll back to, or a condition with --where")
-        options = {"to": space, "update": update, "or_before": or_before, **chosen}
+        options = {"to": first_argument, "update": update, "or_before": or_before, **selection}
         _roll_back_selected(client, prefix, reason, dry_run=dry_run, **options)
-        return
-    if prefix is not None or space is None or not is_space:
-        if target is not None or lvc is not None or if_lvc is not None or (space is None) == (update is None):
+    elif prefix is not None or first_argument is None or not starts_with_space:
+        has_one_moment = (first_argument is None) != (update is None)
+        if second_argument is not None or has_lvc_option or not has_one_moment:
             raise click.UsageError("to roll back multiple spaces, specify a @LABEL, a time or --update LABEL|ID")
-        if prefix is None and space is not None and not space.startswith("@"):
-            raise click.UsageError(f"specify the space to roll back to {space!r}, or use --prefix for multiple spaces")
-        options = {"to": space, "update": update, "keep_new": keep_new, "or_before": or_before}
+        if prefix is None and first_argument is not None and not first_argument.startswith("@"):
+            raise click.UsageError(
+                f"specify the space to roll back to {first_argument!r}, or use --prefix for multiple spaces"
+            )
+        options = {"to": first_argument, "update": update, "keep_new": keep_new, "or_before": or_before}
         _roll_back_many(client, prefix, reason, dry_run=dry_run, **options)
-        return
-    if [target, lvc, update].count(None) != 2:
+    else:
+        _roll_back_space(
+            client,
+            first_argument,
+            second_argument,
+            lvc=lvc,
+            update=update,
+            if_lvc=if_lvc,
+            reason=reason,
+            dry_run=dry_run,
+        )
+
+
+def _is_space_argument(argument: str | None, *, has_other_moment: bool) -> bool:
+    """A name such as 14:05 means a space only if another argument specifies the moment."""
+    if argument is None:
+        return False
+    return is_space_name(argument) if has_other_moment else means_space(argument)
+
+
+def _roll_back_space(
+    client: Client,
+    space: str,
+    target: str | None,
+    *,
+    lvc: int | None,
+    update: str | None,
+    if_lvc: int | None,
+    reason: str | None,
+    dry_run: bool,
+) -> None:
+    if sum(value is not None for value in (target, lvc, update)) != 1:
         raise click.UsageError("specify a moment (ID, @LABEL or a time), --lvc N or --update LABEL|ID")
+    diff: StateDiff | None = None
+    target_time: str | None = None  # formatted for display, if the target is a time
 
-    fields: StateDiff | None = None
-    then: str | None = None
+    async def preview(store: lastgood.Store, handle: lastgood.Space) -> lastgood.DryRun:
+        nonlocal diff, target_time
+        if if_lvc is not None and (current_lvc := (await handle.info()).lvc) != if_lvc:
+            raise lastgood.Conflict(f"space {space!r} is at LVC {current_lvc}, not {if_lvc}")
+        if target is not None and target_time is not None and (await handle.moment(target)).snapshot is not None:
+            target_time = None  # The target is a label that only looks like a time.
+        if not client.out.as_json:
+            with suppress(lastgood.Refused):  # The space may hold something other than a saved state.
+                moment_from_options = f"lvc:{lvc}" if update is None else f"update:{update}"
+                diff = await fetch_diff(store, space, "live", target or moment_from_options)
+        return await handle.rollback_dry_run(target, lvc=lvc, update=update)
 
-    async def work(store: lastgood.Store) -> lastgood.RolledBack | lastgood.DryRun:
-        nonlocal fields, then
+    async def roll_back(store: lastgood.Store) -> lastgood.RolledBack | lastgood.DryRun:
+        nonlocal target_time
         handle = await _open_existing_space(store, space)
-        to, then = await make_absolute(store, target)
+        absolute_target, target_time = await make_absolute(store, target)
         if dry_run:
-            if if_lvc is not None and (now_lvc := (await handle.info()).lvc) != if_lvc:
-                raise lastgood.Conflict(f"space {space!r} is at LVC {now_lvc}, not {if_lvc}")
-            if target is not None and then is not None and (await handle.moment(target)).snapshot is not None:
-                then = None  # it is a label
-            if not client.out.as_json:
-                with suppress(lastgood.Refused):  # the space has other content
-                    before = f"lvc:{lvc}" if update is None else f"update:{update}"
-                    fields = await fetch_diff(store, space, "live", target or before)
-            return await handle.rollback_dry_run(target, lvc=lvc, update=update)
+            return await preview(store, handle)
 
-        async def back() -> lastgood.RolledBack:
-            now = await store.space(space)  # a guard that was rolled back has given it a new epoch
-            return await now.rollback(to, lvc=lvc, if_lvc=if_lvc, reason=reason, update=update)
+        async def attempt() -> lastgood.RolledBack:
+            fresh_handle = await store.space(space)  # The rollback of a guard may have changed the epoch.
+            return await fresh_handle.rollback(absolute_target, lvc=lvc, if_lvc=if_lvc, reason=reason, update=update)
 
-        return await past_guards(store, back)
+        return await past_guards(store, attempt)
 
-    report = client.run(work)
-    client.out.document(report, lambda: _tell_one(client.out, space, report, then, fields, target))
+    report = client.run(roll_back)
+    if isinstance(report, lastgood.DryRun):
+        client.out.document(report, partial(_print_space_preview, client.out, report, target_time, diff))
+    else:
+        client.out.document(report, partial(_print_space_report, client.out, space, report, target, target_time))
 
 
 def _detach_moment(first_argument: str | None, second_argument: str | None) -> tuple[str | None, str | None]:
@@ -192,48 +238,47 @@ def _detach_moment(first_argument: str | None, second_argument: str | None) -> t
     return with_moment(SPACE_AT.convert(first_argument, None, None), second_argument)
 
 
-def _tell_one(
-    out: Output,
-    space: str,
-    report: lastgood.RolledBack | lastgood.DryRun,
-    then: str | None,
-    fields: StateDiff | None,
-    target: str | None,
+def _print_space_preview(out: Output, report: lastgood.DryRun, target_time: str | None, diff: StateDiff | None) -> None:
+    summary = f"{report.pages_changed} page{'' if report.pages_changed == 1 else 's'} would change"
+    if target_time:
+        summary += f", back to {target_time}"
+        if report.to_lvc is not msgspec.UNSET:
+            summary += f" (lvc:{report.to_lvc})"
+    out.say(summary)
+    _print_undone_count(out, "changes to undo", report)
+    shows_only_fields = out.terminal and diff is not None
+    if report.ranges and not shows_only_fields:
+        out.table(["first page", "count"], report.ranges)
+    if diff is not None:
+        print_diff(out, diff)
+
+
+def _print_space_report(
+    out: Output, space: str, report: lastgood.RolledBack, target: str | None, target_time: str | None
 ) -> None:
-    """Prints the answer for one space. `then`: the time that was named."""
-    if isinstance(report, lastgood.DryRun):
-        out.say(
-            f"{report.pages_changed} page{'s' * (report.pages_changed != 1)} would change"
-            + (f", back to {then}" if then else "")
-            + (f" (lvc:{report.to_lvc})" if then and report.to_lvc is not msgspec.UNSET else "")
-        )
-        _print_undone_count(out, "changes to undo", report)
-        if report.ranges and not (out.terminal and fields is not None):
-            out.table(["first page", "count"], report.ranges)
-        if fields is not None:
-            print_diff(out, fields)
-        return
     if out.terminal:
-        destination = then or f"lvc:{report.to_lvc}"
+        destination = target_time or f"lvc:{report.to_lvc}"
         if report.snapshot is not None:
             destination = target if target and target.startswith("@") else f"snapshot {report.snapshot}"
         out.paragraph(f"{space} rolled back to {destination}{_undone_text(report.undone or 0)}")
         _print_authors(out, report)
     else:
-        members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
-        back_to = [("back to", then)] if then is not None and report.snapshot is None else []
-        out.facts([("space", space), *back_to, *named(report, members)])
+        fields = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
+        time_rows = [("back to", target_time)] if target_time is not None and report.snapshot is None else []
+        out.facts([("space", space), *time_rows, *named(report, fields)])
         _print_undone_count(out, "changes undone", report)
-    if report.left_snapshot is not None:
+    if report.left_snapshot is not None:  # the snapshot of the state before the rollback
         out.say(f"undo it: lastgood rollback {space} {report.left_snapshot}")
 
 
 def _undone_text(count: int, *, dry_run: bool = False) -> str:
-    return f"; {counted(count, 'change')} {'would be ' * dry_run}undone" if count else ""
+    if not count:
+        return ""
+    return f"; {counted(count, 'change')} {'would be ' if dry_run else ''}undone"
 
 
 def _bulk_summary(report: lastgood.SpacesRolledBack, destination: str | None, *, dry_run: bool) -> str:
-    would_be = "would be " * dry_run
+    would_be = "would be " if dry_run else ""
     text = f"{counted(report.changed, 'space')} {would_be}rolled back"
     if destination:
         text += f" to {destination}"
@@ -284,7 +329,8 @@ async def _reject_ambiguous_label(store: lastgood.Store, target: str | None) -> 
 async def _warn_of_ambiguous_update(store: lastgood.Store, label: str) -> None:
     """Warns if recent updates with this label covered different spaces, because only the newest is rolled back."""
     updates = [update for update in await store.updates.list() if update.label == label]
-    if len({update.prefix or frozenset(part.space for part in update.spaces) for update in updates}) > 1:
+    scopes = {update.prefix or frozenset(part.space for part in update.spaces) for update in updates}
+    if len(scopes) > 1:
         text = (
             f"only the newest update {label!r} (ID {updates[0].id}) is selected. Other spaces had separate updates "
             "with that label"
@@ -323,7 +369,8 @@ def _run_rollback(
 
 def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **options: Any) -> None:
     """Rolls back many spaces in bulk. `options` are passed to `Store.rollback`."""
-    if (options["to"] or "").startswith(UNDO_LABEL_PREFIX):  # the undo of a part is a selective rollback
+    # Undoing a rollback of some fields is itself a selective rollback, which reports its progress.
+    if (options["to"] or "").startswith(UNDO_LABEL_PREFIX):
         options["progress"] = ProgressLines()
 
     async def roll_back(store: lastgood.Store) -> lastgood.SpacesRolledBack:
@@ -336,52 +383,66 @@ def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, d
         options["to"], _ = await make_absolute(store, options["to"])
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **options))
 
-    doing = "looking up past states"
-    report = _run_rollback(client, roll_back, doing, dry_run=dry_run)
+    report = _run_rollback(client, roll_back, "looking up past states", dry_run=dry_run)
 
-    def human() -> None:
-        if report.only:  # the undo of a part
+    def print_text() -> None:
+        if report.only:  # This undid a rollback of some fields.
             _print_selective_report(client.out, report, {**options, "where": None, "by": None})
-            return
-        names = ["rolled back", "changes undone", "deleted, made since", "restored, deleted since"]
-        if dry_run:
-            names = ["to roll back", "changes to undo", "to delete, made since", "to restore, deleted since"]
-        then = None if report.to is None else local_time_text(time_of(report.to, datetime.now().astimezone()))
-        back_to = [] if then is None else [("back to", then)]
-        counts = report.changed, report.writes, report.made, report.restored
-        earlier = [("to a state before that", report.earlier)] if report.earlier else []
-        if client.out.terminal:
-            client.out.paragraph(_bulk_summary(report, then or report.to, dry_run=dry_run))
         else:
-            client.out.facts([*back_to, *zip(names, counts, strict=True), *earlier])
-        _print_authors(client.out, report)
-        if report.deleted:
-            more = ", …" if report.made > len(report.deleted) else ""
-            client.out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(report.deleted)}{more}")
-            if not dry_run and (more or report.restored):  # a restored space may have one of the names now
-                client.out.say("they are kept: lastgood space list --deleted")
-            elif not dry_run:
-                client.out.say(f"bring them back: lastgood space restore {' '.join(report.deleted)}")
-        if report.undo is not None:
-            client.out.say(f"undo it: lastgood rollback {report.undo}")
+            _print_bulk_report(client.out, report, dry_run=dry_run)
 
-    client.out.document(report, human)
+    client.out.document(report, print_text)
+
+
+def _print_bulk_report(out: Output, report: lastgood.SpacesRolledBack, *, dry_run: bool) -> None:
+    target_time = None if report.to is None else local_time_text(time_of(report.to, datetime.now().astimezone()))
+    if out.terminal:
+        out.paragraph(_bulk_summary(report, target_time or report.to, dry_run=dry_run))
+    else:
+        labels = ["rolled back", "changes undone", "deleted, made since", "restored, deleted since"]
+        if dry_run:
+            labels = ["to roll back", "changes to undo", "to delete, made since", "to restore, deleted since"]
+        counts = report.changed, report.writes, report.made, report.restored
+        time_rows = [] if target_time is None else [("back to", target_time)]
+        earlier_rows = [("to a state before that", report.earlier)] if report.earlier else []
+        out.facts([*time_rows, *zip(labels, counts, strict=True), *earlier_rows])
+    _print_authors(out, report)
+    if report.deleted:
+        _print_deleted_spaces(out, report, report.deleted, dry_run=dry_run)
+    if report.undo is not None:
+        out.say(f"undo it: lastgood rollback {report.undo}")
+
+
+def _print_deleted_spaces(out: Output, report: lastgood.SpacesRolledBack, names: list[str], *, dry_run: bool) -> None:
+    """Lists spaces that the rollback deletes because they were created after the target moment."""
+    is_truncated = report.made > len(names)
+    out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(names)}{', …' if is_truncated else ''}")
+    if dry_run:
+        return
+    if is_truncated or report.restored:  # A restored space may now have one of these names.
+        out.say("they are kept: lastgood space list --deleted")
+    else:
+        out.say(f"bring them back: lastgood space restore {' '.join(names)}")
 
 
 def _explain_no_changes(report: lastgood.SpacesRolledBack, where: str | None, by: str | None) -> str:
-    if report.without:
+    if report.without:  # matches without a good state
         return "the matching spaces are listed below"
-    none = f"none matches {where!r}" if where else f"none differs from {report.to}"
     if by:
-        none = f"none {f'that matches {where!r} ' if where else ''}has a change by {by!r} to roll back"
-    return f"{report.seen or 0:,} space{'' if report.seen == 1 else 's'} examined, {none}"
+        subject = f"none that matches {where!r}" if where else "none"
+        reason = f"{subject} has a change by {by!r} to roll back"
+    elif where:
+        reason = f"none matches {where!r}"
+    else:
+        reason = f"none differs from {report.to}"
+    return f"{report.seen or 0:,} space{'' if report.seen == 1 else 's'} examined, {reason}"
 
 
 def _roll_back_selected(
     client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **options: Any
 ) -> None:
-    """Rolls back only what is bad. `how`: arguments of `Store.rollback`."""
-    has_groups = options.get("group_size") is not None or (options["to"] or "").startswith(UNDO_PREFIX)
+    """Rolls back only the selected spaces or fields. `options` are passed to `Store.rollback`."""
+    has_groups = options.get("group_size") is not None or (options["to"] or "").startswith(GROUP_UNDO_PREFIX)
     options["progress"] = ProgressLines()
 
     async def roll_back(store: lastgood.Store) -> lastgood.SpacesRolledBack:
@@ -389,7 +450,8 @@ def _roll_back_selected(
             await _reject_ambiguous_label(store, options["to"])
             if options["update"] is not None:
                 await _warn_of_ambiguous_update(store, options["update"])
-        if not has_groups:  # groups resolve the moment themselves, and recognize a repeated command by its text
+        # A rollback in groups resolves the moment itself, and needs the original text to recognize a rerun.
+        if not has_groups:
             options["to"], _ = await make_absolute(store, options["to"])
         if dry_run:
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **options))
@@ -405,50 +467,71 @@ def _roll_back_selected(
 def _print_selective_report(
     out: Output, report: lastgood.SpacesRolledBack, options: dict[str, Any], cluster: str | None = None
 ) -> None:
-    """Prints the answer to a rollback of chosen spaces or parts."""
-    spaces, without, only = report.spaces or [], report.without or [], report.only or options.get("only")
-    count = f"{report.changed:,} space{'' if report.changed == 1 else 's'}"
+    path = report.only or options.get("only")
+    space_count = f"{report.changed:,} space{'' if report.changed == 1 else 's'}"
     if report.dry_run:
-        to_good = options["to"] is None and options["update"] is None and report.changed and not without
-        told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
-        staying = {line.partition(": ")[0] for line in without} - {row.space for row in spaces}  # not only a member
-        out.say(f"{report.changed + len(staying):,} of {report.seen or 0:,} spaces match{told}")
-        for one in spaces[:ITEMS_SHOWN_MAX]:
-            out.say(_preview_line(one))
-        if len(spaces) > ITEMS_SHOWN_MAX:
-            out.say(f"… ({ITEMS_SHOWN_MAX} of {report.changed:,}; --json has all)")
+        has_moment = options["to"] is not None or options["update"] is not None
+        _print_matches(out, report, path, has_moment=has_moment)
     elif not report.changed:
         out.say(f"nothing was rolled back: {_explain_no_changes(report, options['where'], options['by'])}")
-    elif only:
-        out.say(f"{only} rolled back in {count}, no other field was touched")
+    elif path:
+        out.say(f"{path} rolled back in {space_count}, no other field was touched")
     else:
-        out.say(f"{count} rolled back, no other was touched")
+        out.say(f"{space_count} rolled back, no other was touched")
     if report.unknown_paths:
         out.say(f"no state has a value to compare at: {', '.join(report.unknown_paths)}")
     if not report.changed:
         tell_other_authors(out, report.other_authors or [])
     if report.writes:
-        what = f"changes{f' of {only}' if only else ''} {'to undo' if report.dry_run else 'undone'}, good or bad"
-        out.say(f"{what}: {'at most ' if report.at_most else ''}{report.writes:,}")
+        subject = f"changes of {path}" if path else "changes"
+        verb = "to undo" if report.dry_run else "undone"
+        out.say(f"{subject} {verb}, good or bad: {'at most ' if report.at_most else ''}{report.writes:,}")
         _print_authors(out, report, by=options["by"])
-    for name in without[:ITEMS_SHOWN_MAX]:
-        out.say(f"not rolled back: {name}{'' if ': ' in name else ': it has no good state'}")
-    if len(without) > ITEMS_SHOWN_MAX:
-        out.say(f"… ({ITEMS_SHOWN_MAX} of {len(without):,}; --json has all)")
+    _print_skipped_matches(out, report.without or [])
     if report.paused_ms:
         pause = f"{report.paused_ms / 1000:.2f} s"
-        out.say(f"writes were paused for {f'at most {pause} in each group' if report.groups else pause}")
-    if report.undo is not None:  # with --only it is right at every feature level
-        options = f" --only {shell_word(only)}" if only else ""
-        options += f" --cluster {cluster}" if cluster and report.groups else ""
-        out.say(f"undo it: lastgood rollback {report.undo}{options}")
+        if report.groups:
+            pause = f"at most {pause} in each group"
+        out.say(f"writes were paused for {pause}")
+    if report.undo is not None:
+        command = f"lastgood rollback {report.undo}"
+        if path:  # Repeating --only makes the command correct at every feature level.
+            command += f" --only {shell_word(path)}"
+        if cluster and report.groups:
+            command += f" --cluster {cluster}"
+        out.say(f"undo it: {command}")
+
+
+def _print_matches(out: Output, report: lastgood.SpacesRolledBack, path: str | None, *, has_moment: bool) -> None:
+    """Prints how many spaces a dry run has matched, and what would change in the first of them."""
+    previews = report.spaces or []
+    skipped_matches = report.without or []
+    # A space is in both lists if only a part of it has no good value. It must be counted once.
+    unchanged_spaces = {entry.partition(": ")[0] for entry in skipped_matches} - {preview.space for preview in previews}
+    summary = f"{report.changed + len(unchanged_spaces):,} of {report.seen or 0:,} spaces match"
+    if not has_moment and report.changed and not skipped_matches:
+        summary += f"; each has a good {'value' if path else 'state'}"
+    out.say(summary)
+    for preview in previews[:ITEMS_SHOWN_MAX]:
+        out.say(_preview_line(preview))
+    if len(previews) > ITEMS_SHOWN_MAX:
+        out.say(f"… ({ITEMS_SHOWN_MAX} of {report.changed:,}; --json has all)")
+
+
+def _print_skipped_matches(out: Output, entries: list[str]) -> None:
+    """Lists the matches that cannot be rolled back. Each entry is `SPACE` or `SPACE: REASON`."""
+    for entry in entries[:ITEMS_SHOWN_MAX]:
+        default_reason = "" if ": " in entry else ": it has no good state"
+        out.say(f"not rolled back: {entry}{default_reason}")
+    if len(entries) > ITEMS_SHOWN_MAX:
+        out.say(f"… ({ITEMS_SHOWN_MAX} of {len(entries):,}; --json has all)")
 
 
 def _preview_line(preview: SpaceMended) -> str:
     """Describes what a selective rollback would change in one space, and where the restored values come from."""
     changes = ", ".join(map(change_text, preview.changes)) + (" …" if preview.more else "")
     time = f", as of {moment(preview.at)}" if preview.at else ""
-    if preview.versions:  # no single moment has all these values
+    if preview.versions:  # No single moment has all these values.
         return f"{preview.space}   {changes}, from {preview.versions} versions"
     if not changes:
         return f"{preview.space}   lvc:{preview.lvc}{time}"
@@ -469,18 +552,23 @@ def _print_authors(
     Suggests a repair if they include anyone other than this CLI and the author that `by` selects.
     """
     authors = report.authors or []
-    for one in authors[:ITEMS_SHOWN_MAX] if any(one.program or one.by for one in authors) else ():
-        who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "other or unknown authors"
-        out.say(f"  {one.count:,} by {who}")
+    if any(author.program or author.by for author in authors):
+        for author in authors[:ITEMS_SHOWN_MAX]:
+            token_name = author.by and f"({author.by})"
+            name = " ".join(filter(None, [author.program, token_name])) or "other or unknown authors"
+            out.say(f"  {author.count:,} by {name}")
     if len(authors) > ITEMS_SHOWN_MAX:
         out.say(f"  … ({ITEMS_SHOWN_MAX} of {len(authors):,} authors; --json has all)")
     if getattr(report, "authors_complete", None) is False:
         out.say("  not all authors were looked up; `lastgood changed` lists them")
-    others = getattr(report, "other_authors", None) or []
-    if any(one.program != CLI_PROGRAM and (by is None or one.program in [None, *others]) for one in authors):
-        is_dry = isinstance(report, lastgood.DryRun) or getattr(report, "dry_run", False)
-        way = "use `lastgood repair`" if is_dry else "undo this and use `lastgood repair --rolled-back-too`"
-        out.say(f"to keep the good ones, {way}{'' if out.terminal and not is_dry else ' instead'}")
+    unselected_programs = [None, *(getattr(report, "other_authors", None) or [])]  # None is an unknown program.
+    may_lose_good_changes = any(
+        author.program != CLI_PROGRAM and (by is None or author.program in unselected_programs) for author in authors
+    )
+    if may_lose_good_changes:
+        is_dry_run = isinstance(report, lastgood.DryRun) or getattr(report, "dry_run", False)
+        remedy = "use `lastgood repair`" if is_dry_run else "undo this and use `lastgood repair --rolled-back-too`"
+        out.say(f"to keep the good ones, {remedy}{'' if out.terminal and not is_dry_run else ' instead'}")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")
@@ -506,5 +594,7 @@ def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
         return
     columns = "seq=log_seq kind lvc epoch offset length tx=tx_id at by program address"
     if client.out.terminal:
-        columns = "seq=log_seq kind lvc offset length at program" + " by" * any(record.by for record in records)
+        columns = "seq=log_seq kind lvc offset length at program"
+        if any(record.by for record in records):
+            columns += " by"
     client.out.show(records, columns, length=size_text)

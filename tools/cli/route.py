@@ -22,7 +22,7 @@ from lastgood_server.tools.cli.refs import SIMPLE_NAME
 from lastgood_server.wal.disk import RealDisk, install_file
 
 PERCENT = click.FloatRange(0, 100)
-RELOAD_RETRY_S: Final = 5.0  # after a failed reload
+RELOAD_RETRY_S: Final = 5.0
 
 
 @click.group(
@@ -52,7 +52,8 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
     rules = route_state.rules
     if rules is None:
         return
-    if version not in {rules.default, *(one.target for one in rules.cohorts), *(one.target for one in rules.weights)}:
+    targets = {rules.default, *(cohort.target for cohort in rules.cohorts), *(share.target for share in rules.weights)}
+    if version not in targets:
         command = f"lastgood route start {service} {shell_word(version)} --percent 10"
         click.echo(f"{version} already exists but receives no traffic; run `{command}` to route users to it", err=True)
 
@@ -91,10 +92,12 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
         _run_and_print_route(client, lambda store: store.routes.rollback(service))
         return
     report = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
-    writes = "" if report.writes is None else f", by {report.writes:,} change{'s' * (report.writes != 1)} in all"
-    text = f"all users are routed to {report.version}: {report.spaces:,} space{'s' * (report.spaces != 1)} rolled back{writes}"
+    space_count = f"{report.spaces:,} space{'' if report.spaces == 1 else 's'}"
+    text = f"all users are routed to {report.version}: {space_count} rolled back"
+    if report.writes is not None:
+        text += f", by {report.writes:,} change{'' if report.writes == 1 else 's'} in all"
     if report.undo is not None:
-        label = "undo" if client.out.terminal else "what was there"  # scripts look for the released wording
+        label = "undo" if client.out.terminal else "what was there"  # Scripts depend on the released wording.
         text += f"; {label}: lastgood rollback {report.undo}"
     client.out.line(report, text)
 
@@ -236,10 +239,12 @@ def render_nginx(
     with wrong_usage(ValueError, what="--reload: "):
         if reload_command is not None and not shlex.split(reload_command):
             raise ValueError("the command is empty")
-    pairs = [text.partition("=") for text in attrs]
-    if wrong := [text for text, (_, equals, _) in zip(attrs, pairs, strict=True) if not equals]:
-        raise click.UsageError(f"--attr {wrong[0]!r}, expected NAME=$VARIABLE")
-    variables = {name: variable for name, _, variable in pairs}
+    variables: dict[str, str] = {}
+    for assignment in attrs:
+        attribute, separator, variable = assignment.partition("=")
+        if not separator:
+            raise click.UsageError(f"--attr {assignment!r}, expected NAME=$VARIABLE")
+        variables[attribute] = variable
 
     async def render_route(store: lastgood.Store) -> None:
         live_route = await store.route(service)
@@ -282,8 +287,8 @@ def _install_configuration(client: Client, text: str, output: str | None, reload
         client.out.line({"written": path}, f"wrote {path}")
     if reload_command is None:
         return None
-    # NGINX may run with another configuration than that in the file: a reload may have failed, or this command was
-    # killed before it.
+    # An up-to-date file does not prove that NGINX has loaded it: the reload may have failed, or this command may have
+    # been killed before it. A marker file therefore records the last successful reload.
     directory, name = os.path.split(path)
     marker_path = os.path.join(directory, f".{name}.reloaded")
     marker = f"# {reload_command!r} has taken over {name} with SHA-256 {sha256(text.encode()).hexdigest()}\n"
@@ -305,7 +310,7 @@ def _replace_file(path: str, text: str) -> None:
     old_stat = os.stat(path) if os.path.exists(path) else None
     install_file(RealDisk(), path, text.encode())
     if old_stat is not None:
-        with suppress(PermissionError):  # only root gives files away
+        with suppress(PermissionError):  # Only root may change the owner.
             os.chown(path, old_stat.st_uid, old_stat.st_gid)
         os.chmod(path, stat.S_IMODE(old_stat.st_mode))
 

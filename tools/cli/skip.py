@@ -79,16 +79,16 @@ async def _skip_with_retries(client: Client, request: requests.SkipEntry) -> ans
     while True:
         local_halted_ids = _start_halted(request.entry) if client.local else []
         try:
-            if (
-                request.without
-                and not request.copy
-                and (await _send_request(client, msgspec.structs.replace(request, dry_run=True))).action == "skip"
-            ):
-                await _require_unapplied(client, request.entry)
+            if request.without and not request.copy:
+                preview = await _send_request(client, msgspec.structs.replace(request, dry_run=True))
+                if preview.action == "skip":
+                    await _require_unapplied(client, request.entry)
             response = await _send_request(client, request)
-            if set(local_halted_ids) <= set(response.halted) or response.action == "skip":
+            covers_local_nodes = set(local_halted_ids) <= set(response.halted)
+            if covers_local_nodes or response.action == "skip":
                 return response
         except (lastgood.Conflict, lastgood.Unavailable, lastgood.NoLeader) as error:
+            # A node sets `soon` on a conflict that may resolve itself.
             is_permanent = isinstance(error, lastgood.Conflict) and not error.extra.get("soon")
             if is_permanent or time.monotonic() > deadline:
                 raise
@@ -140,16 +140,23 @@ def _start_halted(entry: int) -> list[str]:
 
 
 def _report_lines(response: answers.SkippedEntry, dry_run: bool) -> list[str]:
-    entry, halted_nodes = response.entry, ", ".join(response.halted)
+    entry = response.entry
+    halted_nodes = ", ".join(response.halted)
     if response.action == "none":
         return [f"entry {entry} is applied, and no running member has halted there"]
     if response.action == "copy":
         verb = "would copy" if dry_run else "copying"
         return [f"{halted_nodes}: {verb} a state that has entry {entry}; `lastgood status` shows the progress"]
-    more = f" and {response.operations - len(response.named)} more" if response.operations > len(response.named) else ""
-    tense = "was" if response.action == "skipped_before" else "would be" if dry_run else "is"
-    lines = [f"entry {entry} {tense} skipped" + (f": {', '.join(response.named)}{more}" if response.named else "")]
-    return lines + [
+    if response.action == "skipped_before":
+        tense = "was"
+    else:
+        tense = "would be" if dry_run else "is"
+    summary = f"entry {entry} {tense} skipped"
+    if response.named:
+        summary += f": {', '.join(response.named)}"
+        if response.operations > len(response.named):
+            summary += f" and {response.operations - len(response.named)} more"
+    return [summary] + [
         f"update {update.id} ({shell_word(update.label)}) {tense} NOT rolled back: it ends as confirmed, and its "
         f"changes stay. `lastgood update show {update.id}` names its spaces"
         for update in response.not_rolled_back

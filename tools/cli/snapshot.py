@@ -65,6 +65,7 @@ def create(
     response = client.run(take_snapshots)
 
     def print_text() -> None:
+        # A `Cut` describes the snapshots of several spaces at the same moment.
         if isinstance(response, lastgood.Cut) and response.spaces is not UNSET:
             client.out.say(f"took snapshots of {response.spaces} spaces")
         elif client.out.terminal:
@@ -118,8 +119,8 @@ def list_(
 def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
     """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
     space, ref = _select_snapshot(space_at, ref)
-    found = client.on(space, lambda handle: handle.get_snapshot(ref))
-    client.out.document(found, lambda: _print_snapshot(client.out, found))
+    snapshot = client.on(space, lambda handle: handle.get_snapshot(ref))
+    client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
 
 
 @snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
@@ -135,9 +136,8 @@ def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None,
     page_diff = client.on(space, lambda handle: handle.diff(base, target))
 
     def print_text() -> None:
-        client.out.say(
-            f"{page_diff.pages_changed} page{'s' * (page_diff.pages_changed != 1)} changed ({size_text(page_diff.bytes_changed)})"
-        )
+        page_count = f"{page_diff.pages_changed} page{'' if page_diff.pages_changed == 1 else 's'}"
+        client.out.say(f"{page_count} changed ({size_text(page_diff.bytes_changed)})")
         if page_diff.ranges:
             client.out.table(["first page", "count"], page_diff.ranges)
 
@@ -152,8 +152,8 @@ def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None,
 def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Keep a snapshot until it is unpinned."""
     space, ref = _select_snapshot(space_at, ref)
-    found = client.on(space, lambda handle: handle.pin(ref, holder))
-    client.out.line(found, f"snapshot {found.id} is pinned by {', '.join(found.pins)}")
+    snapshot = client.on(space, lambda handle: handle.pin(ref, holder))
+    client.out.line(snapshot, f"snapshot {snapshot.id} is pinned by {', '.join(snapshot.pins)}")
 
 
 @snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
@@ -169,11 +169,11 @@ def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, hol
         snapshot_before = await handle.get_snapshot(ref)
         return holder in snapshot_before.pins, await handle.unpin(snapshot_before.id, holder)
 
-    had_pin, found = client.on(space, remove_pin)
-    pin_status = f"is still pinned by {', '.join(found.pins)}" if found.pins else "is not pinned any more"
+    had_pin, snapshot = client.on(space, remove_pin)
+    pin_status = f"is still pinned by {', '.join(snapshot.pins)}" if snapshot.pins else "is not pinned any more"
     if not had_pin:
-        pin_status = f"had no pin of {holder!r}, and {pin_status}" if found.pins else "was not pinned"
-    client.out.line(found, f"snapshot {found.id} {pin_status}")
+        pin_status = f"had no pin of {holder!r}, and {pin_status}" if snapshot.pins else "was not pinned"
+    client.out.line(snapshot, f"snapshot {snapshot.id} {pin_status}")
 
 
 @snapshot.command("delete", epilog="\b\nExample:\n  lastgood snapshot delete room-17 12")
@@ -187,11 +187,12 @@ def delete(client: Client, space_at: tuple[str, str | None], ref: str | None) ->
     async def delete_snapshot(handle: lastgood.Space) -> str:
         deleted_snapshot = await handle.get_snapshot(ref)
         await handle.delete_snapshot(deleted_snapshot.id)
-        near = (await handle.info()).undo_from_lvc <= deleted_snapshot.lvc
-        return f"; `lastgood rollback {space} lvc:{deleted_snapshot.lvc}` can still restore that state" if near else ""
+        lvc = deleted_snapshot.lvc
+        is_in_undo_log = (await handle.info()).undo_from_lvc <= lvc
+        return f"; `lastgood rollback {space} lvc:{lvc}` can still restore that state" if is_in_undo_log else ""
 
-    document = {"space": space, "deleted": ref}
-    client.out.line(document, f"deleted snapshot {ref} of {space}{client.on(space, delete_snapshot)}")
+    restore_hint = client.on(space, delete_snapshot)
+    client.out.line({"space": space, "deleted": ref}, f"deleted snapshot {ref} of {space}{restore_hint}")
 
 
 def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple[str, str]:
@@ -208,7 +209,8 @@ def _summary(snapshots: list[lastgood.Snapshot]) -> str:
         return f"took snapshots of {counted(len(snapshots), 'space')}{label}"
     snapshot = snapshots[0]
     pages = counted(snapshot.pages, "page") if snapshot.kind == "full" else counted(snapshot.dirty_pages, "dirty page")
-    return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{', pinned' if snapshot.pins else ''}"
+    pin_note = ", pinned" if snapshot.pins else ""
+    return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{pin_note}"
 
 
 def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
@@ -222,8 +224,11 @@ def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
 
 
 def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space: bool) -> None:
-    columns = f"{'space ' * with_space}id label kind reason lvc size dirty=dirty_pages created pins"
+    columns = "id label kind reason lvc size dirty=dirty_pages created pins"
     if out.terminal:
-        has_pins = any(listed.pins for listed in snapshots)
-        columns = f"{'space ' * with_space}id label kind lvc size created{' pins' * has_pins}"
+        columns = "id label kind lvc size created"
+        if any(snapshot.pins for snapshot in snapshots):
+            columns += " pins"
+    if with_space:
+        columns = f"space {columns}"
     out.show(snapshots, columns, size=size_text, pins=lambda holders: ",".join(holders) or None)

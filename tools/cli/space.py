@@ -80,7 +80,14 @@ def create(
     """
     if page_size is not None and page_size & (page_size - 1):
         raise click.BadParameter(f"{page_size} is not a power of two", param_hint="--page-size")
-    fork = None if source is None else (source[0], source[1] or "")
+    fork = None
+    origin = ""
+    if source is not None:
+        source_space, source_moment = source
+        fork = (source_space, source_moment or "")
+        origin = f" from {source_space}"
+        if source_moment:
+            origin += f"@{source_moment.removeprefix('@')}"
     overrides = {key: value for key, value in policy.items() if value is not None}
     existed = False
 
@@ -103,7 +110,6 @@ def create(
 
     info = client.run(create_space)
     if not (existed and client.out.terminal):
-        origin = "" if fork is None else f" from {fork[0]}{fork[1] and '@'}{fork[1].removeprefix('@')}"
         client.out.result(info, f"created {name}{origin}", lambda: _print_space(client.out, info))
 
 
@@ -152,10 +158,8 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
 
     if deleted:
         deleted_spaces = client.run(lambda store: _collect(store.deleted_spaces(prefix or "")))
-        client.out.document(
-            deleted_spaces,
-            lambda: client.out.show(deleted_spaces, "space=name uid size deleted until update held_by", size=size_text),
-        )
+        columns = "space=name uid size deleted until update held_by"
+        client.out.document(deleted_spaces, lambda: client.out.show(deleted_spaces, columns, size=size_text))
         return
 
     async def fetch_rows(store: lastgood.Store) -> list[dict[str, Any]]:
@@ -194,23 +198,20 @@ def show(client: Client, name: str) -> None:
         nonlocal retention
         info = await store.space_info(name)
         if not client.out.as_json:
-            with suppress(lastgood.LastgoodError):  # the node is of an older release, or keeps none
+            with suppress(lastgood.LastgoodError):  # The node may run an older release, or have no archive.
                 retention = await (await store.space(name)).reach()
         return info
 
     info = client.run(fetch_info)
 
-    def print_text() -> None:
-        steps = {} if retention is None else msgspec.structs.asdict(retention)
-        since = {rough_time(at): step for step, at in reversed(steps.items()) if at}
-        _print_space(
-            client.out,
-            info,
-            *((f"each {step} since", at) for at, step in reversed(since.items())),
-            *_counter_rows(info),
-        )
+    client.out.document(info, lambda: _print_space(client.out, info, *_retention_rows(retention), *_counter_rows(info)))
 
-    client.out.document(info, print_text)
+
+def _retention_rows(retention: lastgood.Reach | None) -> list[tuple[str, str | None]]:
+    """Describes when the history starts at each resolution. Of those that start together, only the finest is shown."""
+    starts = {} if retention is None else msgspec.structs.asdict(retention)
+    finest_by_start = {rough_time(start): resolution for resolution, start in reversed(starts.items()) if start}
+    return [(f"each {resolution} since", start) for start, resolution in reversed(finest_by_start.items())]
 
 
 @space.command("delete", epilog="\b\nExample:\n  lastgood space delete room-17")
@@ -220,19 +221,28 @@ def show(client: Client, name: str) -> None:
 def delete(client: Client, name: str, if_lvc: int | None) -> None:
     """Delete a space and its snapshots. `lastgood space restore` can restore spaces of up to 1 GiB for a week."""
 
-    async def work(store: lastgood.Store) -> str:
-        await (await store.space(name)).delete(if_lvc=if_lvc)
-        with suppress(lastgood.LastgoodError):  # a cluster of an older release keeps none
-            async for one in first(store.deleted_spaces(name), 100):
-                if one.name == name:
-                    if any(node.disk is not None and node.disk.full for node in (await store.cluster()).nodes):
-                        return "it cannot be restored, because a disk is full"
-                    held = f", and so does update {one.held_by} unless it is confirmed" if one.held_by else ""
-                    return f"`lastgood space restore {name}` undoes it{held}"
-        return "it cannot be restored"
+    async def delete_space(store: lastgood.Store) -> str:
+        handle = await store.space(name)
+        await handle.delete(if_lvc=if_lvc)
+        return await _restore_hint(store, name)
 
-    undo = client.run(work)
-    client.out.line({"deleted": name}, f"deleted {name}; {undo}")
+    hint = client.run(delete_space)
+    client.out.line({"deleted": name}, f"deleted {name}; {hint}")
+
+
+async def _restore_hint(store: lastgood.Store, name: str) -> str:
+    with suppress(lastgood.LastgoodError):  # Older releases do not retain deleted spaces.
+        async for deleted_space in first(store.deleted_spaces(name), 100):
+            if deleted_space.name != name:
+                continue
+            cluster = await store.cluster()
+            if any(node.disk is not None and node.disk.full for node in cluster.nodes):
+                return "it cannot be restored, because a disk is full"
+            hint = f"`lastgood space restore {name}` undoes it"
+            if deleted_space.held_by:
+                hint += f", and so does update {deleted_space.held_by} unless it is confirmed"
+            return hint
+    return "it cannot be restored"
 
 
 @space.command("restore", epilog="\b\nExample:\n  lastgood space list --deleted\n  lastgood space restore room-17")

@@ -17,13 +17,13 @@ import apsw
 import msgspec
 
 from lastgood_server.tools.cli.output import cut
-from lastgood_server.tools.cli.sqlscript import quote_identifier
+from lastgood_server.tools.cli.sqlformat import quote_identifier
 
 Row = list[str | None]
 
-FLOAT_DIGITS_MAX: Final = 15  # of a fraction that a float gives back
-SAMPLE_LINES: Final = 20  # that tell how columns are separated
-_SEPARATORS: Final = {  # each with its name, and how to choose it
+FLOAT_DIGITS_MAX: Final = 15  # the number of decimal digits that a float always preserves
+SAMPLE_LINES: Final = 20  # the number of lines that are examined to detect the separator and a title row
+_SEPARATORS: Final = {  # the common separators, each with its name and the commands that select it
     ",": ("commas", "`.import --csv`"),
     ";": ("semicolons", "`.mode csv` and `.separator ;`, without --csv"),
     "\t": ("tabs", "`.mode tabs`, without --csv"),
@@ -32,10 +32,11 @@ _SEPARATOR_DECLARATION: Final = re.compile(r'("?)sep=([^"\r\n])\1[\r\n]*', re.IG
 _QUOTED: Final = re.compile('"[^"]*"')
 _NUMBER: Final = re.compile(r"\s*[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?\s*", re.ASCII)
 _CANONICAL_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,18}", re.ASCII)
-_CANONICAL_DECIMAL: Final = re.compile(
-    r"-?(?!0\.0000)(?:0|[1-9]\d*)\.\d*[1-9]", re.ASCII
-)  # smaller ones get an exponent
-_COLUMNS_QUERY: Final = """select name, upper(type) = 'ANY' and not exists (select 1 from pragma_table_list(?1) where strict)
+# Numbers below 0.0001 are excluded, because they are printed with an exponent.
+_CANONICAL_DECIMAL: Final = re.compile(r"-?(?!0\.0000)(?:0|[1-9]\d*)\.\d*[1-9]", re.ASCII)
+# Selects each column's name, and whether it is an ANY column that converts text. Those of STRICT tables do not.
+_COLUMNS_QUERY: Final = """select name,
+    upper(type) = 'ANY' and not exists (select 1 from pragma_table_list(?1) where strict)
     from pragma_table_info(?1)"""
 
 
@@ -66,7 +67,8 @@ class SeparatorDetector:
         first_line = self._lines[0]
         line_counts = {candidate: sum(candidate in line for line in self._lines) for candidate in _SEPARATORS}
         likely_separator = max(line_counts, key=line_counts.__getitem__)
-        if separator in first_line or 2 * line_counts[likely_separator] <= len(self._lines):
+        is_in_most_lines = 2 * line_counts[likely_separator] > len(self._lines)
+        if separator in first_line or not is_in_most_lines:
             return None
         name, commands = _SEPARATORS[likely_separator]
         if likely_separator in first_line:
@@ -89,9 +91,8 @@ def import_csv(
     try:
         with db:
             if columns := dict(db.execute(_COLUMNS_QUERY, (table,))):
-                _insert(
-                    db, table, len(columns), _reject_lossy_values(_fit_to_width(rows, table, len(columns)), columns)
-                )
+                fitted_rows = _fit_to_width(rows, table, len(columns))
+                _insert(db, table, len(columns), _reject_lossy_values(fitted_rows, columns))
             else:
                 text_columns = _import_into_new_table(db, table, rows, warn)
     except csv.Error as error:
@@ -108,16 +109,13 @@ def _import_into_new_table(
         raise BadCsv("the file is empty")
     _check_header(header_line, column_names, [row for _, row in first_rows], warn)
     text_columns: dict[str, str] = {}
-    with TemporaryFile() as spool:  # the last row may decide a type, and a pipe can't be read twice
+    with TemporaryFile() as spool:  # Even the last row can determine a type, and a pipe cannot be read twice.
         for _, row in _fit_to_width(chain(first_rows, rows), table, len(column_names)):
             for column_name, value in zip(column_names, row, strict=True):
                 if column_name not in text_columns and value and _is_lossy_as_number(value):
                     text_columns[column_name] = value
             spool.write(msgspec.json.encode(row) + b"\n")
-        columns = [
-            f"{quote_identifier(column_name)} {'TEXT' if column_name in text_columns else 'ANY'}"
-            for column_name in column_names
-        ]
+        columns = [f"{quote_identifier(name)} {'TEXT' if name in text_columns else 'ANY'}" for name in column_names]
         db.execute(f"create table {quote_identifier(table)}({', '.join(columns)})")
         spool.seek(0)
         _insert(db, table, len(column_names), map(msgspec.json.decode, spool))
@@ -176,4 +174,5 @@ def _is_lossy_as_number(text: str) -> bool:
         return False
     if _CANONICAL_INTEGER.fullmatch(text):
         return not -(2**63) <= int(text) < 2**63
-    return not (_CANONICAL_DECIMAL.fullmatch(text) and len(text.lstrip("-")) <= FLOAT_DIGITS_MAX + 1)
+    fits_in_float = len(text.lstrip("-")) <= FLOAT_DIGITS_MAX + len(".")
+    return not (_CANONICAL_DECIMAL.fullmatch(text) and fits_in_float)

@@ -19,15 +19,12 @@ import apsw.shell
 
 from lastgood.sqlite.texts import answer
 from lastgood_server.tools.cli.output import cut, readable
+from lastgood_server.tools.cli.sqlformat import MODES, Style, literal, quote_identifier
 from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, SeparatorDetector, declared_separator, import_csv
 from lastgood_server.tools.cli.sqlscript import (
-    MODES,
     ScriptFailed,
     SqlRunner,
-    Style,
     interruptible,
-    literal,
-    quote_identifier,
     require_utf8,
     split_statements,
     text_lines,
@@ -37,22 +34,25 @@ from lastgood_server.tools.cli.sqlscript import (
 class Shell(apsw.shell.Shell):
     """Passes the user's input to the runner. The formatting commands change the runner's style."""
 
+    # These are the settings that `.show` lists.
     _shows = ("echo", "changes", "output", "encoding")  # type: ignore[assignment]
 
     def __init__(self, runner: SqlRunner, name: str) -> None:
         super().__init__(db=runner.db, stdout=runner.stdout)
-        self.runner, self.prompt = runner, f"{name}> "
+        self.runner = runner
+        self.prompt = f"{name}> "
         runner.statement_handler = self._run_statement
 
     def _calculate_output_modes(self) -> None:
-        self._output_modes, self._output_modes_detail = list(MODES), list[str]()
+        self._output_modes = list(MODES)
+        self._output_modes_detail = list[str]()
 
     def process_complete_line(self, command: str) -> None:
         with interruptible(self.runner.db):
             super().process_complete_line(command)  # type: ignore[no-untyped-call]
 
     def process_sql(self, sql: str, bindings: Any = None, internal: bool = False, summary: Any = None) -> None:
-        if internal:  # from a command of apsw
+        if internal:  # One of APSW's own commands has issued this SQL.
             super().process_sql(sql, bindings, internal, summary)
             return
         for _, statement in split_statements(sql.splitlines(keepends=True)):
@@ -70,14 +70,13 @@ class Shell(apsw.shell.Shell):
             self.runner.stdout.write(f"changes: {db.total_changes() - changes_before}\n")
 
     def process_command(self, command: str) -> None:
-        """Runs a command. The beginning of its name is enough, as in `sqlite3`."""
-        word, *rest = command.split(maxsplit=1)
-        names = [name[8:] for name in dir(self) if name.startswith(f"command_{word[1:]}")]
-        if names and word[1:] not in names:
-            word = f".{names[0]}"
-        super().process_command(" ".join([word, *rest]))  # type: ignore[no-untyped-call]
-
-    # ------------------------------------------------------------ how answers look
+        """Runs a dot command. As in `sqlite3`, a prefix of its name is sufficient."""
+        first_word, *arguments = command.split(maxsplit=1)
+        typed_name = first_word[1:]
+        matches = [name.removeprefix("command_") for name in dir(self) if name.startswith(f"command_{typed_name}")]
+        if matches and typed_name not in matches:
+            first_word = f".{matches[0]}"
+        super().process_command(" ".join([first_word, *arguments]))  # type: ignore[no-untyped-call]
 
     def command_mode(self, cmd: list[str]) -> None:
         """mode MODE ?TABLE?: Set the output mode; TABLE is for insert:"""
@@ -111,11 +110,10 @@ class Shell(apsw.shell.Shell):
         """output ?FILE?: Write results to FILE, or to the terminal again"""
         super().command_output(cmd or ["stdout"])  # type: ignore[no-untyped-call]
         if self.stdout is not self._original_stdout and isinstance(self.stdout, io.TextIOWrapper):
-            errors = self.encoding[1] or "surrogateescape"
-            self.stdout.reconfigure(line_buffering=True, errors=errors)  # nothing closes the last file
+            _, error_handler = self.encoding
+            # The last output file is never closed, so each line must be flushed.
+            self.stdout.reconfigure(line_buffering=True, errors=error_handler or "surrogateescape")
         self.runner.stdout = self.stdout
-
-    # ------------------------------------------------------------ tables and files
 
     def command_indexes(self, cmd: list[str]) -> None:
         """indexes ?TABLE?: List the names of indexes"""
@@ -146,7 +144,7 @@ class Shell(apsw.shell.Shell):
 
     def command_restore(self, cmd: list[str]) -> None:
         """restore ?DB? FILE: Replace the database with the one in FILE"""
-        if cmd and not os.path.getsize(cmd[-1]):  # SQLite takes a missing or empty file for a database without tables
+        if cmd and not os.path.getsize(cmd[-1]):  # SQLite would treat a missing or empty file as an empty database.
             raise self.Error(f"{cmd[-1]} is empty")
         super().command_restore(cmd)  # type: ignore[no-untyped-call]
         self.runner.record_completion(changed=True)
@@ -175,15 +173,17 @@ class Shell(apsw.shell.Shell):
         style = self.runner.style
         separator = "," if arguments.csv else style.column_separator
         with open(arguments.file, "rb") as file:
-            lines = text_lines(file, *self.encoding, newline="")  # a line end in a quoted value stays as it is
-            head = list(islice(lines, arguments.skip + SAMPLE_LINES))
-            named = declared_separator(head[0]) if head else None
-            skip = max(arguments.skip, 1) if named else arguments.skip
-            detector, lines = SeparatorDetector(head[skip:]), chain(head, lines)
-            if named:
-                separator = named
+            lines = text_lines(file, *self.encoding, newline="")  # Line endings in quoted values are preserved.
+            first_lines = list(islice(lines, arguments.skip + SAMPLE_LINES))
+            file_separator = declared_separator(first_lines[0]) if first_lines else None
+            skip = max(arguments.skip, 1) if file_separator else arguments.skip
+            detector = SeparatorDetector(first_lines[skip:])
+            lines = chain(first_lines, lines)
+            if file_separator:
+                separator = file_separator
             elif separator != "," and arguments.file.lower().endswith(".csv"):
-                separator = detector.separator(separator if separator == style.separator else None)
+                is_set_by_user = separator == style.separator
+                separator = detector.separator(preferred=separator if is_set_by_user else None)
             if warning := detector.warning(separator):
                 warn(warning)
             try:
@@ -238,15 +238,15 @@ def _dump(db: apsw.Connection, patterns: Sequence[str]) -> Iterator[str]:
         columns = [
             column for (column,) in db.execute("select name from pragma_table_xinfo(?) where hidden = 0", (name,))
         ]
-        answered = answer(db, f"select {', '.join(map(quote_identifier, columns))} from {quote_identifier(name)}")
-        yield from Style("insert", table=name).text(*answered[:2])
+        content = answer(db, f"select {', '.join(map(quote_identifier, columns))} from {quote_identifier(name)}")
+        yield from Style("insert", table=name).format(content.columns, content.rows)
     other_objects_query = (
         f"select sql from sqlite_schema where type <> 'table' and {condition} order by type desc, rowid"
     )
     yield from [_with_semicolon(sql) for (sql,) in db.execute(other_objects_query, patterns)]
     yield "COMMIT;\n"
     if has_virtual_tables:
-        yield "PRAGMA writable_schema=RESET;\n"  # reads the new schema
+        yield "PRAGMA writable_schema=RESET;\n"  # This also reloads the schema.
 
 
 def _with_semicolon(sql: str) -> str:

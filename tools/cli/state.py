@@ -39,8 +39,8 @@ from lastgood_server.tools.cli.state_table import StateTable
 CHANGES_MAX: Final = 1000
 AUTHORS_SHOWN_MAX: Final = 20
 LOGGED_FIELDS_MAX: Final = 20  # for each save
-_SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # names that the SDK gives to saves
-_DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
+_SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # the ID that the SDK generates for a save
+_DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # the ID of a transaction that its program did not name
 
 
 @click.group(epilog="\b\nExample:\n  lastgood state show room-17 players/ann/gold")
@@ -65,12 +65,14 @@ def show(client: Client, space: tuple[str, str | None], path: str, at: str | Non
         cluster = await store.home(name)
         if past_moment is not None:
             params["at"] = await cluster.moment_text(past_moment)
-        return (await cluster.door.request("GET", f"{_state_url(name)}", params=params)).body
+        response = await cluster.door.request("GET", _state_url(name), params=params)
+        return response.body
 
     try:
         client.out.json(client.run(fetch_state))
     except Failure as error:
-        if error.document["code"] != "not_found" or past_moment is not None or not path.startswith("@"):
+        path_looks_like_moment = past_moment is None and path.startswith("@")
+        if error.document["code"] != "not_found" or not path_looks_like_moment:
             raise
         raise Failure(f"{error.message}\n{_moment_hint(name, path)}", lines=True, **error.document) from None
 
@@ -103,7 +105,8 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
         table = StateTable(client.out, path, request.where)
         async for row in listing:
             full_row = row
-            if row.state is msgspec.UNSET and (row.too_large or not path):  # nodes of 0.7.0 do not set `too_large`
+            is_too_large = row.state is msgspec.UNSET and (row.too_large or not path)  # 0.7.0 does not set the flag.
+            if is_too_large:
                 try:
                     full_row = await _with_large_state(store, row, request.path)
                 except lastgood.Refused as error:
@@ -165,7 +168,8 @@ def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create
         if if_lvc is None:
             return await _put_state(store, space, body, create=create)
         info = await store.space_info(space)
-        return await _put_state(store, space, body, f'"{info.uid}-{info.epoch}-{if_lvc}"', if_lvc)
+        etag = f'"{info.uid}-{info.epoch}-{if_lvc}"'
+        return await _put_state(store, space, body, etag, if_lvc)
 
     _print_saved(client, space, client.run(replace))
 
@@ -180,9 +184,12 @@ async def _put_state(
     create: bool = False,
 ) -> Written:
     """Replaces the state, provided that it matches `etag` if one is given. `lvc` is only for the error message."""
-    headers = {**JSON_HEADERS, "Idempotency-Key": store.idempotency_key(), **({"If-Match": etag} if etag else {})}
+    headers = {**JSON_HEADERS, "Idempotency-Key": store.idempotency_key()}
+    if etag:
+        headers["If-Match"] = etag
     try:
-        response = await (await store.home(space)).door.request(
+        cluster = await store.home(space)
+        response = await cluster.door.request(
             "PUT",
             _state_url(space),
             params={"create": "true"} if create else None,
@@ -210,7 +217,8 @@ def edit(client: Client, space: str) -> None:
     """
 
     async def fetch_state(store: lastgood.Store) -> Reply:
-        return await (await store.home(space)).door.request("GET", _state_url(space))
+        cluster = await store.home(space)
+        return await cluster.door.request("GET", _state_url(space))
 
     original = client.run(fetch_state)
     original_json = msgspec.json.format(original.body, indent=2) + b"\n"
@@ -309,7 +317,8 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
         newer: FieldValue | None = None
         count = 0
         has_value = False
-        async for entry in (await store.space(name))._log(path, start_moment, values_max, exact.decoder(FieldLog)):
+        handle = await store.space(name)
+        async for entry in handle._log(path, start_moment, values_max, exact.decoder(FieldLog)):
             if not shows_differences:
                 client.out.line(entry, _log_line(entry, _short_json(entry.value), is_compact=client.out.terminal))
             elif newer is not None:
@@ -330,11 +339,18 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
 
 def _log_line(entry: FieldValue, value: str = "", *, is_compact: bool = True) -> str:
     version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
-    is_named = entry.tx_id and not _DEFAULT_TX_ID.fullmatch(entry.tx_id)
-    if is_compact and _SDK_TX_ID.fullmatch(entry.tx_id or ""):  # the line has to fit into 80 columns
-        is_named = False
-    facts = [f"({entry.tx_id})" if is_named else "", f"by {who}" if (who := author(entry)) else ""]
-    return "  ".join(filter(None, (version.ljust(32 if is_compact and value else 37), value, *facts)))
+    shows_tx_id = entry.tx_id and not _DEFAULT_TX_ID.fullmatch(entry.tx_id)
+    if is_compact and _SDK_TX_ID.fullmatch(entry.tx_id or ""):  # The line has to fit into 80 columns.
+        shows_tx_id = False
+    version_width = 32 if is_compact and value else 37
+    columns = [version.ljust(version_width)]
+    if value:
+        columns.append(value)
+    if shows_tx_id:
+        columns.append(f"({entry.tx_id})")
+    if author_name := author(entry):
+        columns.append(f"by {author_name}")
+    return "  ".join(columns)
 
 
 async def _print_save(out: Output, store: lastgood.Store, space: str, older: FieldValue, newer: FieldValue) -> None:
@@ -354,8 +370,9 @@ async def _print_save(out: Output, store: lastgood.Store, space: str, older: Fie
 async def fetch_diff(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
     """Compares two states. Raises Refused if the space has no saved state."""
     cluster = await store.home(space)
-    moments = [moment if moment == "live" else await cluster.moment_text(moment) for moment in (first, second)]
-    params = {"from": moments[0], "to": moments[1], "limit": str(CHANGES_MAX)}
+    from_moment = first if first == "live" else await cluster.moment_text(first)
+    to_moment = second if second == "live" else await cluster.moment_text(second)
+    params = {"from": from_moment, "to": to_moment, "limit": str(CHANGES_MAX)}
     response = await cluster.door.request("GET", f"{_state_url(space)}/diff", params=params)
     return exact.decoder(StateDiff)(response.body)
 
@@ -376,9 +393,12 @@ def tell_changes(out: Output, changes: list[FieldChange], *, more: bool) -> None
 
 def tell_other_authors(out: Output, names: list[str]) -> None:
     """Prints the other authors that the user could select with `--by`."""
-    if names:
-        more = f" … ({AUTHORS_SHOWN_MAX} of {len(names):,}; --json has all)" if len(names) > AUTHORS_SHOWN_MAX else ""
-        out.say(f"authors of other changes: {', '.join(map(shell_word, names[:AUTHORS_SHOWN_MAX]))}{more}")
+    if not names:
+        return
+    text = ", ".join(map(shell_word, names[:AUTHORS_SHOWN_MAX]))
+    if len(names) > AUTHORS_SHOWN_MAX:
+        text += f" … ({AUTHORS_SHOWN_MAX} of {len(names):,}; --json has all)"
+    out.say(f"authors of other changes: {text}")
 
 
 def change_text(change: FieldChange) -> str:

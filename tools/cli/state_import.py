@@ -25,6 +25,7 @@ BATCH_BYTES_MAX: Final = 2 << 20
 FAILURES_MAX: Final = 100
 PROGRESS_INTERVAL_S: Final = 2.0
 RETRY_PAUSE_S: Final = 0.2
+RETRYABLE_STATUSES: Final = (429, 503, 504)
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
 # These errors concern one document, so the import continues with the others.
 DOCUMENT_ERRORS: Final = ("bad_request", "too_large", "unsupported_media_type", "precondition_required", "stale_epoch")
@@ -93,7 +94,9 @@ class _Importer:
 
     def __init__(self, *, replace: bool, timeout_s: float, clock_s: Callable[[], float] = monotonic) -> None:
         self.counts = Counts()
-        self._replace, self._timeout_s, self._clock_s = replace, timeout_s, clock_s
+        self._replace = replace
+        self._timeout_s = timeout_s
+        self._clock_s = clock_s
         self._document_count = 0  # unknown for a pipe
         self._progress_due_s = clock_s() + PROGRESS_INTERVAL_S
 
@@ -106,7 +109,8 @@ class _Importer:
         file.seek(start)
 
     async def run(self, store: lastgood.Store, documents: Iterator[Document]) -> None:
-        batches, processed_count = _batches(documents), 0
+        batches = _batches(documents)
+        processed_count = 0
         # A slow pipe must not block the event loop, which keeps the connections alive.
         while batch := await asyncio.to_thread(lambda: next(batches, None)):
             by_cluster = defaultdict[lastgood.Store, list[Document]](list)
@@ -137,7 +141,7 @@ class _Importer:
             if not errors:
                 return
             for error in errors:
-                if error.status not in (429, 503, 504) or self._clock_s() > deadline_s:
+                if error.status not in RETRYABLE_STATUSES or self._clock_s() > deadline_s:
                     raise from_problem(error.status or 500, msgspec.to_builtins(error), changing=True)
             await asyncio.sleep(RETRY_PAUSE_S)
 
@@ -169,12 +173,15 @@ class _Importer:
 
 
 def _batches(documents: Iterator[Document]) -> Iterator[list[Document]]:
-    """A document that exceeds the size of a batch is yielded alone."""
-    batch, batch_bytes = list[Document](), 0
+    """Groups documents into batches. A document that exceeds the size limit forms a batch of its own."""
+    batch: list[Document] = []
+    batch_bytes = 0
     for document in documents:
-        if batch and (len(batch) == BATCH_DOCUMENTS_MAX or batch_bytes + len(document.state) > BATCH_BYTES_MAX):
+        is_full = len(batch) == BATCH_DOCUMENTS_MAX or batch_bytes + len(document.state) > BATCH_BYTES_MAX
+        if batch and is_full:
             yield batch
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(document)
         batch_bytes += len(document.state)
     if batch:

@@ -47,8 +47,9 @@ class StateTable:
         if self._where is None:
             return ""
         fields: dict[str, object] = {}
-        with suppress(ConditionError):  # the node has accepted the condition, and may run another release
+        with suppress(ConditionError):  # The node that accepted the condition may run another release.
             condition = parse(self._where)
+            # A binding holds the key that each wildcard stands for. In a path, a wildcard is None.
             matches = [binding for binding, is_match in condition.judge(state).items() if is_match]
             for binding in matches:
                 for path in condition.paths:

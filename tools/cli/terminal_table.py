@@ -43,7 +43,7 @@ def print_table(headings: Sequence[str], rows: list[list[str]], is_numeric: list
         table.add_column(Text(heading), justify="right" if numeric else "left", width=width, overflow="fold")
     for row in rows:
         cells = [part for cell in row for part in (Text(), Text(cell, style=STYLES.get(cell, "")))]
-        table.add_row(*cells[1:])
+        table.add_row(*cells[1:])  # The first column has no gap before it.
     console.print(table)
 
 

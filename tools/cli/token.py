@@ -44,7 +44,9 @@ def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], ou
             raise Failure(f"{out} already exists", code="conflict")
         with wrong_usage(OSError, what=f"--out {out}: "):
             write_atomically(out, secret + "\n", mode=0o600)
-        document, text = {"token": None, "file": str(out), "line": line}, line
+        document = {"token": None, "file": str(out), "line": line}
+        text = line
     else:
-        document, text = {"token": secret, "file": None, "line": line}, f"token  {secret}\nline   {line}"
+        document = {"token": secret, "file": None, "line": line}
+        text = f"token  {secret}\nline   {line}"
     Output(as_json=as_json).document(document, lambda: click.echo(text))

@@ -21,7 +21,7 @@ from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration, Inte
 
 REASON_CHARS_MAX = 1_024
 SPACES_SHOWN_MAX = 3
-LIST_MAX = 1000  # updates in one answer
+LIST_MAX = 1000  # the maximum number of updates in one response
 _print_to_stderr = partial(click.echo, err=True)
 
 
@@ -105,9 +105,9 @@ def show(client: Client, selector: str, spaces: bool) -> None:
 
     async def fetch_update(store: lastgood.Store) -> lastgood.Update:
         _, update_id = _parse_selector((selector,))
-        update = await store.updates.get(
-            (await _newest_with_label(store, selector)).id if update_id is None else update_id
-        )
+        if update_id is None:
+            update_id = (await _newest_with_label(store, selector)).id
+        update = await store.updates.get(update_id)
         if spaces:
             async for part in store.updates.spaces(update.id):
                 client.out.line(part, f"{part.space}@{part.snapshot}")
@@ -195,24 +195,25 @@ async def _newest_with_label(store: lastgood.Store, label: str) -> lastgood.Upda
     return matches[0]
 
 
-async def _find_open_update(store: lastgood.Store, word: str) -> int:
-    """Returns the open update over the space with that name, else the one with that label."""
-    over: list[lastgood.Update] = []
-    if is_space_name(word):
-        with suppress(lastgood.NotFound, lastgood.Forbidden):  # a label is none of a limited token's spaces
-            over = await store.updates.list(space=word, limit=1)
-    recent = await store.updates.list(limit=LIST_MAX)
-    labelled = [update for update in recent if update.label == word]
-    matches = [update for update in over if update.state == "open"] or [
-        update for update in labelled if update.state == "open"
-    ]
-    matches = matches or await _updates_covering_new_space(store, word, recent)
+async def _find_open_update(store: lastgood.Store, name: str) -> int:
+    """Returns the ID of the open update that covers the space `name`, or else of the one with that label."""
+    space_updates: list[lastgood.Update] = []
+    if is_space_name(name):
+        # If the name is a label, no such space exists, or a limited token may not access it.
+        with suppress(lastgood.NotFound, lastgood.Forbidden):
+            space_updates = await store.updates.list(space=name, limit=1)
+    recent_updates = await store.updates.list(limit=LIST_MAX)
+    labelled_updates = [update for update in recent_updates if update.label == name]
+    matches = (
+        [update for update in space_updates if update.state == "open"]
+        or [update for update in labelled_updates if update.state == "open"]
+        or await _updates_covering_new_space(store, name, recent_updates)
+    )
     if not matches:
-        raise lastgood.NotFound(
-            f"no update is open for space {word!r} or with that label{_last_outcome_hint(over or labelled)}"
-        )
+        hint = _last_outcome_hint(space_updates or labelled_updates)
+        raise lastgood.NotFound(f"no update is open for space {name!r} or with that label{hint}")
     if len(matches) > 1:
-        raise lastgood.Conflict(f"{len(matches)} open updates have the label {word!r}; specify one by ID")
+        raise lastgood.Conflict(f"{len(matches)} open updates have the label {name!r}; specify one by ID")
     return matches[0].id
 
 
@@ -238,26 +239,32 @@ async def tell_on_trial(
     prefix: str | None = None,
     print_warning: Callable[[str], object] = _print_to_stderr,
 ) -> None:
-    """Warns if one of the spaces is in an open update: a copy made now keeps what the update wrote, even if that is
-    rolled back."""
+    """Warns if a space is in an open update, because a copy keeps the update's writes even after a rollback."""
     for update in await store.updates.list(limit=LIST_MAX):
-        named = [part.space for part in update.spaces]
-        if update.prefix is not UNSET:
-            over = any(space.startswith(update.prefix) for space in spaces)
-            over |= prefix is not None and (prefix.startswith(update.prefix) or update.prefix.startswith(prefix))
-        else:
-            over = any(space in spaces or (prefix is not None and space.startswith(prefix)) for space in named)
-        if over and update.state == "open":
-            before = f"{spaces[0] if spaces else 'SPACE'}@update:{update.label}"
+        if _covers_any(update, spaces, prefix) and update.state == "open":
+            state_before = f"{spaces[0] if spaces else 'SPACE'}@update:{update.label}"
             print_warning(
                 f"update {update.label!r} is open: this copy keeps the update's writes even if it is rolled back; use "
-                f"{before} to exclude them"
+                f"{state_before} to exclude them"
             )
 
 
-def _last_outcome_hint(newest: list[lastgood.Update]) -> str:
-    """Says how the newest update ended, which was most likely meant."""
-    return f"; the last one, {newest[0].id} ({newest[0].label}), {_outcome_text(newest[0])}" if newest else ""
+def _covers_any(update: lastgood.Update, spaces: Sequence[str], prefix: str | None) -> bool:
+    """Returns whether the update covers one of these spaces, or any name with this prefix."""
+    if update.prefix is UNSET:
+        covered_names = [part.space for part in update.spaces]
+        return any(name in spaces or (prefix is not None and name.startswith(prefix)) for name in covered_names)
+    if any(space.startswith(update.prefix) for space in spaces):
+        return True
+    return prefix is not None and (prefix.startswith(update.prefix) or update.prefix.startswith(prefix))
+
+
+def _last_outcome_hint(updates: list[lastgood.Update]) -> str:
+    """Describes how the newest of these updates ended, because the user most likely meant that one."""
+    if not updates:
+        return ""
+    newest = updates[0]
+    return f"; the last one, {newest.id} ({newest.label}), {_outcome_text(newest)}"
 
 
 def _outcome_text(update: lastgood.Update) -> str:
@@ -282,17 +289,22 @@ def _undo_commands(update: lastgood.Update) -> list[str]:
 
 
 def _release_service(update: lastgood.Update) -> str | None:
-    """Returns the service whose release the update is, None if it is no release."""
-    return (update.keys or "").split("/")[1] if update.holder and (update.keys or "").startswith(ROUTES) else None
+    """Returns the service that this update releases, or None if it is not part of a release."""
+    key_prefix = update.keys or ""
+    if update.holder and key_prefix.startswith(ROUTES):
+        return key_prefix.split("/")[1]
+    return None
 
 
 def _parse_selector(selector: tuple[str, ...]) -> tuple[str | None, int | None]:
-    """Parses `ID` or `SPACE ID` into space and id. Both are None for another single word. Raises UsageError."""
-    *first, last = selector
-    update_id = int(last) if last.isascii() and last.isdigit() and 0 < int(last) <= LVC_MAX else None
-    if len(selector) > 2 or (first and update_id is None):
+    """Parses `ID` or `SPACE ID` into a space and an ID. Both are None for any other single word. Raises UsageError."""
+    *leading_words, last_word = selector
+    is_id = last_word.isascii() and last_word.isdigit() and 0 < int(last_word) <= LVC_MAX
+    update_id = int(last_word) if is_id else None
+    if len(selector) > 2 or (leading_words and update_id is None):
         raise click.UsageError("specify an update by ID, LABEL, SPACE, or SPACE and ID")
-    return SPACE.convert(first[0], None, None) if first else None, update_id
+    space = SPACE.convert(leading_words[0], None, None) if leading_words else None
+    return space, update_id
 
 
 def _print_update(out: Output, update: lastgood.Update) -> None:

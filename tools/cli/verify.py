@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
-import msgspec
 
-import lastgood
-from lastgood import requests
 from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
 from lastgood_server.cluster.telemetry.logs import plain
 from lastgood_server.node.archive.offline import verify_archive
@@ -22,14 +17,16 @@ from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.checkpoint.verify import verify as verify_directory
 from lastgood_server.tools.cli.client import (
     REFUSED,
-    Client,
     Failure,
-    failure,
     make_client,
     raw_client_options,
     wrong_usage,
 )
-from lastgood_server.tools.cli.output import Output, counted, json_text, size_text
+from lastgood_server.tools.cli.output import Output, json_text
+from lastgood_server.tools.cli.verify_running import (
+    verdict_text,
+    verify_running,
+)
 from lastgood_server.tools.localfiles import BadClusterFile, read_cluster
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
@@ -85,7 +82,7 @@ def _find_data_directories(directory: Path) -> list[Path]:
     with wrong_usage(BadClusterFile):
         cluster = read_cluster(directory)
     if cluster is not None:
-        return [Path(node.data_directory) for node in cluster.nodes]
+        return [Path(node.data) for node in cluster.nodes]
     for data_directory in (directory, directory / "data"):
         if any((data_directory / marker).exists() for marker in _DATA_DIRECTORY_MARKERS):
             return [data_directory]
@@ -104,7 +101,7 @@ def _verify_stopped_node(data_directory: Path) -> VerifyReport:
         with _show_progress(data_directory) as progress:
             try:
                 report = verify_directory(RealDisk(), str(data_directory), progress=progress)
-            except Corrupt as error:  # the damage keeps the rest of the state from being read
+            except Corrupt as error:  # The corruption makes the rest of the state unreadable.
                 report = VerifyReport(damages=[error])
             report.archive_bytes, archive_errors = verify_archive(data_directory)
             report.damages += archive_errors
@@ -159,69 +156,4 @@ def _print_report(out: Output, data_directory: Path, report: VerifyReport) -> No
         label = "incomplete last write" if out.terminal else "torn tail"
         out.say(f"{label}, never acknowledged: {report.torn.nbytes} bytes at {report.torn.path}:{report.torn.offset}")
     for error in report.damages:
-        out.say(f"DAMAGED {error}")
-
-
-# ------------------------------------------------------------------
-# `lastgood verify --endpoints`: running nodes check what they have stored.
-
-POLL_INTERVAL_S: Final = 0.2
-_decode: Final = msgspec.msgpack.Decoder(dict[str, Any]).decode
-RUNNING_REPORT_FIELDS: Final = (
-    "applied_index journal_segments journal_frames journal_bytes undo_records undo_bytes rows row_bytes pages "
-    "page_bytes pages_unhashed pages_rotten"
-)
-
-
-def verify_running(client: Client) -> None:
-    """Starts a verification on every endpoint and prints the results. Exits with 1 unless all data is intact."""
-    activity = f"checking all data stored on {counted(len(client.endpoints), 'node')}"
-    try:
-        reports = client.at_each(partial(_verify_node, client), doing=activity)
-    except (lastgood.LastgoodError, OSError) as error:
-        raise failure(error) from None
-    is_intact = all(report["whole"] for report in reports)
-    if client.out.as_json:
-        click.echo(json_text({"whole": is_intact, "nodes": reports}))
-    else:
-        for report in reports:
-            _print_node_report(client, report)
-    if not is_intact:
-        raise SystemExit(REFUSED)
-
-
-async def _verify_node(client: Client, endpoint: str) -> dict[str, Any]:
-    """Starts a verification pass and polls until it has finished. A restart resets the node's pass number."""
-    async with client.connect([endpoint]) as store:
-        initial_report: dict[str, Any] = await store.stream.call(
-            "postVerify", requests.Nothing(), _decode, changing=False
-        )
-        while True:
-            report: dict[str, Any] = await store.stream.call("getVerify", requests.Nothing(), _decode, changing=False)
-            if report["state"] == "done" and report["pass"] >= initial_report["pass"]:
-                return report
-            if report["pass"] < initial_report["pass"]:
-                raise lastgood.Unavailable(f"{endpoint} was restarted during verification; run the command again")
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-
-def verdict_text(out: Output, errors: Sequence[object], read_bytes: int, corrupt_pages: int = 0) -> str:
-    size = size_text(read_bytes)
-    if not out.terminal:  # scripts look for the released wording
-        pages = f", {corrupt_pages} corrupt pages found" if corrupt_pages else ""
-        return f"{f'{len(errors)} damages' if errors else 'whole'}; {size} read{pages}"
-    if errors:
-        return f"CORRUPT: {counted(len(errors), 'error')} in {size}"
-    if corrupt_pages:
-        return f"{counted(corrupt_pages, 'corrupt page')} found in {size}; no corruption remains"
-    return f"no corruption in {size}"
-
-
-def _print_node_report(client: Client, report: dict[str, Any]) -> None:
-    out = client.out
-    read_bytes = report["journal_bytes"] + report["undo_bytes"] + report["row_bytes"] + report["page_bytes"]
-    out.say(f"{report['node']}: {verdict_text(out, report['damages'], read_bytes, report['pages_rotten'])}")
-    if not out.terminal:
-        out.show(report, RUNNING_REPORT_FIELDS)
-    for error in report["damages"]:
         out.say(f"DAMAGED {error}")

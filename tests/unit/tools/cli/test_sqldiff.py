@@ -8,7 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from lastgood_server.tools.cli.sql import BEFORE_SCHEMA, RowChange, diff_databases
+from lastgood_server.tools.cli.sqldiff import BEFORE_SCHEMA, RowChange, diff_databases
 
 Compare = Callable[[str, str], list[RowChange]]
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from lastgood_server.tools.cli.sqlscript import ScriptFailed, SqlRunner, Style, split_statements, text_lines
+from lastgood_server.tools.cli.sqlformat import Style
+from lastgood_server.tools.cli.sqlscript import ScriptFailed, SqlRunner, split_statements, text_lines
 from lastgood_server.tools.cli.sqlshell import Shell, dump
 
 Run = Callable[..., str]

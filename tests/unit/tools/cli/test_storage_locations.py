@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click import UsageError
 
-from lastgood_server.tools.cli.send import BucketOptions, open_objects
+from lastgood_server.tools.cli.storage_locations import BucketOptions, open_objects
 
 OPTIONS = BucketOptions(None, None, None, 0)
 

@@ -1,0 +1,106 @@
+"""`lastgood history`: shows recent releases, updates, rollbacks and faults."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final
+
+import click
+
+import lastgood
+from lastgood_server.tools.cli.client import Client, client_options
+from lastgood_server.tools.cli.output import (
+    Output,
+    author,
+    moment,
+    readable,
+    shell_word,
+)
+from lastgood_server.tools.cli.refs import Integer
+
+CONSISTENT_READ_TIMEOUT_S: Final = 3.0
+
+
+@click.command(epilog="\b\nExample:\n  lastgood history\n  lastgood history --limit 5 --json")
+@click.option(
+    "--limit",
+    type=Integer(1, 1000),
+    default=20,
+    show_default=True,
+    help="Maximum number of entries to show, newest first.",
+)
+@client_options
+def history(client: Client, limit: int) -> None:
+    """Show recent releases, updates, rollbacks and node faults, newest first.
+
+    Node faults are limited to those that the responding node has seen since it started.
+    """
+
+    async def fetch_events(store: lastgood.Store) -> list[lastgood.Happening]:
+        try:
+            async with asyncio.timeout(CONSISTENT_READ_TIMEOUT_S):
+                return await store.history(limit=limit)
+        except (TimeoutError, lastgood.LastgoodError):  # Without a quorum, the node's own view is still useful.
+            return await store.history(limit=limit, stale=True)
+
+    events = client.run(fetch_events)
+
+    def print_text() -> None:
+        for event in events:
+            _print_event(client.out, event)
+            for step in event.steps:
+                attribution = f" by {step.by}" if step.by else ""
+                click.echo(readable(f"  {moment(step.at)}  {step.what}{attribution}"))
+
+    client.out.document(events, print_text)
+
+
+def _print_event(out: Output, event: lastgood.Happening) -> None:
+    summary = _event_summary(event)
+    details = _event_details(event)
+    undo_label = "undo it"
+    undo_command = None
+    is_single_rollback = event.kind == "rollback" and event.spaces == 1
+    if event.undo and event.service is None:
+        undo_command = f"lastgood rollback {event.undo}"
+        if event.only:
+            undo_command += f" --only {shell_word(event.only)}"
+    elif is_single_rollback and event.named and (undo_target := event.named[0].back) is not None:
+        undo_label = "what was there"  # Scripts depend on the released wording.
+        undo_command = f"lastgood rollback {event.named[0].space} {undo_target}"
+
+    if not out.terminal:
+        if undo_command:
+            details.append(f"{undo_label}: {undo_command}")
+        out.say("; ".join([f"{moment(event.at)}  {summary}", *details]))
+        return
+    summary = re.sub(" leads$", " became the leader", summary.replace(" below '", " with prefix '"))
+    out.paragraph(f"{moment(event.at)}  {summary}")
+    out.paragraph("; ".join(details), indent="  ")
+    if undo_command:
+        out.say(f"  undo: {undo_command}")
+
+
+def _event_summary(event: lastgood.Happening) -> str:
+    """Rewords the event's description. The API keeps the older wording because released SDKs match it."""
+    summary = event.what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
+    if event.is_undo:
+        summary = "undid the rollback of " + re.sub("( was| were)? rolled back", "", summary, count=1)
+    return summary.replace(" deleted came back", " restored")
+
+
+def _event_details(event: lastgood.Happening) -> list[str]:
+    details = []
+    if author_name := author(event):
+        details.append(f"by {author_name}")
+    space_names = [space.space for space in event.named]
+    if space_names and space_names[0] not in event.what.split():
+        unlisted_count = event.spaces - len(space_names)
+        suffix = f" and {unlisted_count:,} more" if unlisted_count > 0 else ""
+        details.append(f"{', '.join(space_names)}{suffix}")
+    if event.undone:
+        details.append(f"{event.undone:,} change{'s' if event.undone > 1 else ''} undone")
+    if event.reason:
+        details.append(event.reason)
+    return details
