@@ -16,18 +16,17 @@ from tests.waiting import PATIENT
 
 pytest_plugins = ["tests.tiers", "tests.workers"]
 
-# Of all processes that tests start. No certificates of the system are read: only pip talks to the outside, and each
-# of thousands of nodes and commands would take a tenth of a second for them.
+# Every process that a test starts inherits this environment. Only pip needs the system's CA certificates, and loading
+# them would cost each of thousands of nodes and commands a tenth of a second.
 if os.path.isfile(os.environ.get("SSL_CERT_FILE", "")):
     os.environ.setdefault("PIP_CERT", os.environ["SSL_CERT_FILE"])
 os.environ["SSL_CERT_FILE"] = os.devnull
-# Nor is a machine asked for credentials of its own, at the address where clouds give them out.
+# S3 clients must not request credentials from a cloud's instance metadata service.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 # Tests fork, which is unsafe once NumPy has started threads.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-# What a run finds must not depend on luck: a change is judged by the same examples as the one before it.
-# Nor on the speed of the machine.
+# Results must not depend on chance or on the speed of the machine, so by default every run uses the same examples.
 settings.register_profile("random", print_blob=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("same", settings.get_profile("random"), derandomize=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "same"))

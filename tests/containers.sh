@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# docker-compose.yml with real containers, on an engine of its own in a network of its own: no port of this machine is
-# used, and nothing is pulled. Needs root, and docker.io, docker-compose, iptables and python3-venv of Debian.
-#   tests/containers.sh [options of pytest]
+# Tests docker-compose.yml on a private Docker engine in its own network namespace. It uses no host ports and pulls
+# no images. It needs root and the Debian packages docker.io, docker-compose, iptables and python3-venv.
+#   tests/containers.sh [PYTEST_OPTIONS]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 for tool in dockerd docker docker-compose iptables ip unshare dpkg; do
@@ -28,14 +28,14 @@ trap end EXIT
 for _ in {1..120}; do docker info &>/dev/null && break; sleep 0.5; done
 docker info >/dev/null || { tail "$engine/log"; exit 1; }
 
-# An image with Python, made of what this machine's own packages have installed.
+# Builds a Python base image from the files of the locally installed packages.
 packages=$(apt-cache depends --recurse --no-{recommends,suggests,conflicts,breaks,replaces,enhances} \
   python3-venv ca-certificates libstdc++6 bash dash coreutils findutils grep sed | grep '^[a-z0-9]' | sort -u)
 {
   dpkg -L $(dpkg-query -f '${db:Status-Abbrev}${binary:Package}\n' -W $packages 2>/dev/null | sed -n 's/^ii *//p') |
     sed -nE 's,^/(bin|sbin|lib|lib64)/,/usr/\1/,; \,^/(bin|sbin|lib|lib64|\.)?$,d; \,^/usr/share/(doc|man|locale),d; /^\//p' | sort -u
   ls -d /bin /sbin /lib /lib64
-  find /usr/lib/python3.* -path '*/__pycache__*' # which no package lists: without it, each check of health compiles for seconds
+  find /usr/lib/python3.* -path '*/__pycache__*' # No package lists the bytecode, but health checks are slow without it.
 } | tar -C / --no-recursion --ignore-failed-read -cf - -T - 2>/dev/null | docker import - lastgood-base >/dev/null
 docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.8.0 .
 

@@ -1,7 +1,7 @@
-"""What each test costs: `pytest -p tests.costs …` appends a line for each to the file that COSTS names.
+"""Measures the cost of each test: `pytest -p tests.costs …` appends one line per test to the file named by COSTS.
 
-Seconds of processor time of this process and all that it started, nodes too, then seconds on the clock, which a busy
-machine makes longer. The first test of a file or of a session also pays for what the others share.
+A line gives the CPU seconds of this process and its descendants, including nodes, followed by the elapsed seconds,
+which depend on the load of the machine. The first test of a file or session also pays for the shared fixtures.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ def spent(item: pytest.Item, *, is_last: bool) -> int:
     for process in process_ids():
         try:
             fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
-        except OSError:  # ended just now: whoever waited for it has its ticks
+        except OSError:  # The process has just exited, and its parent inherits its CPU time.
             continue
         ticks[process] = sum(map(int, fields[11:15]))
         below.setdefault(int(fields[1]), []).append(process)
     found = [os.getpid()]
-    for process in found:  # grows
+    for process in found:  # The list grows during the loop.
         found += below.get(process, [])
     return sum(ticks.get(process, 0) for process in found)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[object]:
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # what outlives its parent is found below this process
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # Orphans remain descendants of this process.
     is_last = nextitem is None  # Its teardown reaps processes that earlier tests have used.
     before, began = spent(item, is_last=is_last), time.monotonic()
     result = yield

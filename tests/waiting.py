@@ -1,4 +1,4 @@
-"""Waits for real nodes. The limit only ends a hang: when it is over, the test fails with TimeoutError."""
+"""Waits for real nodes. The time limit only detects hangs, and fails the test with TimeoutError."""
 
 from __future__ import annotations
 

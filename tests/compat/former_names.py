@@ -1,4 +1,4 @@
-"""Lets today's names of modules find the code of releases up to 0.4.0, whose `node` had no folders."""
+"""Maps current module names to those of releases up to 0.4.0, whose `node` package had no subpackages."""
 
 from __future__ import annotations
 

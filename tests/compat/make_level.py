@@ -1,10 +1,10 @@
-"""Makes the stored data of the present feature level, as tests/compat/test_stored_levels.py opens it:
+"""Generates the stored data of the current feature level for tests/compat/test_stored_levels.py:
 
     python -m tests.compat.make_level
 
-writes `level-N/data.tar.xz`: the folder of a stopped local cluster of three (`@DATA@` stands for where it lies), and
-`facts.json`, what was in it. Until a level is released, what it stores may change: then make it anew. Afterwards it
-stays, and the next level gets a folder of its own.
+It writes `level-N/data.tar.xz`, which holds the directory of a stopped three-node cluster (`@DATA@` stands for its
+path), and `facts.json`, which describes the content. Regenerate the data whenever the format of an unreleased level
+changes. After the release, the data is frozen, and the next level gets its own directory.
 """
 
 from __future__ import annotations

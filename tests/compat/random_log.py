@@ -1,4 +1,4 @@
-"""Random logs with every operation of a feature level, over so few names that the operations meet each other."""
+"""Generates random logs with every operation of a feature level. They use few names, so that operations interact."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The wheels of releases, and nodes that change from one release to another."""
+"""Locates the wheels of releases, and switches nodes from one release to another."""
 
 from __future__ import annotations
 

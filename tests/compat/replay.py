@@ -1,4 +1,4 @@
-"""Applies logs, and tells what each entry did. Runs with today's code and with that of a release since 0.3.0:
+"""Applies logs and reports the effects of each entry. It runs with the current code and with releases since 0.3.0:
 
 python -m tests.compat.replay < logs > effects
 """

@@ -1,5 +1,5 @@
-"""What programs are written against, read from the installed lastgood: SDK names with their arguments, commands with
-their options, routes with parameters and answers. `lost` tells what a release had and this one lacks."""
+"""Extracts the public interface of the installed package: SDK signatures, commands with their options, and routes with
+their parameters and responses. `lost` lists the parts of a release's interface that are missing now."""
 
 from __future__ import annotations
 

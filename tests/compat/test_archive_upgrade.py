@@ -1,4 +1,4 @@
-"""The archive that released nodes have filled is read after an upgrade, a downgrade, and another upgrade."""
+"""An archive written by released nodes stays readable after an upgrade, a downgrade, and another upgrade."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_nothing_stored_is_lost(tmp_path: Path) -> None:
+def test_sampled_history_survives_upgrade_and_downgrade(tmp_path: Path) -> None:
     made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(RELEASE))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"

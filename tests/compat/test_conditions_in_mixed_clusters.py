@@ -19,7 +19,7 @@ ROOM = "/v1/spaces/room"
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", slow_except([LAST], releases_since("0.5.0")))
-def test_whichever_release_leads(release: str, tmp_path: Path) -> None:
+def test_conditions_and_retries_work_whichever_release_leads(release: str, tmp_path: Path) -> None:
     stale_delete_statuses = (400, 409) if release == "0.5.0" else (412,)  # 0.5.0 has no conditional delete
     with LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(release)).up() as old, today(old) as new:
         change(new, "n1")

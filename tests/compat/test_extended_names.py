@@ -34,7 +34,7 @@ def url(tmp_path_factory):
 
 
 @pytest.mark.parametrize("release", VERSIONS)
-def test_released_sdk(url, release):
+def test_released_sdk_works_alongside_extended_names(url, release):
     command = [sys.executable, "-P", "-c", PROGRAM, url]
     assert subprocess.check_output(command, env=os.environ | environ_of(release), text=True).split() == NAMES
 

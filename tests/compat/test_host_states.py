@@ -1,4 +1,4 @@
-"""States that the hosts of releases have saved start with the same values as under release 0.6.0."""
+"""States saved by released hot-swap hosts load with the same values as under release 0.6.0."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rooms that today's host has saved, with the clients and hosts of releases, and the other way round."""
+"""Released and current hot-swap hosts and clients can use each other's saved rooms."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 @pytest.mark.parametrize("length", slow_except([3_900], [10, 3_900, 50_000]))
 @pytest.mark.parametrize("typed", slow_after(1, [True, False]))
-def test_releases_and_today_take_turns(
+def test_released_and_current_hosts_continue_each_others_state(
     lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path, typed: bool, length: int
 ) -> None:
     one, two, gold = tmp_path / "one.py", tmp_path / "two.py", 17

@@ -1,4 +1,4 @@
-"""Today's client repairs states on released nodes. In 0.5.0, the log of a state cannot end at a version."""
+"""The current client repairs states on released nodes. In 0.5.0, the log of a state cannot end at a version."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.compat.releases import environ_of, releases_since
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
-def test_a_repair_with_steps_and_its_undo(release: str, tmp_path: Path) -> None:
+def test_repair_with_steps_and_its_undo_work_on_released_nodes(release: str, tmp_path: Path) -> None:
     made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(release))
     with made.up() as old, lastgood.sync.connect(old.endpoints) as store:
         room = store.space("room", create=True)

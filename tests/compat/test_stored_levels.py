@@ -1,6 +1,6 @@
-"""What nodes of each feature level since 3 have stored opens whole, and what had begun goes on.
+"""Data stored at each feature level since 3 opens completely, and operations that were in progress continue.
 
-tests/compat/make_level.py makes the data of the present one.
+tests/compat/make_level.py generates the data of the current level.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from tests.compat.stored import compare, node_command_at, opened, read_facts
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("level", range(3, LEVEL + 1))
-def test_what_a_level_stored_goes_on(level: int, tmp_path: Path) -> None:
-    """The nodes start an hour after they were stopped: the archive keeps single seconds for a day."""
+def test_data_of_each_level_opens_and_pending_operations_continue(level: int, tmp_path: Path) -> None:
+    """The nodes start an hour after they were stopped, because the archive retains per-second
+    samples only for a day."""
     files = Path(__file__).parent / f"level-{level}"
     facts = read_facts(files)
     stopped_s = datetime.fromisoformat(max(facts["moments"])).timestamp()

@@ -1,4 +1,4 @@
-"""Clusters of released nodes become one of today's, node by node, while a program with a released client writes."""
+"""Released clusters are upgraded node by node while a program writes through a released client."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", slow_except([LAST], releases_since("0.2.0")))
-def test_a_rolling_upgrade(release: str, tmp_path: Path) -> None:
-    """Nodes of 0.1.0 can't run beside others (CHANGELOG.md)."""
+def test_rolling_upgrade_preserves_data_and_concurrent_writes(release: str, tmp_path: Path) -> None:
+    """Nodes of 0.1.0 cannot share a cluster with later releases (see CHANGELOG.md)."""
     client = "0.1.0" if release == "0.2.0" else release
     released = environ_of(release)
     with opened(WHEELS[release].parent, tmp_path, env=released) as (stored, old), today(old) as new:
@@ -90,7 +90,7 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
-def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
+def test_snapshot_transfer_works_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
     made = LocalCluster.create(tmp_path / "c", settings=settings | PATIENT, env=environ_of(release))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
@@ -116,7 +116,7 @@ def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp
                 assert api.good("GET", f"/v1/spaces/{name}/state?at=lvc:{lvc}") == state
 
 
-def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
+def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
     assert downgrades()[LAST][0] == LEVEL - 1
     for release, (_, named) in downgrades().items():
         known = json.loads((WHEELS[release].parent / "settings.json").read_text())
@@ -126,7 +126,7 @@ def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", releases_since("0.4.0"))  # 0.4.0 has settings to remove
-def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:
+def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, tmp_path: Path) -> None:
     level, to_remove = downgrades()[release]
     made = LocalCluster.create(tmp_path / "c", env=environ_of(release))
     with made.up() as old, today(old) as new:

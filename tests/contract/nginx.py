@@ -1,4 +1,4 @@
-"""The nginx of this machine, and settings that keep its files in one folder."""
+"""Locates the installed NGINX, and provides settings that keep its files in one directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One behaviour for the checkpoint store on LMDB and its twin on a simulated disk; then what crashes may leave."""
+"""The LMDB checkpoint store and its simulated counterpart behave identically and survive crashes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def open_store(request, tmp_path):
     return opened
 
 
-def test_rows_come_back_in_the_order_of_their_keys(open_store):
+def test_rows_are_returned_in_key_order(open_store):
     store = open_store()
     store.write(lambda: [("a", [(b"2", b"two"), (b"1", b"one")]), ("b", [(b"x", b"y")])])
     assert store.get("a", b"1") == b"one" and store.get("a", b"3") is None
@@ -39,7 +39,7 @@ def test_rows_come_back_in_the_order_of_their_keys(open_store):
     again.close()
 
 
-def test_rows_are_replaced_removed_and_emptied(open_store):
+def test_rows_can_be_replaced_or_deleted_and_tables_cleared(open_store):
     store = open_store()
     store.write(lambda: [("a", [(b"1", b"one"), (b"2", b"two")]), ("b", [(b"x", b"y")])])
     store.write(lambda: [("a", [(b"1", None), (b"2", b"zwei"), (b"9", None)]), ("b", None), ("b", [(b"n", b"new")])])
@@ -52,7 +52,7 @@ def test_rows_are_replaced_removed_and_emptied(open_store):
 
 
 @pytest.mark.parametrize("step", ["written a", "before commit"])
-def test_what_stops_before_the_commit_leaves_the_old_rows(open_store, step):
+def test_failure_before_the_commit_preserves_the_old_rows(open_store, step):
     store = open_store()
     store.write(lambda: [("a", [(b"1", b"old")])])
     store.close()
@@ -95,7 +95,7 @@ def after_a_cut(seed, cuts, **options):
     return SimCheckpointStore(disk, "/c", TABLES, **options).get("a", b"k"), whole
 
 
-def test_a_power_cut_anywhere_leaves_the_old_rows_or_the_new():
+def test_power_cut_anywhere_leaves_the_old_rows_or_the_new():
     seen = set()
     for seed in range(40):
         for cuts in range(6):
@@ -106,8 +106,8 @@ def test_a_power_cut_anywhere_leaves_the_old_rows_or_the_new():
     assert len(seen) == 2
 
 
-def test_an_image_that_is_overwritten_in_place_is_lost_by_some_cut():
-    """The planted bug: the suite above would not pass with it."""
+def test_power_cut_check_detects_in_place_overwrites():
+    """This planted bug shows that the preceding test can fail."""
     with pytest.raises((Corrupt, AssertionError)):
         for seed in range(40):
             for cuts in range(6):
@@ -115,7 +115,7 @@ def test_an_image_that_is_overwritten_in_place_is_lost_by_some_cut():
                 assert value in (b"first", b"second" * 400)
 
 
-def test_a_full_disk_leaves_the_old_rows_and_a_failed_sync_stops():
+def test_full_disk_preserves_the_old_rows_and_failed_sync_is_fatal():
     disk = SimDisk(3)
     store = written(disk)
     disk.capacity_bytes = disk.used_bytes() + 10
@@ -129,8 +129,9 @@ def test_a_full_disk_leaves_the_old_rows_and_a_failed_sync_stops():
         store.write(lambda: [("a", [(b"k", b"lost")])])
 
 
-def test_a_commit_that_failed_is_no_checkpoint_to_the_next_process_nor_after_a_power_cut():
-    """Seed 1223 of whole clusters. LMDB puts the old head back into the cache, which still shows the new one."""
+def test_failed_commit_stays_invisible_after_a_restart_or_power_cut():
+    """Found by seed 1223 of the cluster simulation. LMDB restores the old header in the page cache, which would
+    otherwise still show the new one."""
     disk = SimDisk(3)
     store = written(disk)
     disk.fail_sync = lambda path: path.endswith("data.mdb")
@@ -143,9 +144,10 @@ def test_a_commit_that_failed_is_no_checkpoint_to_the_next_process_nor_after_a_p
     assert SimCheckpointStore(disk, "/c", TABLES).get("a", b"k") == b"first"
 
 
-def test_what_an_opened_store_shows_survives_a_power_cut():
-    """Seed 1703 of whole clusters: a node was killed between a commit's last write and its sync, and its next process
-    gave slots away that only the checkpoint before needed; then the power went, and that one was back."""
+def test_rows_visible_after_opening_survive_a_power_cut():
+    """Found by seed 1703 of the cluster simulation. A node was killed between the last write of a commit and its sync.
+    After the restart, it reused slots that only the previous checkpoint needed, and a power cut then revived that
+    checkpoint."""
     disk = SimDisk(3)
     store = written(disk)
 
@@ -165,8 +167,8 @@ def test_what_an_opened_store_shows_survives_a_power_cut():
     assert SimCheckpointStore(disk, "/c", TABLES).get("a", b"k") == shown
 
 
-def test_the_real_store_syncs_what_it_finds(tmp_path, monkeypatch):
-    """What is in the cache after a kill can't be lost by a test on a real disk: this one sees the call to LMDB."""
+def test_lmdb_store_syncs_when_opened_for_writing(tmp_path, monkeypatch):
+    """A test cannot discard the page cache of a real disk, so this one observes the call to LMDB."""
     synced = []
     real = checkpoint_store.lmdb.open
 
@@ -187,7 +189,7 @@ def test_the_real_store_syncs_what_it_finds(tmp_path, monkeypatch):
     assert synced == [(str(tmp_path / "c"), True)]
 
 
-def test_rot_is_named():
+def test_corruption_error_names_the_file():
     for seed in range(30):
         disk = SimDisk(seed)
         written(disk).close()

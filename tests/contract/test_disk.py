@@ -1,4 +1,4 @@
-"""One behaviour for the real disk and the simulated one."""
+"""The real disk and the simulated disk behave identically."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def folder(place):
     return place[1]
 
 
-def test_reads_back_what_was_written_and_stops_at_the_end(disk, folder):
+def test_read_returns_written_bytes_and_stops_at_the_end_of_the_file(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.pwrite(b"hello", 3)
     file.pwritev([b"ab", memoryview(b"cd"), bytearray(b"e")], 8)
@@ -40,13 +40,13 @@ def test_reads_back_what_was_written_and_stops_at_the_end(disk, folder):
     assert disk.open(f"{folder}/a").pread(2, 8) == b"ab"
 
 
-def test_many_buffers_in_one_write(disk, folder):
+def test_vectored_write_accepts_thousands_of_buffers(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.pwritev([b"%04d" % number for number in range(3000)], 1)
     assert file.pread(4, 1 + 4 * 2999) == b"2999"
 
 
-def test_fallocate_extends_with_zeros_and_keeps_what_is_there(disk, folder):
+def test_fallocate_appends_zeros_and_preserves_content(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.pwrite(b"x" * 10, 0)
     file.fallocate(20)
@@ -58,7 +58,7 @@ def test_fallocate_extends_with_zeros_and_keeps_what_is_there(disk, folder):
     assert file.pread(100, 0) == b"xxxx\0\0"
 
 
-def test_a_mapping_and_the_file_are_the_same_bytes(disk, folder):
+def test_mapping_and_file_stay_coherent(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.fallocate(4096)
     first = file.map(4096)
@@ -76,7 +76,7 @@ def test_a_mapping_and_the_file_are_the_same_bytes(disk, folder):
     assert bytes(first[10:13]) == b"axc"  # a mapping outlives its descriptor
 
 
-def test_writing_back_changes_nothing(disk, folder):
+def test_write_back_preserves_content_and_size(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.fallocate(12288)
     view = file.map(12288)
@@ -85,7 +85,7 @@ def test_writing_back_changes_nothing(disk, folder):
     assert file.pread(3, 5000) == b"abc" and file.size() == 12288
 
 
-def test_names(disk, folder):
+def test_rename_and_unlink_update_the_directory(disk, folder):
     disk.open(f"{folder}/b", create=True).pwrite(b"b", 0)
     disk.open(f"{folder}/a", create=True).pwrite(b"a", 0)
     assert disk.listdir(folder) == ["a", "b"]
@@ -98,14 +98,14 @@ def test_names(disk, folder):
     assert disk.listdir(folder) == []
 
 
-def test_an_open_file_outlives_its_name(disk, folder):
+def test_open_file_stays_readable_after_unlink(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.pwrite(b"still", 0)
     disk.unlink(f"{folder}/a")
     assert file.pread(5, 0) == b"still"
 
 
-def test_errors_are_those_of_the_kernel(disk, folder):
+def test_errors_match_those_of_the_kernel(disk, folder):
     with pytest.raises(FileNotFoundError):
         disk.open(f"{folder}/none")
     with pytest.raises(FileNotFoundError):
@@ -125,7 +125,7 @@ def test_errors_are_those_of_the_kernel(disk, folder):
         closed.pread(1, 0)
 
 
-def test_folders_and_entropy(disk, folder):
+def test_disk_creates_directories_and_reports_free_space_and_entropy(disk, folder):
     disk.makedirs(f"{folder}/x/y")
     disk.makedirs(f"{folder}/x/y")
     assert disk.listdir(folder) == ["x"]
@@ -133,7 +133,7 @@ def test_folders_and_entropy(disk, folder):
     assert len(disk.entropy(8)) == 8 and disk.entropy(8) != disk.entropy(8)
 
 
-def test_install_file_replaces(disk, folder):
+def test_install_file_replaces_an_existing_file(disk, folder):
     install_file(disk, f"{folder}/f", b"one, and longer")
     install_file(disk, f"{folder}/f", b"two")
     assert disk.open(f"{folder}/f").pread(99, 0) == b"two"

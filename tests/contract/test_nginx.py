@@ -83,7 +83,7 @@ def test_nginx_agrees_with_the_sdk(rules: Rules, spaces: str, tmp_path: Path) ->
             assert connection.getresponse().read().decode() == f"{version} {TARGETS[version]}", (user, attrs)
 
 
-def test_a_name_that_is_no_variable_is_refused() -> None:
+def test_invalid_variable_name_is_rejected() -> None:
     with pytest.raises(ValueError, match="is not an NGINX variable"):
         render(Rules(default="v1", weights=WEIGHTS), "shop", user="$x; }")
     with pytest.raises(ValueError, match=r"attribute 'a\.b'"):

@@ -1,4 +1,4 @@
-"""The simulation's SQLite keeps what a real file keeps."""
+"""The simulated SQLite database persists the same data as a real file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def add(file: Database, uid: int, nbytes: int = 0) -> None:
 
 
 @pytest.mark.parametrize("kind", ["real", "killed", "power cut"])
-def test_only_committed_rows_survive_and_free_pages_are_given_back(tmp_path, kind):
+def test_only_committed_rows_survive_and_free_pages_are_released(tmp_path, kind):
     disk = SimDisk()
     for life in range(1, 4):
         connection = sqlite3.connect(tmp_path / "file") if kind == "real" else SimConnection(disk, "/file")
@@ -38,7 +38,7 @@ def test_only_committed_rows_survive_and_free_pages_are_given_back(tmp_path, kin
             disk.restart(keep=0.0)
 
 
-def test_a_commit_fails_on_a_full_disk():
+def test_commit_fails_on_a_full_disk():
     file = Database(SimConnection(SimDisk(capacity_bytes=50_000), "/file"), TABLES, 1)
     add(file, 1, 100_000)
     with pytest.raises(sqlite3.OperationalError, match="No space"):

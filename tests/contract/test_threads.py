@@ -1,4 +1,4 @@
-"""One behaviour for threads of the operating system and those of the simulation."""
+"""Operating system threads and simulated threads behave identically."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def world(request):
     return request.param()
 
 
-def test_a_queue_hands_over_in_order(world):
+def test_queue_delivers_in_order(world):
     threads, got = world.threads, []
 
     def work():
@@ -62,7 +62,7 @@ def test_a_queue_hands_over_in_order(world):
     assert world.run(work) == [1, 2, 3]
 
 
-def test_an_answer_comes_or_the_time_is_over(world):
+def test_future_returns_raises_or_times_out(world):
     threads = world.threads
 
     def work():
@@ -79,7 +79,7 @@ def test_an_answer_comes_or_the_time_is_over(world):
     assert world.run(work) == [7, True, False]
 
 
-def test_a_condition_can_be_taken_twice_and_lets_go_while_it_waits(world):
+def test_condition_is_reentrant_and_released_while_waiting(world):
     threads = world.threads
 
     def work():
@@ -103,7 +103,7 @@ def test_a_condition_can_be_taken_twice_and_lets_go_while_it_waits(world):
     assert world.run(work) == (["told"], False)
 
 
-def test_an_event_is_waited_for_and_cleared(world):
+def test_event_can_be_awaited_and_cleared(world):
     threads = world.threads
 
     def work():
@@ -117,7 +117,7 @@ def test_an_event_is_waited_for_and_cleared(world):
     assert world.run(work) == (False, True, False)
 
 
-def test_a_lock_keeps_others_out(world):
+def test_lock_is_exclusive(world):
     threads = world.threads
 
     def work():
@@ -137,7 +137,7 @@ def test_a_lock_keeps_others_out(world):
     assert world.run(work) == ["first", "second"]
 
 
-def test_a_pool_works_one_after_the_other_with_one_worker(world):
+def test_pool_with_one_worker_runs_jobs_in_order(world):
     threads = world.threads
 
     def work():
@@ -152,7 +152,7 @@ def test_a_pool_works_one_after_the_other_with_one_worker(world):
     assert world.run(work) == [1, 2]
 
 
-def test_a_pool_that_has_ended_lets_work_go(world):
+def test_pool_discards_jobs_after_shutdown(world):
     threads = world.threads
 
     def work():
@@ -164,7 +164,7 @@ def test_a_pool_that_has_ended_lets_work_go(world):
     assert not world.run(work)
 
 
-def test_each_thread_has_a_name_of_its_own(world):
+def test_each_thread_has_a_distinct_identity(world):
     threads = world.threads
 
     def work():
@@ -197,7 +197,7 @@ def test_threads_of_a_dead_process_unwind_and_do_nothing_more():
         sim.threads.spawn(work, name="too late")
 
 
-def test_what_nobody_takes_is_told():
+def test_uncaught_exception_is_reported():
     sim = Sim()
     sim.threads.spawn(lambda: 1 // 0, name="wrong")
     sim.timeline.run_until(1.0)

@@ -1,4 +1,4 @@
-"""Installs as users do them: by pip into a fresh virtual environment, no compiler, and no checkout in sight."""
+"""Installs the package as users do: with pip, into a fresh virtual environment, without a compiler or a checkout."""
 
 from __future__ import annotations
 

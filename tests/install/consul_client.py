@@ -1,4 +1,4 @@
-"""What programs do with a client of Consul: run with it, and nothing of this project, in an environment of its own.
+"""Exercises a Consul client library. It runs in an environment that has that library but not this project.
 
 consul_client.py sync|asyncio|consul-kv URL
 """

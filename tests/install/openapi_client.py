@@ -1,5 +1,5 @@
-"""Saves, loads and goes back with the client that openapi-python-client makes of `/openapi.json`. Runs beside that
-client, in an environment without this project.
+"""Saves, loads and rolls back with the client that openapi-python-client generates from `/openapi.json`. It runs in an
+environment that has that client but not this project.
 
 openapi_client.py URL
 """

@@ -1,4 +1,4 @@
-"""Clients that were written for Consul, unchanged, each in an environment of its own: they share the name `consul`."""
+"""Unmodified Consul clients work. Each needs its own environment, because they share the module name `consul`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
         ("consul-kv==0.7.4", ["consul-kv"]),
     ],
 )
-def test_the_client(package: str, ways: list[str], venv: Callable[..., Venv], lastgood_cluster: TestCluster) -> None:
+def test_consul_client_works_unmodified(
+    package: str, ways: list[str], venv: Callable[..., Venv], lastgood_cluster: TestCluster
+) -> None:
     made = venv("client")
     made.install(package)
     script = Path(__file__).with_name("consul_client.py")

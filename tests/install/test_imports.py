@@ -45,7 +45,7 @@ def run_recipes(program, tmp_path, **variables):
     return {space_key(row["space"]): row["state"] for row in rows}
 
 
-def test_redis(tmp_path):
+def test_redis_recipe_imports_strings_and_hashes(tmp_path):
     if shutil.which("redis-server") is None:
         pytest.skip("Redis is not installed (Debian: apt-get install redis-server)")
     (port,) = free_ports(1)
@@ -58,7 +58,7 @@ def test_redis(tmp_path):
     assert states == dict.fromkeys(keys, STATE) | {"cart:1": {"tea": "2", "note": TEXT}}
 
 
-def test_postgresql(tmp_path):
+def test_postgresql_recipe_imports_all_rows(tmp_path):
     initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if initdb is None:
         pytest.skip("PostgreSQL is not installed (Debian: apt-get install postgresql)")

@@ -1,4 +1,4 @@
-"""The ways to install it, and that each does the main job afterwards."""
+"""Each installation method produces a working installation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ print(lastgood.connect.__name__, importlib.util.find_spec("click"), importlib.ut
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["git", "sdk"])
-def test_the_client_alone(where: str, venv: Callable[..., Venv], clone: Path) -> None:
+def test_client_installs_without_the_server(where: str, venv: Callable[..., Venv], clone: Path) -> None:
     made = venv("client")
     made.install(f"git+file://{clone}" if where == "git" else str(clone / "sdk"))
     assert made.run(made.python, "-c", CLIENT).stdout == "connect None None\n"
@@ -34,8 +34,10 @@ def test_the_client_alone(where: str, venv: Callable[..., Venv], clone: Path) ->
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("versions", slow_after(1, ["pinned", "newest"]))
-def test_the_server(versions: str, venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
-    """The demo starts nodes, saves, takes back by the command line, and checks each step."""
+def test_installed_server_passes_the_demo(
+    versions: str, venv: Callable[..., Venv], clone: Path, tmp_path: Path
+) -> None:
+    """The demo starts nodes, saves, rolls back through the CLI, and checks each step."""
     made = venv("server")
     pins = [f"--{option}={clone / 'constraints.txt'}" for option in ("constraint", "build-constraint")]
     made.install(f"lastgood[server] @ git+file://localhost{clone}", *(pins if versions == "pinned" else []))
@@ -44,8 +46,8 @@ def test_the_server(versions: str, venv: Callable[..., Venv], clone: Path, tmp_p
 
 
 @pytest.mark.slow
-def test_what_is_packed(venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
-    """The source distribution has the code, and nothing else of the repository; a wheel made of it is the same one."""
+def test_distributions_contain_only_the_code(venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
+    """A wheel built from the source distribution must match one built from the repository."""
     made = venv("build")
     made.install("setuptools>=77")
     sdist = "from setuptools import build_meta; import sys; print(build_meta.build_sdist(sys.argv[1]))"

@@ -1,4 +1,4 @@
-"""A client that a generator makes of what a node says of itself, in an environment of its own."""
+"""A client generated from a node's OpenAPI document works in a separate environment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.install.conftest import Venv
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
 
-def test_the_made_client(venv: Callable[..., Venv], lastgood_cluster: TestCluster, tmp_path: Path) -> None:
+def test_generated_client_saves_loads_and_rolls_back(
+    venv: Callable[..., Venv], lastgood_cluster: TestCluster, tmp_path: Path
+) -> None:
     made, url = venv("client"), lastgood_cluster.endpoints[0]
     made.install("openapi-python-client==0.29.1")
     generate = (made.folder / "bin" / "openapi-python-client", "generate", "--meta", "none")

@@ -1,4 +1,4 @@
-"""The client beside other releases of what it needs: its own tests, and a real cluster of this environment's nodes."""
+"""With other versions of its dependencies, the SDK passes its unit tests and works with a real cluster."""
 
 from __future__ import annotations
 
@@ -39,8 +39,10 @@ def oldest(requirement: str) -> str:
 
 
 @pytest.mark.parametrize("releases", ["oldest", "newest"])
-def test_the_client(releases: str, venv: Callable[..., Venv], clone: Path, lastgood_cluster: TestCluster) -> None:
-    """The two ends of what is supported: all as old as it may be, and all as new as it is, Python too."""
+def test_sdk_works_with_the_oldest_and_newest_dependencies(
+    releases: str, venv: Callable[..., Venv], clone: Path, lastgood_cluster: TestCluster
+) -> None:
+    """The newest dependencies are tested with the newest available Python."""
     made = venv("service", python=sys.executable if releases == "oldest" else newest_python())
     project = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
     needed = [*project["dependencies"], *chain.from_iterable(project["optional-dependencies"].values())]

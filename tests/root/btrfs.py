@@ -1,4 +1,5 @@
-"""On a full btrfs, what was written once can be written again. Inside namespaces: `python -m tests.root.btrfs NAME`."""
+"""Checks that written pages can be overwritten on a full btrfs. Run in namespaces: `python -m
+tests.root.btrfs NAME`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real faults need namespaces, and most of them root. What is not possible here is skipped with its reason."""
+"""Real faults need namespaces, and most need root. A test that cannot run here is skipped with the reason."""
 
 from __future__ import annotations
 

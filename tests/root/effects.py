@@ -1,4 +1,4 @@
-"""What each fault does, measured. Runs inside namespaces of its own: `python -m tests.root.effects NAME`."""
+"""Measures the effect of each fault. Runs inside its own namespaces: `python -m tests.root.effects NAME`."""
 
 from __future__ import annotations
 

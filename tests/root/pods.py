@@ -1,6 +1,6 @@
-"""Nodes as the pods of deploy/kubernetes: its settings and names, a root that can't be written, other addresses.
+"""Runs nodes like the pods of deploy/kubernetes: same settings and names, a read-only root, and changing addresses.
 
-Runs inside namespaces of its own: `python -m tests.root.pods NAME`.
+Runs inside its own namespaces: `python -m tests.root.pods NAME`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""An install over a link of 10 Mbit/s that loses 5 % of its packets, beside what plain TCP makes of the same link.
+"""Compares a snapshot transfer with plain TCP on a 10 Mbit/s link that loses 5% of its packets.
 
-Runs inside namespaces of its own: `python -m tests.root.slow_link NAME [MIB]`. The victim has this one link only: the
-third node is cut off from it for good.
+Runs inside its own namespaces: `python -m tests.root.slow_link NAME [MIB]`. The receiver has only this link, because it
+is permanently partitioned from the third node.
 """
 
 from __future__ import annotations

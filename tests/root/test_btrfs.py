@@ -1,4 +1,4 @@
-"""A file system that writes changes to new places: a full one ends no process that writes to mapped pages."""
+"""A full copy-on-write file system does not crash a process that writes to mapped pages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", ["a_mapped_file_of_a_node", "an_arena"])
-def test_a_full_btrfs_takes_changes_of_what_is_there(name: str, inside: Callable[..., None]) -> None:
+def test_full_btrfs_accepts_overwrites(name: str, inside: Callable[..., None]) -> None:
     if shutil.which("mkfs.btrfs") is None or "btrfs" not in Path("/proc/filesystems").read_text(encoding="ascii"):
         pytest.skip("mkfs.btrfs (btrfs-progs), or btrfs in the kernel, is missing")
     inside("tests.root.btrfs", name, "disks")

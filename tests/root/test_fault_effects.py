@@ -1,4 +1,4 @@
-"""Each fault does what its name says: a cut that does not cut makes every run hold."""
+"""Each injected fault takes effect. An ineffective fault would let every chaos run pass."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ EFFECTS = [
 
 
 @pytest.mark.parametrize(("name", "needs"), EFFECTS, ids=[name for name, _ in EFFECTS])
-def test_effect(name, needs, inside):
+def test_fault_has_its_intended_effect(name, needs, inside):
     inside("tests.root.effects", name, *needs)

@@ -1,4 +1,4 @@
-"""Runs with real faults hold, and a node that acknowledges before its disk has it is found by a power cut."""
+"""Chaos runs with real faults pass, and a power cut exposes a node that acknowledges writes before syncing them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def holds(status, broken, document):
 
 
 @pytest.mark.slow
-def test_a_slice_of_the_nemesis_holds(run, tmp_path):
+def test_short_nemesis_run_passes(run, tmp_path):
     status, broken, document = run("nemesis", 8, seed=5)
     holds(status, broken, document)
     rows = [json.loads(line) for line in (tmp_path / "result" / "timeline.jsonl").read_text().splitlines()]
@@ -52,23 +52,23 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_power_cut_finds_who_acknowledges_too_early(run):
+def test_power_cut_exposes_early_acknowledgements(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
 
 
-def test_a_power_cut_of_all_nodes_loses_nothing(run):
+def test_power_cut_of_all_nodes_loses_nothing(run):
     holds(*run("power-cut-all", 4))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MACHINES)
-def test_every_scenario_holds(name, run):
+def test_every_scenario_passes(name, run):
     holds(*run(name, 15))
 
 
 @pytest.mark.slow
-def test_the_nemesis_holds_on_five_nodes(run):
+def test_nemesis_run_passes_on_five_nodes(run):
     holds(*run("nemesis", 60, seed=7, nodes=5))
 
 

@@ -1,4 +1,4 @@
-"""A link of 10 Mbit/s that loses packets or queues them: no election, and installs get most of what it can carry."""
+"""On a lossy or congested 10 Mbit/s link, snapshot transfers use most of the bandwidth and cause no election."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("name", ["incompressible", "packed", "far", "deep"])
-def test_an_install_over_it(inside, name):
+def test_snapshot_transfer_completes_over_a_slow_link(inside, name):
     inside("tests.root.slow_link", name, "cuts", "switch")

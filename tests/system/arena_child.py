@@ -1,6 +1,6 @@
-"""A service with an arena that does what its seed says until it is killed, and says after each step that it is done.
+"""A service that changes an arena until it is killed, and reports each completed step.
 
-The steps are a function of the seed alone, so whoever kills it knows what must be found.
+The steps depend only on the seed, so the test can compute the expected state.
 """
 
 from __future__ import annotations

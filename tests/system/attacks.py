@@ -1,4 +1,4 @@
-"""Bytes that nobody honest sends: requests that can be read in two ways, floods, bombs. For the attack tests."""
+"""Malicious input for the attack tests: ambiguous requests, floods and oversized payloads."""
 
 from __future__ import annotations
 

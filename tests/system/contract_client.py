@@ -1,4 +1,4 @@
-"""The tests' client for plain HTTP to real nodes. `Client` also holds every answer against the served OpenAPI."""
+"""A plain HTTP client for real nodes. `Client` also validates every response against the served OpenAPI document."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Nodes as forks of a process that has imported a node: tests start hundreds, and each would import for a second.
+"""Forks nodes from a process that has already imported their code, which saves a second for each of hundreds of nodes.
 
-`start` stands in for subprocess.Popen in LocalCluster, for the MODULES and for `python -P -c SOURCE`.
-Nodes that `lastgood up`, the demo and runs in namespaces start are processes from scratch, and so is one with another
-PYTHONPATH or another command, such as FROM_SCRATCH.
+`start` replaces subprocess.Popen in LocalCluster, for the MODULES and for `python -P -c SOURCE`. Nodes started by
+`lastgood up`, the demo or a run in namespaces are fresh processes. So are nodes with another PYTHONPATH or another
+command, such as FROM_SCRATCH.
 
-    python -m tests.system.forks FD      what is forked; one question a message on that socket
+    python -m tests.system.forks FD      the fork server, which reads one request per message from that socket
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A game room with 50 players, saved 20 times a second, half of the time under a guard. It is killed at any moment.
+"""A game room with 50 players that saves 20 times a second, half of the time under a guard, until it is killed.
 
-One JSON line for what it loaded and for each state that was acknowledged: `[what, tick, update]`, where `update` is the
-last one under which the game was played. A guard that this process loses while it lives ends it with a traceback.
+It prints a JSON line `[what, tick, update]` for the loaded state and for each acknowledged save, where `update` is the
+latest update under which the game was played. If it loses a guard while running, it exits with a traceback.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A game on a cluster that is swapped to good and bad versions in turn, until somebody kills it. Tells of each tick."""
+"""A game that alternates between good and bad versions by hot swaps, and reports each tick until it is killed."""
 
 from __future__ import annotations
 

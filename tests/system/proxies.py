@@ -1,4 +1,4 @@
-"""Proxies before nodes: NGINX as the manual sets it up, and one whose behaviour a test decides."""
+"""Proxies in front of nodes: NGINX as the manual configures it, and a proxy that tests can script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps of "A majority is lost" in docs/recovery.md, by the commands and the edits of files that it names."""
+"""Performs the steps of "A majority is lost" in docs/recovery.md, with the documented commands and file edits."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`import sqlite3` finds our module, and each database in memory, and each file, is a space of the node `SPACES`.
+"""Replaces `sqlite3` with our module, so that every in-memory or file database is a space on the node `SPACES`.
 
-For tests of others that know nothing of spaces: a plugin of pytest (`-p sqlite_spaces`), or imported before them.
+Third-party test suites load it as a pytest plugin (`-p sqlite_spaces`) or import it first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ways in which users reach real nodes: the command line, metrics, a program that keeps writing."""
+"""Helpers that access real nodes as users do: through the CLI, the metrics, and a program that keeps writing."""
 
 from __future__ import annotations
 

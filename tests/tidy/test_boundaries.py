@@ -1,4 +1,4 @@
-"""The borders of docs/internals/architecture.md. Imports for annotations count too."""
+"""Enforces the package boundaries in docs/architecture.md, including imports that only annotations use."""
 
 import ast
 import re
@@ -58,16 +58,16 @@ def reached(name):
     return seen
 
 
-def test_the_service_never_sees_the_registry():
+def test_service_does_not_access_the_registry():
     assert using({"registry", "Registry", "applier"}, inside("cluster.service", "cluster.api")) == set()
 
 
-def test_the_service_imports_few_modules_of_the_node():
+def test_service_imports_few_modules_of_the_node():
     found = imported_by(inside("cluster.service", "cluster.api")) & inside("node")
     assert 0 < len(found) <= NODE_MODULES_MAX, sorted(found)
 
 
-def test_no_handler_gets_all_parts():
+def test_no_handler_receives_all_node_components():
     assert using({"NodeParts"}, FILES) == inside(
         "cluster.runtime", "cluster.service.service", "cluster.service.handlers"
     )
@@ -84,13 +84,13 @@ def test_readers_and_writers_do_not_know_which_spaces_are_packed():
 
 
 @pytest.mark.parametrize("package", ["lastgood.", "lastgood_server."])
-def test_circles_of_imports_are_small(package):
+def test_import_cycles_are_small(package):
     circles = ([one for one in reached(name) if name in reached(one)] for name in FILES if name.startswith(package))
     largest = max(circles, key=len)
     assert len(largest) <= CIRCLE_FILES_MAX, sorted(largest)
 
 
-def test_the_node_imports_no_addition():
+def test_node_imports_no_optional_sdk_feature():
     addition = re.compile(r"lastgood\.(routes|fleet|hotswap|arena|sqlite|repair)")
     assert list(filter(addition.match, imported_by(inside("node")))) == []
 

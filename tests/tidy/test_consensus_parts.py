@@ -1,4 +1,4 @@
-"""Each part of the consensus core is given the other parts that it uses, and keeps to their public names."""
+"""Each component of the consensus core receives its dependencies explicitly and uses only their public names."""
 
 import re
 from pathlib import Path
@@ -32,10 +32,10 @@ def test_only_the_installer_gets_the_whole_core():
 
 
 @pytest.mark.parametrize("file", PARTS.values())
-def test_a_part_touches_nothing_private_of_another(file):
+def test_component_uses_no_private_name_of_another(file):
     assert re.findall(rf"(?:core|{'|'.join(PARTS)})\._\w+", source(file)) == []
 
 
-def test_the_guard_checks_every_private_name_that_the_engine_uses() -> None:
+def test_guard_checks_every_private_name_that_the_engine_uses() -> None:
     used = set(re.findall(r"_SyncObj(__\w+)", Path(engine.__file__).read_text(encoding="utf-8")))
     assert used and used <= {*guard.PRIVATE_METHODS, *guard.PRIVATE_ATTRIBUTES}

@@ -1,4 +1,4 @@
-"""Apply goes by the cluster's feature level: what the build itself can do is out of its reach."""
+"""Apply depends only on the cluster's feature level, never on the level that the running build supports."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def taken(source: str) -> set[str]:
 
 
 @pytest.mark.parametrize("path", sorted(NODE.rglob("*.py")), ids=lambda path: path.name)
-def test_apply_does_not_know_the_build(path: Path) -> None:
+def test_apply_does_not_import_the_level_of_the_build(path: Path) -> None:
     assert path.name in KNOW or not taken(path.read_text(encoding="utf-8"))
 
 
-def test_the_check_sees_them() -> None:
+def test_check_detects_imports_of_the_build_level() -> None:
     assert taken("from lastgood_server.node.log.levels import FIRST, THIS") == {"THIS"}
     assert (
         taken("from lastgood_server.node.log import levels")

@@ -1,4 +1,4 @@
-"""No code needs a name of the kernel that a build of Python may lack."""
+"""No code depends on a Linux-specific name that some Python builds lack."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def needed(source: str) -> list[str]:
     return [f"{module}.{name}" for module, name in lacking if f'hasattr({module}, "{name}")' not in source]
 
 
-def test_names_of_linux_come_from_one_module() -> None:
+def test_linux_specific_names_come_from_one_module() -> None:
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
     found = [f"{path.relative_to(ROOT)}: {name}" for path in paths for name in needed(path.read_text(encoding="utf-8"))]
     assert found == [], "take them from lastgood.linux; add names of POSIX to tests/portable.py"
 
 
-def test_the_check_sees_them() -> None:
+def test_check_detects_linux_specific_names() -> None:
     source = "from fcntl import F_ADD_SEALS\nsocket.TCP_NODELAY, socket.TCP_NOTSENT_LOWAT, os.memfd_create, os.open"
     assert needed(source) == ["fcntl.F_ADD_SEALS", "socket.TCP_NOTSENT_LOWAT", "os.memfd_create"]

@@ -1,4 +1,4 @@
-"""Style as a test: banned calls, sizes of functions, no paths of a machine."""
+"""Checks the source for banned calls, long functions and machine-specific paths."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def banned(source: str, path: str) -> list[str]:
     return found
 
 
-def test_no_banned_calls() -> None:
+def test_source_has_no_banned_calls() -> None:
     assert [found for path in SOURCES for found in banned(path.read_text(), str(path.relative_to(ROOT)))] == []
 
 
-def test_functions_fit_a_screen() -> None:
+def test_functions_stay_within_the_line_limit() -> None:
     long = [
         f"{path}:{node.lineno} {node.name} has {node.end_lineno - node.lineno + 1} lines"
         for path in SOURCES
@@ -51,13 +51,13 @@ def test_functions_fit_a_screen() -> None:
     assert long == []
 
 
-def test_the_checks_see_violations() -> None:
+def test_check_detects_banned_calls() -> None:
     code = "import pickle\nimport time\ntime.time()\n"
     assert len(banned(code, "node/wrong.py")) == 2
 
 
-def test_nothing_names_a_machine() -> None:
-    """Paths and hosts of whoever built this mean nothing to a reader."""
+def test_files_contain_no_machine_specific_paths() -> None:
+    """The paths and hosts of a developer's machine mean nothing to a reader."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Nothing foreign is unpickled: no module of ours can, and the engine, whose library could, has it taken away."""
+"""Untrusted data is never unpickled: our modules do not use pickle, and it is disabled in the Raft library."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def runs_foreign_bytes(source: str) -> list[str]:
 
 
 # The first runs the library's own file, whose hash was compared before: tests/unit/cluster/consensus/test_guard.py. The
-# second has YAML taken apart into text, and makes no objects of it: test_yaml_is_only_taken_apart.
+# second has YAML taken apart into text, and makes no objects of it: test_yaml_is_parsed_without_constructing_objects.
 ALLOWED = {"cluster/consensus/guard.py": 1, "tools/desired.py": 1}
 
 
@@ -48,7 +48,7 @@ def test_no_module_can_unpickle() -> None:
     assert {name: len(ways) for name, ways in found.items() if ways} == ALLOWED, found
 
 
-def test_yaml_is_only_taken_apart() -> None:
+def test_yaml_is_parsed_without_constructing_objects() -> None:
     tree = ast.parse((ROOT / "tools/desired.py").read_text(encoding="utf-8"))
     used = {
         node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "yaml"
@@ -56,7 +56,7 @@ def test_yaml_is_only_taken_apart() -> None:
     assert used == {"compose_all", "SafeLoader", "Node", "ScalarNode", "SequenceNode", "YAMLError", "MarkedYAMLError"}
 
 
-def test_the_check_sees_each_way() -> None:
+def test_check_detects_each_unsafe_deserializer() -> None:
     code = (
         "import pickle\nfrom pysyncobj import pickle\nimport marshal as m\neval('1')\nnp.load(f, allow_pickle=True)\n"
     )
@@ -64,7 +64,7 @@ def test_the_check_sees_each_way() -> None:
 
 
 @pytest.mark.parametrize("name", ["loads", "load", "Unpickler", "dumps"])
-def test_the_engine_cannot_either(name: str) -> None:
+def test_raft_engine_cannot_unpickle(name: str) -> None:
     engine = guard.load_engine(now=lambda: 1.0, random=lambda: 0.5, journal=None)
     with pytest.raises(FailStop, match="pickle"):
         getattr(engine.pickle, name)(b"cos\nsystem\n(S'true'\ntR.")

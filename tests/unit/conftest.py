@@ -13,10 +13,10 @@ TURN_S_MAX: Final = 0.0005
 
 @pytest.fixture
 async def steady_clock() -> None:
-    """Hides a busy machine from the test's event loop, for tests with short limits and both sides on that loop.
+    """Hides machine load from the test's event loop, for tests with short timeouts and both peers on that loop.
 
-    Its clock counts the time that the loop waits for a timer, and at most TURN_S_MAX for the work of a turn. So a limit
-    ends when nothing comes, and not because the process stood still while the answer was on its way.
+    The clock counts the time spent waiting for timers, plus at most TURN_S_MAX per loop iteration. A timeout therefore
+    expires only if no response arrives, and never because the process stalled while one was in flight.
     """
     loop: Any = asyncio.get_running_loop()  # it ends with the test, so nothing is put back
     select = loop._selector.select

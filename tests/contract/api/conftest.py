@@ -1,4 +1,4 @@
-"""A running API over a scripted service, for every test here."""
+"""Provides a running API server that is backed by a scripted service."""
 
 from collections.abc import AsyncIterator
 

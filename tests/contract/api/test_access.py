@@ -1,4 +1,4 @@
-"""Tokens and roles at every door: each operation by each role, HTTP and stream, and tokens that come and go."""
+"""Authentication and authorization over HTTP and WebSocket, including changes to the token table."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def target(row):
     return re.sub(r"\{\w+\}", "1", row.path) + ("?offset=0" if row.id == "putData" else "")
 
 
-def test_every_row_says_its_role():
+def test_every_operation_declares_its_role():
     assert {row.id for row in OPERATIONS if row.role is Role.NOBODY} == {"getLivez", "getReadyz"}
     for row in OPERATIONS:
         if row.method != "GET" and row.id not in ("postSql", "putTxn"):
@@ -48,7 +48,7 @@ def test_every_row_says_its_role():
 
 
 @pytest.mark.parametrize("role", [None, "read", "write", "admin"])
-async def test_every_operation_by_every_role(door, role):
+async def test_every_operation_enforces_its_role(door, role):
     for row in OPERATIONS:
         if row.content == "consul":
             continue  # test_consul.py
@@ -86,7 +86,7 @@ async def test_every_operation_by_every_role(door, role):
         "Bearer " + hashlib.sha256(b"tok-w").hexdigest(),
     ],
 )
-async def test_what_is_no_token_is_401_and_never_repeated(door, value):
+async def test_invalid_token_gets_401_and_is_not_echoed(door, value):
     for path in ("/v1/spaces", "/v1/nothing", "/"):
         status, _, body = await door.ask("GET", path, headers={"Authorization": value})
         assert (status, body["code"]) == (401, "unauthorized")
@@ -96,19 +96,19 @@ async def test_what_is_no_token_is_401_and_never_repeated(door, value):
     assert "lastgood_unauthorized_total 3.0" in exposition and "tok-" not in exposition
 
 
-async def test_the_scheme_has_no_case_and_two_headers_are_none(door):
+async def test_auth_scheme_is_case_insensitive_and_duplicate_headers_are_rejected(door):
     assert (await door.ask("GET", "/v1/spaces", headers=bearer("read", "bEARER")))[0] == 404
     two = [("Authorization", "Bearer tok-w"), ("Authorization", "Bearer tok-a")]
     assert (await door.ask("GET", "/v1/spaces", headers=two))[0] == 401
 
 
-async def test_a_body_is_not_read_from_somebody_who_may_not(door):
+async def test_unauthorized_request_is_rejected_before_its_body_is_read(door):
     head = "PUT /v1/spaces/a/data?offset=0 HTTP/1.1\nHost: localhost\nContent-Length: 1000000\nExpect: 100-continue"
     assert (await door.raw(head))[0] == 401
     assert (await door.raw(head + "\nAuthorization: Bearer tok-w\nX-Lastgood-Forwarded: n2"))[0] == 403
 
 
-async def test_a_client_gains_nothing_by_looking_like_a_node(door):
+async def test_client_that_impersonates_a_node_is_rejected(door):
     for headers in (
         {"X-Lastgood-Forwarded": "n2"},
         {"X-Lastgood-Forwarded": "n2", **bearer("admin")},
@@ -127,7 +127,7 @@ async def test_a_client_gains_nothing_by_looking_like_a_node(door):
     assert (await door.ask("GET", "/v1/spaces", headers=proof))[0] == 401
 
 
-async def test_strangers_who_look_like_nodes_leave_one_line_a_second(door, monkeypatch):
+async def test_impersonation_warnings_are_rate_limited(door, monkeypatch):
     told = []
     monkeypatch.setattr(access, "log", SimpleNamespace(warning=lambda event, **facts: told.append(event)))
     head = "GET /livez HTTP/1.1\nHost: localhost\nAuthorization: Node x\nX-Lastgood-Forwarded: "
@@ -135,7 +135,7 @@ async def test_strangers_who_look_like_nodes_leave_one_line_a_second(door, monke
     assert len(told) <= 2, told
 
 
-async def test_without_tokens_everybody_may_and_still_nobody_looks_like_a_node():
+async def test_cluster_without_tokens_admits_clients_but_rejects_node_impersonation():
     async with running() as open_door:
         assert (await open_door.ask("GET", "/v1/spaces"))[0] == 200
         assert (await open_door.ask("GET", "/v1/spaces", headers={"X-Lastgood-Forwarded": "n2"}))[0] == 403
@@ -162,7 +162,7 @@ async def talk(socket, *rows):
     return answers
 
 
-async def test_the_stream_needs_a_token_and_judges_every_operation(door):
+async def test_stream_requires_a_token_and_authorizes_every_operation(door):
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await stream(door, None)
     assert refused.value.status == 401
@@ -177,7 +177,7 @@ async def test_the_stream_needs_a_token_and_judges_every_operation(door):
     assert not {op for op, _ in door.service.asked} & {row.id for row in OPERATIONS if row.role > Role.READ}
 
 
-async def test_who_asks_is_whose_token_it_is_whatever_he_says(door):
+async def test_caller_identity_comes_from_the_token_and_cannot_be_forged(door):
     forged = [1, "deleteSpace", {"space": "a", "by": "admin"}]
     async with stream(door, "write") as socket:
         await talk(socket, forged)
@@ -190,7 +190,7 @@ async def test_who_asks_is_whose_token_it_is_whatever_he_says(door):
     assert (status, body["code"]) == (400, "bad_request")
 
 
-async def test_a_role_that_changes_holds_for_open_streams_at_once(door):
+async def test_role_change_applies_to_open_streams_immediately(door):
     async with stream(door, "write") as socket:
         assert {status for status, _ in (await talk(socket, READ_ASK, WRITE_ASK)).values()} == {404}
         digest = hashlib.sha256(b"tok-w").hexdigest()
@@ -200,8 +200,8 @@ async def test_a_role_that_changes_holds_for_open_streams_at_once(door):
         assert (await door.ask("DELETE", "/v1/spaces/a", headers=bearer("write")))[0] == 403
 
 
-async def test_a_request_that_meets_the_end_of_its_token_is_left_for_the_next_stream(door, monkeypatch):
-    """Its client may have a new token by now, so a 401 would fail a request for nothing."""
+async def test_request_that_races_token_revocation_gets_no_response(door, monkeypatch):
+    """The client may have a new token and can retry on its next stream, so a 401 would fail the request needlessly."""
     take, write = streams.StreamSession._handle_message, streams.StreamSession._write
 
     def in_the_same_turn(session, message):
@@ -217,7 +217,7 @@ async def test_a_request_that_meets_the_end_of_its_token_is_left_for_the_next_st
     assert door.service.asked == []
 
 
-async def test_a_token_that_is_taken_out_ends_its_streams_and_no_others(door):
+async def test_revoking_a_token_closes_only_its_own_streams(door):
     async with (
         stream(door, "write") as gone,
         stream(door, "admin") as stays,
@@ -235,7 +235,7 @@ async def test_a_token_that_is_taken_out_ends_its_streams_and_no_others(door):
     assert (await door.ask("GET", "/v1/spaces", headers=bearer("write")))[0] == 401
 
 
-async def test_a_token_taken_out_while_its_body_trickles_in_writes_nothing(door):
+async def test_token_revoked_during_an_upload_writes_nothing(door):
     reader, writer = await asyncio.open_connection(door.runner.host, door.runner.port)
     head = "PUT /v1/spaces/a/data?offset=0 HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer tok-w\r\n"
     writer.write(head.encode() + b"Expect: 100-continue\r\nContent-Length: 2\r\n\r\n")
@@ -247,7 +247,7 @@ async def test_a_token_taken_out_while_its_body_trickles_in_writes_nothing(door)
     writer.close()
 
 
-async def test_a_token_taken_out_while_it_waits_for_events_hears_none(door):
+async def test_token_revoked_during_a_long_poll_receives_no_events(door):
     door.service.held = True
     poll = asyncio.create_task(door.ask("GET", "/v1/events?index=9&wait=10m", headers=bearer("read")))
     while not door.service.polls:
@@ -257,7 +257,7 @@ async def test_a_token_taken_out_while_it_waits_for_events_hears_none(door):
     assert (await poll)[0] == 401
 
 
-async def test_an_event_stream_that_ended_is_forgotten(door):
+async def test_closed_event_stream_leaks_no_shutdown_callback(door):
     api = door.runner._api
     for _ in range(3):
         headers = {"Accept": "text/event-stream", **bearer("read")}
@@ -270,8 +270,8 @@ async def test_an_event_stream_that_ended_is_forgotten(door):
     assert not api._stopping._callbacks
 
 
-async def test_a_token_taken_out_while_the_stream_opens_ends_it(door):
-    """Between the look at the token and the open stream the table may change."""
+async def test_token_revoked_during_the_handshake_closes_the_stream(door):
+    """The token table can change between authentication and the opening of the stream."""
     caller = door.access.identify(FakeRequest({"Authorization": "Bearer tok-w"}))
     door.access.replace_tokens(table("read"))
     ended = []
@@ -288,8 +288,8 @@ class FakeRequest:
         self.remote = None
 
 
-async def test_one_change_is_one_line_in_the_log(door, capfd):
-    """However often it is asked for: whoever waits for a member asks again."""
+async def test_retried_change_is_logged_once(door, capfd):
+    """A client that waits for a new member retries its request many times."""
     statuses = [201, 200, 200, 409, 504]
     door.service.script = lambda op, args: Answer(statuses.pop(0), {})
     member = {"id": "n4", "raft": "10.0.0.4:1", "bulk": "10.0.0.4:2", "http": "http://10.0.0.4:3"}
@@ -300,7 +300,7 @@ async def test_one_change_is_one_line_in_the_log(door, capfd):
     assert [line["event"] for line in lines] == ["change.made", "change.unknown"]
 
 
-async def test_the_time_of_a_rollback_is_not_taken_for_that_of_its_line(door, capfd):
+async def test_rollback_target_does_not_overwrite_the_log_timestamp(door, capfd):
     door.service.script = lambda op, args: Answer(200, {})
     asked = {"prefix": "room-", "at": "2020-01-01T00:00:00Z"}
     async with door.http.post(door.url("/v1/rollbacks"), json=asked, headers=bearer("admin")) as answer:
@@ -309,8 +309,8 @@ async def test_the_time_of_a_rollback_is_not_taken_for_that_of_its_line(door, ca
     assert line["to"] == asked["at"] < line["at"]
 
 
-async def test_a_change_names_who_made_it_whatever_he_says(door):
-    """Token, program without what tells its processes apart, and address."""
+async def test_change_records_its_author_and_rejects_a_forged_one(door):
+    """The author consists of the token, the address, and the program without its process ID and host."""
     asked = []
     door.service.script = lambda op, args: asked.append(args.author) or Answer(200, {})
     for agent in ("lastgood (game-server (eu) 2.3.1, pid 7 on web-1)", "curl/8.5.0"):
@@ -326,7 +326,7 @@ async def test_a_change_names_who_made_it_whatever_he_says(door):
     assert address in ("127.0.0.1", "::1")
 
 
-async def test_refused_requests_are_told_once_a_minute_with_their_number(door, capfd):
+async def test_rejected_requests_are_logged_once_a_minute_with_a_count(door, capfd):
     now = [0.0]
     door.access._now = lambda: now[0]
     for now[0] in (0.0, 1.0, 2.0, 61.0, 62.0):
@@ -339,7 +339,7 @@ async def test_refused_requests_are_told_once_a_minute_with_their_number(door, c
     ]
 
 
-async def test_what_is_open_or_waits_follows_new_limits():
+async def test_new_token_limits_apply_to_open_streams_and_polls():
     async with running(tokens=table()) as door, stream(door, "write") as idle, stream(door, "write") as waiting:
         events = await door.http.get(door.url("/v1/events"), headers=bearer("write") | {"Accept": "text/event-stream"})
         door.service.held = True

@@ -1,4 +1,4 @@
-"""Bounds of connections: how many, how slow, and what cuts a request short that others could read in another way."""
+"""Limits on the number and the speed of connections, and the rejection of ambiguous requests."""
 
 import asyncio
 import io
@@ -47,7 +47,7 @@ def limits(**changed):
     return ApiOptions(connections=ConnectionLimits(**changed))
 
 
-async def test_at_the_bound_the_longest_idle_ones_make_room(monkeypatch):
+async def test_longest_idle_connection_is_evicted_at_the_limit(monkeypatch):
     monkeypatch.setattr(connections, "EVICTION_IDLE_S_MIN", 0.05)
     async with running(limits(connections_max=16)) as door:
         held = [await connect(door) for _ in range(16)]
@@ -76,7 +76,7 @@ async def hold(door, target, arrived):
     return held
 
 
-async def test_when_none_is_idle_a_further_one_is_refused():
+async def test_new_connection_is_rejected_at_the_limit_if_none_is_idle():
     async with running(limits(connections_max=16)) as door:
         held = await hold(door, "/v1/spaces/a", door.service.asked)
         reader, writer = await connect(door)
@@ -90,7 +90,7 @@ async def test_when_none_is_idle_a_further_one_is_refused():
             other.close()
 
 
-async def test_a_client_that_leaves_ends_its_long_poll():
+async def test_disconnect_cancels_a_long_poll():
     async with running(limits(connections_max=32)) as door:
         held = await hold(door, "/v1/events?index=9&wait=10m", door.service.polls)
         for _, writer in held:
@@ -124,7 +124,7 @@ async def test_watchers_leave_connections_for_other_requests(target):
             await asyncio.sleep(0.01)
 
 
-async def test_a_client_that_leaves_ends_its_search():
+async def test_disconnect_cancels_a_search():
     body = b'{"prefix": "a", "where": "gold < 0", "dry_run": true}'
     async with running() as door:
         door.service.held = True
@@ -139,7 +139,7 @@ async def test_a_client_that_leaves_ends_its_search():
                 await asyncio.wait([door.service.polls.pop()])
 
 
-async def test_a_client_that_dies_within_its_body_is_no_error_of_the_node(monkeypatch):
+async def test_disconnect_during_an_upload_logs_no_error(monkeypatch):
     written = io.StringIO()
     monkeypatch.setattr(log._sink, "stream", written)
     async with running() as door:
@@ -152,7 +152,7 @@ async def test_a_client_that_dies_within_its_body_is_no_error_of_the_node(monkey
     assert "failed" not in written.getvalue()
 
 
-async def test_a_connection_whose_client_has_gone_does_not_count():
+async def test_closed_connection_does_not_count_toward_the_limit():
     async with running(limits(connections_max=16)) as door:
         door.service.held = True  # a write is decided whether or not its client waits for it
         held = [await connect(door) for _ in range(16)]
@@ -169,7 +169,7 @@ async def test_a_connection_whose_client_has_gone_does_not_count():
         door.service.release()
 
 
-async def test_a_head_that_trickles_in_is_cut_off(monkeypatch):
+async def test_slow_request_headers_time_out(monkeypatch):
     monkeypatch.setattr(connections, "SWEEP_INTERVAL_S", 0.02)
     async with running(limits(header_s=0.2)) as door:
         (slow, writer), (silent, other) = await connect(door), await connect(door)
@@ -190,7 +190,7 @@ async def test_a_head_that_trickles_in_is_cut_off(monkeypatch):
         other.close()
 
 
-async def test_a_client_that_takes_no_bytes_is_cut_off(monkeypatch):
+async def test_client_that_does_not_read_is_disconnected(monkeypatch):
     monkeypatch.setattr(connections, "SWEEP_INTERVAL_S", 0.02)
     async with running(limits(send_s=0.2)) as door:
         _, writer = await connect(door)
@@ -204,7 +204,7 @@ async def test_a_client_that_takes_no_bytes_is_cut_off(monkeypatch):
 
 
 @pytest.mark.parametrize("pieces", [1, 500])
-async def test_a_body_below_the_least_rate_is_given_up(pieces):
+async def test_body_below_the_minimum_rate_is_rejected(pieces):
     async with running(ApiOptions(body_grace_s=0.1, body_bytes_per_s_min=1000, body_idle_s=5)) as door:
         reader, writer = await connect(door)
         writer.write(SPACE + b"Content-Length: 50000\r\n\r\n" + b" " * 20 * pieces)  # a lead, for a stall
@@ -237,7 +237,7 @@ async def test_a_body_below_the_least_rate_is_given_up(pieces):
         (SPACE.replace(b"1.1", b"1.0") + b"Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", 400),
     ],
 )
-async def test_what_could_be_read_in_two_ways_ends_the_connection(door, head, status):
+async def test_ambiguous_request_closes_the_connection(door, head, status):
     reader, writer = await connect(door)
     writer.write(head)
     found, body = await answer(reader)
@@ -247,13 +247,13 @@ async def test_what_could_be_read_in_two_ways_ends_the_connection(door, head, st
 
 
 @pytest.mark.parametrize(("method", "path"), [("DELETE", "/v1/spaces/a"), ("POST", "/v1/spaces/a/snapshots")])
-async def test_a_chunked_body_without_a_byte_is_none(door, method, path):
+async def test_empty_chunked_body_counts_as_no_body(door, method, path):
     head = f"{method} {path} HTTP/1.1\nHost: localhost\nTransfer-Encoding: chunked"
     assert (await door.raw(head, b"0\r\n\r\n"))[0] == 200
     assert (await door.raw(head, b"1\r\nx\r\n0\r\n\r\n"))[0] in (400, 415)
 
 
-async def test_the_absolute_form_with_our_name_is_answered(door):
+async def test_absolute_form_target_with_an_allowed_host_is_served(door):
     found, _ = await send(door, b"GET http://LocalHost:1/livez?x HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert found == 400  # livez takes no query: the path was found
     found, _ = await send(door, b"GET http://localhost/livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -271,14 +271,14 @@ async def test_the_absolute_form_with_our_name_is_answered(door):
         b'{"page_size"\r:4096,"page_size"\t:4096}',
     ],
 )
-async def test_a_member_that_is_there_twice_is_refused(door, body):
+async def test_duplicate_json_key_is_rejected(door, body):
     head = SPACE + b"Content-Length: %d\r\n\r\n" % len(body)
     status, found = await send(door, head + body)
     assert (status, b"given twice" in found) == (400, True)
 
 
-async def test_one_tick_of_the_loop_lets_in_only_so_many():
-    """Requests of thousands of connections that came at once are spread over ticks, so that timers get between."""
+async def test_requests_per_loop_tick_are_limited():
+    """A burst of requests is spread over several ticks, so that timers can run in between."""
     clock = [0.0]
     ticks = LoopBudget(tick_s=0.010, clock_s=lambda: clock[0])
     order, heartbeats = [], []
@@ -300,14 +300,14 @@ async def test_one_tick_of_the_loop_lets_in_only_so_many():
     assert max(after - before for before, after in itertools.pairwise(heartbeats)) <= 3
 
 
-async def test_a_request_that_waited_too_long_for_its_turn_is_refused():
+async def test_request_that_was_queued_too_long_is_rejected():
     async with running(ApiOptions(tick_wait_s=-1)) as door:
         status, _, body = await door.ask("GET", "/v1/spaces/a")
         assert (status, body["code"], door.service.asked) == (429, "rate_limited", [])
         assert (await door.ask("GET", "/livez"))[0] == 200  # health is told however late
 
 
-def test_an_aiohttp_that_is_built_otherwise_is_refused(monkeypatch):
+def test_incompatible_aiohttp_version_is_rejected(monkeypatch):
     connections.check_aiohttp()
     monkeypatch.setattr(connections, "REQUIRED_PRIVATE_MEMBERS", ("_waiter", "_no_such_part"))
     with pytest.raises(connections.WrongAiohttp, match=r"has no RequestHandler\._no_such_part; known to work: 3\."):

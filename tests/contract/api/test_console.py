@@ -1,4 +1,4 @@
-"""The files of the web console: all of them are served, with the headers that keep strangers' text from running."""
+"""Every file of the web console is served, with headers that prevent script injection."""
 
 from __future__ import annotations
 
@@ -40,20 +40,20 @@ async def test_every_file_is_served_without_a_token(guarded):
         assert (status, again["Content-Length"], body) == (200, str((UI_DIRECTORY / name).stat().st_size), b"")
 
 
-async def test_files_name_only_files_that_are_served(guarded):
+async def test_files_reference_only_files_that_are_served(guarded):
     for name in FILES:
         for other in NAMED.findall((UI_DIRECTORY / name).read_text(encoding="utf-8")):
             found = (UI_DIRECTORY / name).parent.joinpath(other).resolve().relative_to(UI_DIRECTORY.resolve())
             assert found.as_posix() in FILES, f"{name} names {other}"
 
 
-async def test_the_address_without_its_slash(guarded):
+async def test_url_without_a_trailing_slash_is_redirected(guarded):
     async with guarded.http.get(guarded.url("/ui")) as answer:  # follows it
         assert (answer.status, answer.url.path) == (200, "/ui/")
         assert [one.status for one in answer.history] == [308]
 
 
-async def test_a_browser_that_names_only_the_node_comes_to_the_console(guarded):
+async def test_browser_is_redirected_from_the_root_to_the_console(guarded):
     page = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
     async with guarded.http.get(guarded.url("/"), headers=page) as answer:
         assert (answer.status, answer.url.path) == (200, "/ui/")
@@ -61,12 +61,12 @@ async def test_a_browser_that_names_only_the_node_comes_to_the_console(guarded):
     assert (await guarded.ask("POST", "/", headers=page | bearer("read")))[0] == 404
 
 
-async def test_a_foreign_page_gets_nothing(guarded):
+async def test_request_with_a_foreign_host_header_is_rejected(guarded):
     status, _, _ = await guarded.ask("GET", "/ui/", headers={"Host": "evil.example"})
     assert status == 403
 
 
-async def test_the_node_tells_whose_token_it_is(guarded, door):
+async def test_token_endpoint_reports_name_and_role(guarded, door):
     assert (await guarded.ask("GET", "/v1/token"))[0] == 401
     for role in ("read", "write", "admin"):
         status, _, body = await guarded.ask("GET", "/v1/token", headers=bearer(role))

@@ -46,13 +46,13 @@ async def test_events_are_one_json_line_with_the_seq_as_id(door):
     assert (asked.sse, asked.types, asked.space) == (True, "snapshot.created", "a")
 
 
-async def test_a_reader_resumes_by_the_last_id(door):
+async def test_reader_resumes_from_the_last_event_id(door):
     async with door.http.get(door.url("/v1/events?index=2"), headers={**SSE, "Last-Event-ID": "17"}) as response:
         await read_blocks(response, 1)
     assert (door.service.last.last_event_id, door.service.last.index) == ("17", 2)
 
 
-async def test_comments_while_nothing_happens():
+async def test_idle_stream_sends_keepalive_comments():
     async with running(ApiOptions(sse_comment_s=0.01)) as door:
         response = await door.http.get(door.url("/v1/events"), headers=SSE)
         blocks = await read_blocks(response, 4)
@@ -60,13 +60,13 @@ async def test_comments_while_nothing_happens():
         assert all(block == [": still here"] for block in blocks)
 
 
-async def test_a_resume_point_that_is_gone_is_a_problem(door):
+async def test_expired_resume_point_returns_410(door):
     door.service.refuse_events = problem("gone", "seq 3 is no longer kept, the oldest is 9", oldest_seq=9)
     status, headers, body = await door.ask("GET", "/v1/events", headers=SSE)
     assert (status, headers["Content-Type"], body["oldest_seq"]) == (410, "application/problem+json", 9)
 
 
-async def test_a_reader_that_leaves_releases_its_feed(door):
+async def test_disconnect_releases_the_event_feed(door):
     async with door.http.get(door.url("/v1/events"), headers=SSE) as response:
         await read_blocks(response, 1)
         while not door.service.feed_open:
@@ -86,7 +86,7 @@ async def test_stopping_ends_the_stream(door):
 
 
 @pytest.mark.parametrize(("behind", "last_words"), [(True, TOO_SLOW_COMMENT), (False, STOPPING_COMMENT)])
-async def test_a_reader_hears_why_its_stream_ended(door, behind, last_words):
+async def test_final_comment_explains_why_the_stream_ended(door, behind, last_words):
     door.service.behind = behind
     async with door.http.get(door.url("/v1/events"), headers=SSE) as response:
         assert await asyncio.wait_for(response.content.read(), 60) == KEEPALIVE_COMMENT + last_words
@@ -102,13 +102,13 @@ async def test_event_streams_are_bounded():
 
 
 @pytest.mark.parametrize("accept", ["application/json", "*/*", "text/plain, application/json;q=0.5"])
-async def test_without_the_media_type_it_is_a_long_poll(door, accept):
+async def test_request_without_the_sse_media_type_is_a_long_poll(door, accept):
     status, headers, _ = await door.ask("GET", "/v1/events", headers={"Accept": accept})
     assert (status, headers["Content-Type"]) == (200, "application/json")
     assert door.service.last.sse is False
 
 
 @pytest.mark.parametrize("path", ["/v1/events?index=9&wait=10m", "/v1/keys?key=a&index=9", "/v1/kv/a?index=9&wait=3h"])
-async def test_a_poll_is_answered_before_a_proxy_gives_up(door, path):
+async def test_long_poll_wait_is_capped_below_proxy_timeouts(door, path):
     await door.ask("GET", path)
     assert door.service.last.wait == "50000ms"

@@ -1,6 +1,6 @@
-"""HTTP requests reach the service as their operation, with all arguments, and the answer comes back.
+"""HTTP requests reach the service with all their arguments, and its responses reach the client.
 
-A row for each way in which an argument travels. Every operation is asked in tests/system/api/test_contract.py.
+The table has a row for each way to pass an argument. tests/system/api/test_contract.py calls every operation.
 """
 
 import base64
@@ -145,7 +145,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize("row", ROWS, ids=[row[0] for row in ROWS])
-async def test_row(door, row):
+async def test_arguments_reach_the_service_and_its_response_is_returned(door, row):
     _, method, target, rest, op, arrives, status = row
     reads = op in ("getData", "getSnapshotData")
     if reads:
@@ -172,7 +172,7 @@ async def test_row(door, row):
     assert door.metrics.requests == {(op, status): 1}
 
 
-async def test_metrics_have_their_names_from_the_start(door):
+async def test_metrics_are_exported_before_first_use(door):
     status, headers, body = await door.ask("GET", "/metrics")
     assert status == 200
     assert headers["Content-Type"].startswith("text/plain; version=")
@@ -195,7 +195,7 @@ async def test_metrics_have_their_names_from_the_start(door):
 
 @pytest.mark.parametrize("status", [200, 503])
 @pytest.mark.parametrize("path", ["/livez", "/readyz"])
-async def test_health_answers_a_json_list_of_checks_with_either_status(door, path, status):
+async def test_health_endpoints_return_a_json_list_of_checks_with_either_status(door, path, status):
     checks = [{"name": "leader", "ok": status == 200, "detail": None}]
     door.service.script = lambda op, args: Answer(status, checks)
     got, headers, body = await door.ask("GET", path)
@@ -204,7 +204,7 @@ async def test_health_answers_a_json_list_of_checks_with_either_status(door, pat
 
 
 @pytest.mark.parametrize("target", ["/livez", "/v1/cluster", "/v1/spaces", "/v1/spaces/a", "/metrics", "/openapi.json"])
-async def test_head_wherever_get_is(door, target):
+async def test_get_routes_also_support_head(door, target):
     _, _, whole = await door.ask("GET", target)
     status, headers, body = await door.ask("HEAD", target)
     assert (status, body) == (200, b"")
@@ -218,7 +218,7 @@ async def test_next_page_keeps_the_rest_of_the_query(door):
     assert headers["Link"] == '</v1/spaces?limit=2&prefix=r-%26&after=room-9>; rel="next"'
 
 
-async def test_a_replay_says_so(door):
+async def test_replayed_response_has_the_replay_header(door):
     door.service.script = lambda op, args: Answer(200, {}, replayed=True)
     status, headers, _ = await door.ask(
         "PUT", "/v1/spaces/a/data?offset=0", data=b"x", headers={"Idempotency-Key": "k" * 128}
@@ -234,7 +234,7 @@ async def test_bytes_in_json_are_base64(door):
     assert body == [{"before": "AP8="}]
 
 
-async def test_absolute_form_of_the_target(door):
+async def test_absolute_form_target_keeps_its_query(door):
     status, _, _ = await door.raw("GET http://localhost/v1/spaces/a?consistency=stale HTTP/1.1\nHost: localhost")
     assert status == 200
     assert door.service.last.consistency == "stale"
@@ -247,7 +247,7 @@ async def test_expect_continue_is_answered_before_the_body(door):
     assert (status, headers) == (100, {})
 
 
-async def test_a_passed_on_request_says_so_to_the_service(door):
+async def test_forwarded_request_is_flagged_for_the_service(door):
     await door.ask("GET", "/v1/spaces/a", headers=from_node("n2"))
     await door.ask("GET", "/v1/spaces/a")
     assert door.service.forwarded == [True, False]

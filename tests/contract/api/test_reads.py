@@ -1,4 +1,4 @@
-"""Reads of bytes: ranges, entity tags, streamed bodies, and what a broken one looks like to the client."""
+"""Reads of raw bytes: ranges, entity tags, and streamed or interrupted responses."""
 
 import asyncio
 
@@ -29,7 +29,7 @@ def held(door, request):
         ("BYTES=1-2", 1, 3),
     ],
 )
-async def test_a_range(door, held, header, start, stop):
+async def test_range_request_returns_206(door, held, header, start, stop):
     status, headers, body = await door.ask("GET", DATA, headers={"Range": header})
     assert (status, body) == (206, HELD[start:stop])
     assert headers["Content-Range"] == f"bytes {start}-{stop - 1}/1000"
@@ -37,13 +37,13 @@ async def test_a_range(door, held, header, start, stop):
 
 
 @pytest.mark.parametrize("header", ["bytes=1000-", "bytes=1000-1001", "bytes=-0"])
-async def test_a_range_beyond_the_bytes(door, held, header):
+async def test_range_beyond_the_end_returns_416(door, held, header):
     status, headers, body = await door.ask("GET", DATA, headers={"Range": header})
     assert (status, body["code"]) == (416, "range_not_satisfiable")
     assert headers["Content-Range"] == "bytes */1000"
 
 
-async def test_a_foreign_unit_is_ignored(door, held):
+async def test_unknown_range_unit_is_ignored(door, held):
     status, _, body = await door.ask("GET", DATA, headers={"Range": "rows=1-2"})
     assert (status, body) == (200, HELD)
 
@@ -59,26 +59,26 @@ async def test_a_foreign_unit_is_ignored(door, held):
         ("?offset=1000", b""),
     ],
 )
-async def test_offset_and_length_are_cut_at_the_size(door, held, query, part):
+async def test_offset_and_length_are_clamped_to_the_size(door, held, query, part):
     status, headers, body = await door.ask("GET", DATA + query)
     assert (status, body) == (200, part)
     assert "Content-Range" not in headers
     assert int(headers["Content-Length"]) == len(part)
 
 
-async def test_an_offset_beyond_the_size(door, held):
+async def test_offset_beyond_the_end_returns_416(door, held):
     status, headers, _ = await door.ask("GET", f"{DATA}?offset=1001&length=1")
     assert (status, headers["Content-Range"]) == (416, "bytes */1000")
 
 
 @pytest.mark.parametrize("headers", [{}, {"Range": "bytes=0-"}, {"Range": "bytes=-5"}])
-async def test_an_empty_space_is_200_without_bytes(door, headers):
+async def test_empty_space_returns_200_with_an_empty_body(door, headers):
     door.service.script = Bytes(b"")
     status, answered, body = await door.ask("GET", DATA, headers=headers)
     assert (status, body, answered["Content-Length"]) == (200, b"", "0")
 
 
-async def test_head_tells_the_length_and_sends_nothing(door, held):
+async def test_head_reports_the_length_without_a_body(door, held):
     status, headers, body = await door.ask("HEAD", DATA, headers={"Range": "bytes=0-99"})
     assert (status, body) == (206, b"")
     assert headers["Content-Length"] == "100"
@@ -101,7 +101,7 @@ async def test_head_tells_the_length_and_sends_nothing(door, held):
         ({"If-Match": '"7-7-11"', "If-None-Match": '"7-7-12"'}, 412),
     ],
 )
-async def test_conditions(door, held, headers, status):
+async def test_conditional_read_returns_the_expected_status(door, held, headers, status):
     got, answered, body = await door.ask("GET", DATA, headers=headers)
     assert (got, answered["Cache-Control"]) == (status, "no-cache")
     if status == 304:
@@ -121,7 +121,7 @@ async def test_conditions(door, held, headers, status):
         ('"7-7-12"', "bytes=5000-", 416),
     ],
 )
-async def test_if_range(door, held, if_range, header, status):
+async def test_if_range_selects_a_partial_or_full_response(door, held, if_range, header, status):
     got, _, body = await door.ask("GET", DATA, headers={"Range": header, "If-Range": if_range})
     assert got == status
     if status == 416:
@@ -130,7 +130,7 @@ async def test_if_range(door, held, if_range, header, status):
         assert body == (HELD[1:3] if status == 206 else HELD)
 
 
-async def test_a_body_that_breaks_off_is_no_whole_answer(door):
+async def test_interrupted_body_is_an_error_for_the_client(door):
     door.service.script = Bytes(bytes(5000), streamed=True)
     door.service.script.break_after = 3000
     with pytest.raises((aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError)):
@@ -138,7 +138,7 @@ async def test_a_body_that_breaks_off_is_no_whole_answer(door):
     assert door.service.script.closed == 1
 
 
-async def test_what_a_streamed_read_holds_is_released_when_the_client_leaves(door):
+async def test_disconnect_releases_a_streamed_read(door):
     door.service.script = Bytes(bytes(64_000_000), streamed=True)
     async with door.http.get(door.url(DATA)) as response:
         await response.content.readexactly(10)
@@ -149,7 +149,7 @@ async def test_what_a_streamed_read_holds_is_released_when_the_client_leaves(doo
     assert (await door.ask("HEAD", DATA))[0] == 200  # the server goes on
 
 
-async def test_a_large_answer_in_one_piece(door):
+async def test_large_buffered_response_arrives_intact(door):
     door.service.script = Bytes(bytes(range(256)) * 16384)
     status, _, body = await door.ask("GET", DATA)
     assert status == 200

@@ -1,4 +1,4 @@
-"""Tokens of each role, and the headers that show them."""
+"""A token for each role, and the headers that present it."""
 
 from __future__ import annotations
 

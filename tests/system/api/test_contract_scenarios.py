@@ -1,4 +1,4 @@
-"""What rows of the contract mean together, on three real node processes."""
+"""Scenarios that combine several operations of the HTTP contract, on three real nodes."""
 
 import concurrent.futures
 import http.client
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 NODES = 3
 
 
-def test_bytes_come_back_from_every_node(api, contract_cluster, room):
+def test_written_bytes_are_readable_on_every_node(api, contract_cluster, room):
     raw = bytes(range(256)) * 40
     api.good("PUT", f"/v1/spaces/{room}/data?offset=100", raw)
     for node in contract_cluster.ids:
@@ -28,7 +28,7 @@ def test_bytes_come_back_from_every_node(api, contract_cluster, room):
     assert api.ask("GET", f"/v1/spaces/{room}/snapshots/@v1/data", Range="bytes=-10").body == b"0123456789"
 
 
-def test_never_written_bytes_are_zero_and_an_empty_space_is_empty(api, room):
+def test_unwritten_bytes_are_zero_and_a_new_space_is_empty(api, room):
     api.good("PUT", f"/v1/spaces/{room}-e")
     reply = api.ask("GET", f"/v1/spaces/{room}-e/data", Range="bytes=0-")
     assert (reply.status, reply.body) == (200, b"")
@@ -36,7 +36,7 @@ def test_never_written_bytes_are_zero_and_an_empty_space_is_empty(api, room):
     assert api.good("GET", f"/v1/spaces/{room}-e/data") == bytes(10_000)
 
 
-def test_entity_tags(api, room):
+def test_entity_tags_identify_versions_and_snapshots(api, room):
     live = api.ask("GET", f"/v1/spaces/{room}/data").headers["etag"]
     uid, epoch, lvc = live.strip('"').split("-")
     assert lvc == "4"
@@ -52,7 +52,7 @@ def test_entity_tags(api, room):
     assert api.good("GET", f"/v1/spaces/{room}")["epoch"] == int(epoch)
 
 
-def test_a_replay_answers_what_was_decided_then(api, contract_cluster, room):
+def test_retry_returns_the_original_response(api, contract_cluster, room):
     key = {"Idempotency_Key": f"{room}-replay"}
     first = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", **key)
     api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"b")
@@ -64,7 +64,7 @@ def test_a_replay_answers_what_was_decided_then(api, contract_cluster, room):
     assert api.good("GET", f"/v1/spaces/{room}/data?length=1") == b"b"
 
 
-def test_a_refusal_is_replayed_too_and_local_figures_are_null(api, room):
+def test_errors_are_replayed_and_replays_omit_local_timings(api, room):
     key = {"Idempotency_Key": f"{room}-refused"}
     target = f"/v1/spaces/{room}/tx"
     first = api.ask("POST", target, {"size": 1, "if": {"lvc": 99}}, **key)
@@ -79,8 +79,8 @@ def test_a_refusal_is_replayed_too_and_local_figures_are_null(api, room):
     assert again.body == {**first.body, **local}
 
 
-def test_a_rollback_goes_to_any_moment_that_can_be_named(api, room):
-    """Also when no answer came, and it is repeated under its key."""
+def test_rollback_accepts_every_kind_of_moment(api, room):
+    """A retry with the same idempotency key must not roll back a second time."""
     api.good("PUT", f"/v1/spaces/{room}/state", {"gold": 17})
     api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "fine"})
     update = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v9", "deadline_s": 60})["id"]
@@ -102,7 +102,7 @@ def test_a_rollback_goes_to_any_moment_that_can_be_named(api, room):
         assert "2026-12-21T14:05:00Z" in refused.body["detail"], refused
 
 
-def test_rollback_brings_the_bytes_back_and_can_itself_be_rolled_back(api, room):
+def test_rollback_restores_the_bytes_and_can_itself_be_rolled_back(api, room):
     before = api.good("GET", f"/v1/spaces/{room}")
     dry = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1", "dry_run": True})
     costs = {"undone": 1, "authors": [{"by": None, "program": "", "count": 1}]}
@@ -124,7 +124,7 @@ def test_rollback_brings_the_bytes_back_and_can_itself_be_rolled_back(api, room)
     assert kinds.count("rollback") == 3
 
 
-def test_wal_is_oldest_first_and_dense(api, room):
+def test_wal_is_listed_oldest_first_without_gaps(api, room):
     records = api.good("GET", f"/v1/spaces/{room}/wal")
     assert [record["log_seq"] for record in records] == [1, 2, 3, 4]
     assert records[3]["before"] == b64(b"0123456")
@@ -138,7 +138,7 @@ def _next(reply):
     return reply.headers["link"].partition(">")[0].lstrip("<")
 
 
-def test_pages_of_lists(api, room):
+def test_listings_are_paginated_with_link_headers(api, room):
     for letter in "abcde":
         api.good("PUT", f"/v1/spaces/{room}.{letter}")
     seen, target = [], f"/v1/spaces?limit=2&prefix={room}."
@@ -163,7 +163,7 @@ def test_pins_are_a_set_of_holders(api, room):
     assert api.ask("GET", target).code == "not_found"
 
 
-def test_a_condition_that_a_change_does_not_know_is_refused(api, room):
+def test_unsupported_precondition_is_rejected(api, room):
     before = api.good("GET", f"/v1/spaces/{room}/data")
     write = {"offset": 0, "data": b64(b"over")}
     refused = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"over", If_None_Match="*")
@@ -173,7 +173,7 @@ def test_a_condition_that_a_change_does_not_know_is_refused(api, room):
     assert api.good("GET", f"/v1/spaces/{room}/data") == before
 
 
-def test_events_by_long_poll(api, contract_cluster, room):
+def test_long_poll_returns_the_same_events_on_every_node(api, contract_cluster, room):
     api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1})
     (event,) = api.good("GET", f"/v1/events?index=0&wait=5s&space={room}&types=rollback.confirmed")
     assert (event["type"], event["space"], event["to_lvc"]) == ("rollback.confirmed", room, 3)
@@ -197,7 +197,7 @@ def test_events_by_long_poll(api, contract_cluster, room):
     assert (rest.body, "link" in rest.headers) == (everything[1:], False)
 
 
-def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room):
+def test_event_stream_resumes_on_any_node(api, contract_cluster, room):
     def read(count, node, last=None):
         where = urlsplit(api.endpoints[node])
         connection = http.client.HTTPConnection(where.hostname, where.port, timeout=60)
@@ -225,8 +225,8 @@ def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room
 
 
 @pytest.mark.slow
-def test_a_long_answer_is_of_one_version(api, room):
-    """Reads of 3 MiB while every byte changes again and again: none may show two writes."""
+def test_large_read_returns_a_single_version(api, room):
+    """Reads 3 MiB while every byte is repeatedly overwritten. No response may mix two writes."""
     size = 3 * 1024 * 1024
 
     def write(value):
@@ -252,8 +252,7 @@ def test_a_long_answer_is_of_one_version(api, room):
         writing.result()
 
 
-def test_metrics_of_a_node_that_works(api, contract_cluster, room):
-    """Every family has a source: what is fed by work has moved on the leader."""
+def test_metrics_of_an_active_leader_are_nonzero(api, contract_cluster, room):
     leader = until(contract_cluster.leader)
     api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, node=leader)
     text = api.raw("GET", "/metrics", node=leader).body.decode()
@@ -288,8 +287,8 @@ def test_metrics_of_a_node_that_works(api, contract_cluster, room):
     assert 'lastgood_requests_total{op="postRollback",status="200"}' in text
 
 
-def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(started):
-    """On a node of its own: on a shared cluster, updates that other tests left open expire and count too."""
+def test_aborted_or_expired_update_counts_as_one_rollback(started):
+    """Uses its own node, because updates that other tests left open on a shared cluster would expire and be counted."""
 
     def counted() -> float:
         text = api.raw("GET", "/metrics").body.decode()
@@ -310,7 +309,7 @@ def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(started):
     assert counted() == before + 2
 
 
-def test_an_update_that_is_not_confirmed_goes_back_by_itself(api, contract_cluster, room):
+def test_unconfirmed_update_is_rolled_back_automatically(api, contract_cluster, room):
     before = api.good("GET", f"/v1/spaces/{room}")
     opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 0.3})
     assert (opened["state"], opened["rollback"], opened["ended"]) == ("open", None, None)
@@ -332,7 +331,7 @@ def test_an_update_that_is_not_confirmed_goes_back_by_itself(api, contract_clust
     assert (back["update"], back["left_snapshot"]) == (opened["id"], ended["rollback"]["left_snapshot"])
 
 
-def test_an_update_over_many_spaces_ends_as_one(api, contract_cluster, room):
+def test_aborting_an_update_rolls_back_all_its_spaces(api, contract_cluster, room):
     api.good("PUT", f"/v1/spaces/{room}-2")
     opened = api.good("POST", "/v1/updates", {"prefix": room, "label": "v3", "deadline_s": 60})
     assert (opened["space"], opened["snapshot"]) == (None, None)
@@ -351,7 +350,7 @@ def test_an_update_over_many_spaces_ends_as_one(api, contract_cluster, room):
     assert api.good("POST", f"/v1/updates/{opened['id']}/abort")["state"] == "aborted"
 
 
-def test_the_same_key_opens_one_update_whoever_is_asked(api, contract_cluster, room):
+def test_idempotency_key_opens_one_update_across_all_nodes(api, contract_cluster, room):
     key = {"Idempotency_Key": f"{room}-update"}
     asked = {"label": "v3", "deadline_s": 60}
     first = api.ask("POST", f"/v1/spaces/{room}/updates", asked, **key)

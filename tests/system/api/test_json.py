@@ -1,4 +1,4 @@
-"""What is saved as JSON comes back with the same values, however it is read, rolled back, repaired or copied."""
+"""JSON states keep their exact values when they are read, rolled back, repaired or copied."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def read(api: Client, name: str, rest: str = "") -> Any:
 @given(kept=VALUES, part=VALUES, length=st.sampled_from([0, 0, 3_900, 20_000]))
 @example(kept=f"[{POT},1e-400,{10**30}]", part=POT, length=0)
 @example(kept=POT, part=f"[{10**30},19.90]", length=1_100_000)
-def test_random_json_comes_back(api: Client, user: User, kept: str, part: str, length: int) -> None:
+def test_random_json_round_trips_exactly(api: Client, user: User, kept: str, part: str, length: int) -> None:
     name = next(NAMES)
     good, bad = (f'{{"kept": {kept}, "chat": "{"x" * length}", "part": {one}}}' for one in (part, '"not so good"'))
     api.good("PUT", f"/v1/spaces/{name}", {})
@@ -106,7 +106,7 @@ def test_commands_show_and_compare_all_digits(api: Client, user: User) -> None:
         assert {type(one.value) for one in room.log("pot", limit=3)} == {float}
 
 
-def test_a_repair_and_its_undo_round_nothing(api: Client, user: User) -> None:
+def test_repair_and_its_undo_round_nothing(api: Client, user: User) -> None:
     name, share = next(NAMES), "33.333333333333333333333333333"
     api.good("PUT", f"/v1/spaces/{name}", {})
     for pot in (POT, "0.00"):

@@ -1,4 +1,4 @@
-"""Keys and values on three real nodes: whoever waits hears of a change on every node, and the state survives."""
+"""The key-value store on three real nodes: blocking queries, rollbacks, durability and commands."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.cluster
 NODES = 3
 
 
-async def test_whoever_waits_hears_of_a_change_below_on_every_node(running: LocalCluster) -> None:
-    """By HTTP as Consul's clients wait, many on each node, for the same and for other things."""
+async def test_blocking_queries_wake_on_every_node_only_for_their_own_keys(running: LocalCluster) -> None:
+    """Each node has many Consul-style blocking queries, both for the same keys and for different ones."""
     async with (
         lastgood.connect(running.endpoints) as store,
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http,
@@ -50,7 +50,7 @@ async def test_whoever_waits_hears_of_a_change_below_on_every_node(running: Loca
         assert {size for _, size in await asyncio.gather(*others)} == {0}
 
 
-async def test_a_wait_ends_by_itself_and_goes_on_at_another_node(running: LocalCluster) -> None:
+async def test_blocking_query_times_out_normally_and_survives_a_failover(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints) as store, lastgood.connect(running.endpoints) as other:
         known = await store.kv.list("none/")
         assert await store.kv.list("none/", index=known.index, wait=0.1) == known
@@ -66,7 +66,7 @@ async def test_a_wait_ends_by_itself_and_goes_on_at_another_node(running: LocalC
 
 
 @pytest.mark.promise(of="features")
-async def test_keys_go_back_to_a_time(running: LocalCluster) -> None:
+async def test_keys_roll_back_to_a_time(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints) as store:
         before = datetime.now(UTC)
         await asyncio.sleep(0.05)
@@ -87,7 +87,7 @@ async def test_keys_go_back_to_a_time(running: LocalCluster) -> None:
             await store.kv.rollback("t/", "soon")
 
 
-async def test_keys_survive_a_restart_of_all(running: LocalCluster, tmp_path: Path) -> None:
+async def test_keys_survive_a_restart_of_all_nodes(running: LocalCluster, tmp_path: Path) -> None:
     async with lastgood.connect(running.endpoints) as store:
         await store.kv.txn([KeyStep("set", f"r/{number}", bytes(1000), number) for number in range(100)])
         await store.kv.delete("r/7")
@@ -104,7 +104,7 @@ async def test_keys_survive_a_restart_of_all(running: LocalCluster, tmp_path: Pa
 
 
 @pytest.mark.promise(of="features")
-def test_the_undo_of_a_rollback_leaves_what_other_keys_became_since(running: LocalCluster, tmp_path: Path) -> None:
+def test_undo_of_a_rollback_preserves_later_changes_to_other_keys(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path)
     with lastgood.sync.connect(running.endpoints) as store:
         good = store.kv.txn([KeyStep("set", "u/a", b"1"), KeyStep("set", "u/b", b"1")]).index
@@ -118,7 +118,7 @@ def test_the_undo_of_a_rollback_leaves_what_other_keys_became_since(running: Loc
     assert found == {"u/a": b"2", "u/b": b"3", "u/c": b"2", "u/d": b"3"}
 
 
-def test_the_commands(running: LocalCluster, tmp_path: Path) -> None:
+def test_kv_commands_write_read_roll_back_and_delete_keys(running: LocalCluster, tmp_path: Path) -> None:
     run = partial(User(running, tmp_path).run, "kv")
     run("put", "cli/a", "v1")
     run("put", "cli/b", "-", given=b"\x00from stdin")

@@ -1,4 +1,4 @@
-"""Labelled snapshots, policies and updates by their names, at every door of a real cluster."""
+"""Snapshot labels, update labels and their policies, through HTTP, the SDK and the CLI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.users import User
 pytestmark = pytest.mark.cluster
 
 
-def test_imports_push_no_label_out(user: User, room: str, tmp_path: Path) -> None:
+def test_imports_do_not_evict_labelled_snapshots(user: User, room: str, tmp_path: Path) -> None:
     space, state = f"{room}-world", tmp_path / "state"
     state.write_bytes(b"good state")
     user.run("space", "create", space, "--ring", 2)
@@ -29,7 +29,7 @@ def test_imports_push_no_label_out(user: User, room: str, tmp_path: Path) -> Non
     assert user.run("read", space) == "good state"
 
 
-def test_a_label_goes_with_a_word_to_everybody(user: User, api: Client, room: str) -> None:
+def test_evicted_label_is_reported_in_responses_errors_and_events(user: User, api: Client, room: str) -> None:
     changed = user.json("space", "set", room, "--labelled", 1, "--ttl-s", 9e6)
     assert (changed["policy"]["labelled"], changed["policy"]["ttl_s"], changed["policy"]["ring"]) == (1, 9e6, 16)
     user.run("snapshot", "create", room, "--label", "one")
@@ -46,7 +46,7 @@ def test_a_label_goes_with_a_word_to_everybody(user: User, api: Client, room: st
     assert api.ask("PATCH", f"/v1/spaces/{room}", {"policy": {"labelled": 0}}).code == "bad_request"
 
 
-def test_back_to_before_an_update_that_was_confirmed(user: User, api: Client, room: str) -> None:
+def test_confirmed_update_can_be_rolled_back_by_its_label(user: User, api: Client, room: str) -> None:
     before = user.invoke("read", room).stdout_bytes
     opened = user.json("update", "open", room, "--label", "v9", "--deadline-s", 60)
     api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"a plugin's bytes")
@@ -71,8 +71,7 @@ def test_back_to_before_an_update_that_was_confirmed(user: User, api: Client, ro
     assert api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1, "update": "v9"}).code == "bad_request"
 
 
-def test_an_import_is_a_part_of_an_update(user: User, room: str, tmp_path: Path) -> None:
-    """It makes the space that it names, and `update abort` takes a later one back."""
+def test_aborting_an_update_reverts_an_import(user: User, room: str, tmp_path: Path) -> None:
     space = f"{room}-made"
     for state in ("good", "bad"):
         (tmp_path / state).write_text(state)
@@ -86,7 +85,7 @@ def test_an_import_is_a_part_of_an_update(user: User, room: str, tmp_path: Path)
     assert f"{space}-not" not in user.run("space", "list")
 
 
-def test_a_rollback_without_a_prefix_tells_of_other_updates_of_its_label(user: User, room: str) -> None:
+def test_rollback_without_a_prefix_warns_of_other_updates_with_the_label(user: User, room: str) -> None:
     for count, space in enumerate([f"{room}-1", f"{room}-2"]):
         user.run("space", "create", space)
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""A transaction of many commands, given to a node that does not lead: passed on in parts, decided once."""
+"""A follower forwards a large transaction in parts, and the leader commits it exactly once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NODES = 3
 MIB = 1 << 20
 
 
-def test_a_large_transaction_through_a_follower_is_one_transaction(api: Client, room: str) -> None:
+def test_large_transaction_through_a_follower_is_one_transaction(api: Client, room: str) -> None:
     leader = until(lambda: api.good("GET", "/v1/cluster")["leader"])
     follower = next(node for node in api.endpoints if node != leader)
     first, second = os.urandom(3 * MIB + 5), os.urandom(2 * MIB)
@@ -41,7 +41,7 @@ def test_a_large_transaction_through_a_follower_is_one_transaction(api: Client, 
     assert read.body == bytes(expected[7 : 7 + len(first)])
 
 
-def test_what_nodes_say_to_each_other_is_not_there_for_clients(api: Client, room: str) -> None:
+def test_internal_operations_are_unavailable_to_clients(api: Client, room: str) -> None:
     asked = {"stage": "x", "part": 0, "writes": [{"offset": 0, "data": b"x"}]}
     answers = stream_all(next(iter(api.endpoints.values())), [(1, "stagePart", asked), (2, "commitStaged", {})])
     assert [answers[number][0] for number in (1, 2)] == [404, 404]

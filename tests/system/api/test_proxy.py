@@ -22,7 +22,7 @@ def proxy(running, tmp_path: Path) -> Iterator[str]:
         yield url
 
 
-def test_what_clients_need_passes(proxy: str, tmp_path: Path) -> None:
+def test_large_bodies_and_websockets_pass_through_the_proxy(proxy: str, tmp_path: Path) -> None:
     large = bytes(range(256)) * (20 << 10)  # 5 MiB; NGINX passes on 1 MiB by itself
     with lastgood.sync.connect(proxy) as store:
         room = store.space("proxied", create=True)
@@ -38,6 +38,6 @@ def test_what_clients_need_passes(proxy: str, tmp_path: Path) -> None:
     assert "POST /v1/spaces/proxied/tx 200" in log.read_text()
 
 
-def test_a_poll_longer_than_proxies_wait_is_answered(proxy: str) -> None:
+def test_long_poll_returns_before_the_proxy_times_out(proxy: str) -> None:
     answer = Client({"n1": proxy}, timeout_s=120).ask("GET", "/v1/events?space=nobody&wait=5m")
     assert (answer.status, answer.body) == (200, [])

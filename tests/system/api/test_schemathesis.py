@@ -1,8 +1,8 @@
-"""Schemathesis reads the OpenAPI document that a real node serves and tries the API with what it says and does not say.
+"""Schemathesis sends valid and invalid requests that it derives from the OpenAPI document of a real node.
 
-No request may end in a 5xx, or in a status, a media type or a body that is not in the document, and what the
-document forbids must be refused. Half of the requests are about a space that exists. A 501 is fine where the document
-has it: Consul's clients get it for sessions and locks, which are not here.
+No response may be a 5xx or have an undocumented status, media type or body, and invalid requests must be rejected. Half
+of the requests address an existing space. A documented 501 is allowed: Consul clients receive it for sessions and
+locks, which are not implemented.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONFIG = schemathesis.Config.from_dict(
 OPEN_ENDED = {"stream", "getEvents", "listKeys", "getKv", "watchSpaces"}  # a WebSocket; requests that stay open
 
 
-def test_the_api_keeps_to_its_document(contract_cluster, api, subtests):
+def test_api_conforms_to_its_openapi_document(contract_cluster, api, subtests):
     url = contract_cluster.nodes[0].http
     document = requests.get(url + "/openapi.json", timeout=60).json()
     document["components"].pop("securitySchemes", None)  # this cluster has no tokens: all requests are allowed

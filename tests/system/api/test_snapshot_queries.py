@@ -25,7 +25,7 @@ def store(contract_cluster):
         yield client
 
 
-def test_pages_from_different_nodes_while_rooms_open_and_close(contract_cluster, store, prefix):
+def test_pagination_is_stable_across_nodes_while_rooms_open_and_close(contract_cluster, store, prefix):
     rooms = [store.space(f"{prefix}{number}", create=True) for number in range(4)]
     for label in ("v1", "v2"):
         store.snapshot_many(prefix=prefix, label=label)
@@ -55,7 +55,7 @@ def test_space_reports_its_counters(store, prefix):
     assert list(store.spaces(prefix)) == [room.info()]
 
 
-def test_before_images_from_a_version(store, prefix):
+def test_before_images_can_be_listed_from_a_version(store, prefix):
     room = store.space(prefix, create=True)
     for gold in range(4):
         room.save({"gold": "x" * 2000 * gold})

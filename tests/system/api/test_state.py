@@ -1,4 +1,4 @@
-"""States as users meet them: over HTTP, in the shell, beside programs that save and load objects."""
+"""Saved states over HTTP and the CLI, together with programs that save and load objects."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def space(api: Client, request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.promise(of="features")
-def test_over_http(api: Client, space: str) -> None:
+def test_state_is_saved_and_loaded_over_http(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     nothing = api.ask("GET", place)
     assert nothing.status == 404
@@ -70,7 +70,7 @@ def space_uid(api: Client, space: str) -> int:
 
 
 @pytest.mark.promise(of="features")
-def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space: str) -> None:
+def test_retry_does_not_overwrite_a_later_save(api: Client, space: str) -> None:
     place, key = f"/v1/spaces/{space}/state", {"Idempotency_Key": f"{space}-1"}
     first = api.good("PUT", place, GOOD, **key)
     api.good("PUT", place, BAD)
@@ -81,7 +81,7 @@ def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space:
 
 
 @pytest.mark.promise(of="features")
-def test_a_chain_of_saves_ends_at_a_rollback(api: Client, space: str) -> None:
+def test_rollback_invalidates_the_last_etag(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     tags = [api.ask("GET", place).headers["etag"]]
     for number in range(3):  # with and without a key, and of a state that a process decodes
@@ -97,7 +97,7 @@ def test_a_chain_of_saves_ends_at_a_rollback(api: Client, space: str) -> None:
 
 
 @pytest.mark.promise(of="features")
-def test_a_policy_refuses_writes_without_a_condition(api: Client, space: str) -> None:
+def test_policy_refuses_writes_without_a_condition(api: Client, space: str) -> None:
     base = f"/v1/spaces/{space}"
     epoch = api.good("PUT", f"{base}/state", GOOD)["epoch"]
     assert api.good("PATCH", base, {"policy": {"conditional": True}})["policy"]["conditional"] is True
@@ -134,14 +134,14 @@ def test_keys_and_holders_take_an_idempotency_key(api: Client, space: str) -> No
 
 
 @pytest.mark.promise(of="features")
-def test_a_prefix_has_a_limit(api: Client) -> None:
+def test_overlong_prefix_is_rejected(api: Client) -> None:
     for body in ({"prefix": "x" * 513}, {"prefix": "x", "fence": "x" * 513}):
         refused = api.ask("POST", "/v1/rollbacks", {"to": "@good", **body})
         assert refused.status == 400 and "512" in refused.body["detail"]
 
 
-def test_many_writers_leave_a_whole_state(api: Client, space: str) -> None:
-    """None of them names the version that it replaces, so none is refused, and the last one counts."""
+def test_concurrent_saves_leave_an_intact_state(api: Client, space: str) -> None:
+    """The saves are unconditional, so none is rejected and the last one wins."""
     place = f"/v1/spaces/{space}/state"
     states = [{"writer": number, "rows": [number] * 3000} for number in range(6)]
     threads = [threading.Thread(target=api.good, args=("PUT", place, state)) for state in states]
@@ -152,7 +152,7 @@ def test_many_writers_leave_a_whole_state(api: Client, space: str) -> None:
     assert api.good("GET", place) in states
 
 
-def test_bytes_and_bad_json_are_refused_by_name(api: Client, space: str) -> None:
+def test_raw_bytes_and_invalid_json_are_rejected(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     assert api.ask("PUT", place, b'{"a":', Content_Type="application/json").status == 400
     api.good("PUT", f"/v1/spaces/{space}/data?offset=0", b"no state")
@@ -160,7 +160,7 @@ def test_bytes_and_bad_json_are_refused_by_name(api: Client, space: str) -> None
     assert refused.status == 415 and "not a saved state" in refused.body["detail"]
 
 
-def test_in_the_shell_beside_a_program(user: User, tmp_path, space: str) -> None:
+def test_cli_and_sdk_share_a_state(user: User, tmp_path, space: str) -> None:
     (tmp_path / "state.json").write_text(json.dumps(GOOD) + "\r\n", "utf-16")
     user.run("state", "set", space, "state.json")
     with lastgood.sync.connect(user.endpoints) as store:
@@ -175,7 +175,7 @@ def test_in_the_shell_beside_a_program(user: User, tmp_path, space: str) -> None
     assert user.json("state", "show", space) == GOOD
 
 
-def test_who_copies_a_state_on_trial_is_told(api: Client, user: User, space: str) -> None:
+def test_copying_during_an_open_update_prints_a_warning(api: Client, user: User, space: str) -> None:
     api.good("PUT", f"/v1/spaces/{space}/state", GOOD)
     copies = [
         ("export", space, "file"),
@@ -193,7 +193,7 @@ def test_who_copies_a_state_on_trial_is_told(api: Client, user: User, space: str
         user.run("update", "abort", update)  # other tests of this cluster use that label too
 
 
-def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> None:
+def test_log_lists_the_values_of_a_field(api: Client, user: User, space: str) -> None:
     with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         for gold in (20, 20, -5):
@@ -214,7 +214,7 @@ def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> Non
     assert "not a saved state" in user.run("log", f"{space}-bytes", "gold", code=1)
 
 
-def test_the_time_of_a_line_leads_to_what_it_tells(user: User, tmp_path, space: str) -> None:
+def test_logged_time_resolves_to_the_logged_value(user: User, tmp_path, space: str) -> None:
     for state in (GOOD, BAD):
         (tmp_path / "state.json").write_text(json.dumps(state))
         user.run("state", "set", space, "state.json")
@@ -250,7 +250,7 @@ def test_log_without_a_path_shows_differences_on_a_terminal(user: User, space: s
         assert user.run("log", space, "--limit", str(limit)).splitlines() == lines[: 2 * limit]
 
 
-def test_the_change_that_broke_a_state(user: User, tmp_path, space: str) -> None:
+def test_bisect_finds_the_first_bad_change(user: User, tmp_path, space: str) -> None:
     sums = []
     (tmp_path / "check.py").write_text("""import json, os, sqlite3, sys
 try:
@@ -279,7 +279,7 @@ sys.exit(125 if gold is None else gold < 0)""")
         assert f"lastgood sql {space}-shop@lvc:4 --diff" in shown
 
 
-def test_keys_and_numbers_that_json_lacks(api: Client, user: User, space: str) -> None:
+def test_json_save_preserves_python_types(api: Client, user: User, space: str) -> None:
     place = f"/v1/spaces/{space}"
     with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
@@ -306,7 +306,7 @@ if first: open(sys.argv[1], "w").write(first)
     return texts
 
 
-def test_edited_by_a_person(user: User, tmp_path, editor: Path, space: str) -> None:
+def test_edit_retries_after_invalid_json(user: User, tmp_path, editor: Path, space: str) -> None:
     (tmp_path / "state.json").write_text('{"ann": 1}')
     user.run("state", "set", space, "state.json", "--if-lvc", "0")
     editor.write_text("\n")
@@ -319,7 +319,7 @@ def test_edited_by_a_person(user: User, tmp_path, editor: Path, space: str) -> N
     assert "is no longer at LVC 1" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
 
 
-def test_an_edit_is_refused_when_somebody_was_quicker(
+def test_edit_is_rejected_after_a_concurrent_save(
     user: User, tmp_path, editor: Path, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
@@ -334,7 +334,7 @@ def test_an_edit_is_refused_when_somebody_was_quicker(
         assert room.load() == {"ann": 7}
 
 
-def test_the_log_ends_after_a_version(api: Client, space: str) -> None:
+def test_log_can_be_limited_to_later_versions(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     for gold in (1, 2, 2, 2, 3, 4):
         api.good("PUT", place, {"gold": gold})

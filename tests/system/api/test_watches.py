@@ -1,5 +1,4 @@
-"""Hearing of new versions of spaces: each change is told of, also across a change of the leader; a slow reader gets the
-newest version, not a queue."""
+"""Watchers learn of each change, even across leader changes. A slow watcher gets the latest version, not a backlog."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ async def told(watching, until) -> list[lastgood.SpaceVersion]:
     raise AssertionError("a watch has no end")
 
 
-async def test_each_kind_of_change(running) -> None:
+async def test_watch_reports_each_kind_of_change(running) -> None:
     async with lastgood.connect(running.endpoints) as store, lastgood.connect(running.endpoints) as other:
         room = await other.space("watched", create=True)
         watching = room.watch()
@@ -68,7 +67,7 @@ async def has_moved(store) -> bool:
     return True
 
 
-async def test_those_below_a_prefix_while_the_leader_changes(running) -> None:
+async def test_prefix_watch_survives_leader_changes(running) -> None:
     async with lastgood.connect(running.endpoints) as store, lastgood.connect(running.endpoints) as other:
         rooms = [await store.space(f"twin-{number}", create=True) for number in range(5)]
         beside = await store.space("else", create=True)
@@ -88,7 +87,7 @@ async def test_those_below_a_prefix_while_the_leader_changes(running) -> None:
                     left.discard(now.name)
 
 
-async def test_a_slow_reader_gets_the_newest(running) -> None:
+async def test_slow_watcher_skips_to_the_latest_version(running) -> None:
     async with lastgood.connect(running.endpoints) as store:
         room = await store.space("slow", create=True)
         watching = room.watch()
@@ -99,7 +98,7 @@ async def test_a_slow_reader_gets_the_newest(running) -> None:
         assert len(found) <= 2
 
 
-def test_over_http(api: Client) -> None:
+def test_http_watch_reports_changes_after_an_index(api: Client) -> None:
     name = f"watched-{next(numbers)}"
     api.good("PUT", f"/v1/spaces/{name}", {})
     first = api.good("GET", f"/v1/watch?space={name}")

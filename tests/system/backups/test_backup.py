@@ -1,4 +1,4 @@
-"""Backups of real nodes in folders and buckets, made, broken off, checked, damaged, brought back."""
+"""Creating, interrupting, verifying, corrupting and restoring backups of real nodes, in directories and buckets."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def change(user: User, space: str, text: bytes) -> None:
     user.run("write", space, "--offset", "4096", "change")
 
 
-def test_a_row_of_backups_and_back(user: User, bucket: BucketServer) -> None:
+def test_backup_chain_is_created_restored_and_pruned(user: User, bucket: BucketServer) -> None:
     place = "s3://bucket/pre/fix"
     fill(user.endpoints, "a", 2)
     roots = []
@@ -85,7 +85,7 @@ def test_a_row_of_backups_and_back(user: User, bucket: BucketServer) -> None:
     assert user.json("backup", "restore", place, "none", code=1)["error"]["code"] == "no_backup"
 
 
-def test_every_damaged_object_is_found(user: User) -> None:
+def test_every_damaged_object_is_detected(user: User) -> None:
     fill(user.endpoints, "c", 1, seed=2)
     user.run("backup", "run", "bk", "c", "--codec", "zstd")
     change(user, "c", b"again")
@@ -110,7 +110,7 @@ def test_every_damaged_object_is_found(user: User) -> None:
     user.run("backup", "verify", "bk")
 
 
-def test_one_damaged_backup_is_named_and_blocks_no_other(user: User) -> None:
+def test_damaged_backup_is_reported_and_does_not_block_others(user: User) -> None:
     fill(user.endpoints, "r", 1, seed=6)
     for number in range(2):
         change(user, "r", b"%d" % number)
@@ -132,7 +132,7 @@ def test_one_damaged_backup_is_named_and_blocks_no_other(user: User) -> None:
     assert len(user.json("backup", "list", "bk")) == 4
 
 
-def test_after_damage_there_are_sound_backups_again(user: User) -> None:
+def test_broken_chain_triggers_a_full_backup(user: User) -> None:
     fill(user.endpoints, "d", 1, seed=7)
     user.run("backup", "run", "bk", "d")
     (rotten,) = (user.folder / "bk" / "spaces").rglob("part-00000000")
@@ -148,7 +148,7 @@ def test_after_damage_there_are_sound_backups_again(user: User) -> None:
     assert user.json("backup", "restore", "bk", "d", "--drill")["backup"] == made["id"]
 
 
-def test_nothing_is_built_on_rotten_digests(user: User) -> None:
+def test_backup_with_corrupt_digests_is_not_used_as_a_base(user: User) -> None:
     fill(user.endpoints, "rot", 1, seed=8)
     user.run("backup", "run", "bk", "rot")
     (rotten,) = (user.folder / "bk").rglob("digests-00000000")
@@ -162,7 +162,7 @@ def test_nothing_is_built_on_rotten_digests(user: User) -> None:
     assert {path.name for path in (user.folder / "bk").iterdir()} == {"runs", "spaces"}
 
 
-def test_nodes_know_when_a_run_has_saved_all(user: User) -> None:
+def test_backup_metric_advances_only_after_a_complete_run(user: User) -> None:
     def told(prefix: str = "") -> float:
         with urllib.request.urlopen(f"{user.endpoints[0]}/metrics", timeout=60) as answer:
             text = answer.read().decode()
@@ -187,7 +187,7 @@ def test_nodes_know_when_a_run_has_saved_all(user: User) -> None:
     assert told() > saved, "nothing had changed, so all is saved"
 
 
-def test_only_what_changed_is_backed_up(user: User) -> None:
+def test_only_changed_spaces_are_backed_up(user: User) -> None:
     for name in ("same-1", "same-2"):
         fill(user.endpoints, name, 1)
 
@@ -221,7 +221,9 @@ def test_only_what_changed_is_backed_up(user: User) -> None:
 
 
 @pytest.mark.slow
-def test_a_bucket_that_dies_half_way(user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_resumes_after_a_bucket_outage(
+    user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("lastgood_server.tools.backups.parts.PART_FRAMES", 2)
     fill(user.endpoints, "d", 10, seed=3)  # 5 frames of pages: three parts
     place = "s3://bucket/d"
@@ -252,8 +254,8 @@ def test_a_bucket_that_dies_half_way(user: User, bucket: BucketServer, monkeypat
     assert user.json("send", "d@two", "s3://bucket/sent/", code=1)["error"]["code"] == "other_stream"
 
 
-def test_two_runs_at_once_never_mix_their_streams(user: User) -> None:
-    """Two machines with the same timer."""
+def test_concurrent_runs_do_not_mix_their_streams(user: User) -> None:
+    """This happens if two machines have the same schedule."""
     fill(user.endpoints, "two", 20, seed=4)
     folder = FolderObjects(str(user.folder / "bk"))
 
@@ -268,8 +270,8 @@ def test_two_runs_at_once_never_mix_their_streams(user: User) -> None:
     assert all(one["ok"] for one in user.json("backup", "verify", "bk"))
 
 
-def test_what_cannot_be_gone_on_with_is_made_anew(user: User) -> None:
-    """A run was killed, and what it left has rotted or is of another stream."""
+def test_unusable_partial_backup_is_rewritten(user: User) -> None:
+    """A killed run has left a part that is corrupt, truncated or from another stream."""
     fill(user.endpoints, "anew", 1, seed=5)
     user.run("send", "anew@one", "other/")
     other = (user.folder / "other" / "part-00000000").read_bytes()
@@ -287,8 +289,8 @@ def test_what_cannot_be_gone_on_with_is_made_anew(user: User) -> None:
         assert all(one["ok"] for one in user.json("backup", "verify", folder.place))
 
 
-def test_who_goes_on_with_a_backup_says_so(user: User) -> None:
-    """It was begun long ago: without a word anybody would take it for dead."""
+def test_resuming_a_backup_refreshes_its_start_time(user: User) -> None:
+    """Otherwise, other runs would consider the old backup abandoned."""
     fill(user.endpoints, "old", 1, seed=7)
     repository = Repository(FolderObjects(str(user.folder / "bk")))
 
@@ -305,9 +307,8 @@ def test_who_goes_on_with_a_backup_says_so(user: User) -> None:
     asyncio.run(twice())
 
 
-def test_who_goes_on_with_a_backup_makes_that_of_the_present_state_too(user: User) -> None:
-    """Whoever runs it before he shuts a cluster down wants the state of now, not that of the night in which a run was
-    killed."""
+def test_resumed_run_also_backs_up_the_current_state(user: User) -> None:
+    """An operator who runs a backup before a shutdown expects the current state, not that of an earlier killed run."""
     fill(user.endpoints, "now", 1, seed=9)
     repository = Repository(FolderObjects(str(user.folder / "bk")))
 
@@ -322,7 +323,7 @@ def test_who_goes_on_with_a_backup_makes_that_of_the_present_state_too(user: Use
     assert len(listed) == 2 and listed[1]["root"] == user.root("now") != listed[0]["root"]
 
 
-def test_a_rollback_in_the_middle_is_of_no_interest_to_a_backup(user: User) -> None:
+def test_concurrent_rollback_does_not_affect_a_backup(user: User) -> None:
     fill(user.endpoints, "turn", 1, seed=8)
     repository = Repository(FolderObjects(str(user.folder / "bk")))
 
@@ -339,7 +340,7 @@ def test_a_rollback_in_the_middle_is_of_no_interest_to_a_backup(user: User) -> N
     asyncio.run(run())
 
 
-def test_all_spaces_come_back_at_once(user: User) -> None:
+def test_restore_all_restores_every_space(user: User) -> None:
     names = ["all-1", "all-2", "all-3"]
     for name in names:
         fill(user.endpoints, name, 1)
@@ -375,7 +376,7 @@ def test_all_spaces_come_back_at_once(user: User) -> None:
         user.run("backup", "restore", "bk", *words, code=2)
 
 
-def test_of_deleted_spaces_the_last_backup_stays_until_somebody_deletes_it(user: User) -> None:
+def test_last_backup_of_a_deleted_space_is_kept_until_explicitly_deleted(user: User) -> None:
     for name in ("del-1", "del-2"):
         fill(user.endpoints, name, 1)
 
@@ -400,10 +401,10 @@ def test_of_deleted_spaces_the_last_backup_stays_until_somebody_deletes_it(user:
     assert len(user.json("backup", "verify", "bk")) == 2
 
 
-def test_several_spaces_are_backed_up_as_they_are_at_one_moment(
+def test_spaces_are_backed_up_at_one_consistent_moment(
     user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A writer counts up in one space and then in the other: at no moment is the second ahead."""
+    """A writer increments the first space and then the second, so the second must never be ahead."""
     place = "s3://bucket/both"
     stop, counted = threading.Event(), threading.Event()
 
@@ -449,7 +450,7 @@ def came_back(user: User, place: str, ref: str) -> int:
     return int.from_bytes((user.folder / "number").read_bytes(), "big")
 
 
-def test_wrong_credentials_are_refused_without_a_word_of_them(user: User, bucket: BucketServer) -> None:
+def test_credential_errors_do_not_reveal_the_secret(user: User, bucket: BucketServer) -> None:
     file = user.folder / "who"
     file.write_text(f"[default]\naws_access_key_id = {KEY_ID}\naws_secret_access_key = not-the-secret\n")
     told = user.run("backup", "list", "s3://bucket/x", "--s3-credentials", "who", "--json", code=1)
@@ -460,8 +461,9 @@ def test_wrong_credentials_are_refused_without_a_word_of_them(user: User, bucket
     assert "not-the-secret" not in told
 
 
-def test_keys_are_in_it(user: User) -> None:
-    """More than one answer holds, none twice, and each rule that spaces have."""
+def test_keys_are_backed_up_and_restored(user: User) -> None:
+    """The keys exceed one response. Unchanged keys are not backed up again, and the rules for
+    spaces apply to them too."""
     user.run("space", "create", "beside")
     with lastgood.sync.connect(user.endpoints) as store:
         for number in range(12):
@@ -493,8 +495,8 @@ def test_keys_are_in_it(user: User) -> None:
         store.kv.delete("", recurse=True)
 
 
-def test_all_come_back_by_an_earlier_run(user: User) -> None:
-    """The last one has saved what a bad version left."""
+def test_restore_all_can_select_an_earlier_run(user: User) -> None:
+    """The latest run contains the data that a bad version wrote."""
     moments = []
     for text in (b"good", b"bad"):
         for name in ("then-1", "then-2"):
@@ -517,7 +519,7 @@ def backups_of(user: User, space: str) -> list[dict[str, object]]:
     return user.json("backup", "list", "bk", space)
 
 
-def test_a_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeypatch: pytest.MonkeyPatch) -> None:
     run = ("backup", "run", "bk", "--prefix", "undone-", "--full-every", "1", "--keep-deleted", "1d")
     for name in ("undone-1", "undone-2"):
         user.run("space", "create", name)
@@ -532,7 +534,7 @@ def test_a_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeyp
     assert len(backups_of(user, "undone-1")) == 4
 
 
-def test_a_space_that_was_made_again_begins_with_a_full_backup(user: User) -> None:
+def test_recreated_space_begins_with_a_full_backup(user: User) -> None:
     for text in (b"first", b"second"):
         user.run("space", "create", "again-1")
         change(user, "again-1", text)
@@ -557,7 +559,7 @@ def test_runs_that_fail_keep_the_last_complete_one_and_save_the_keys(user: User)
     assert user.root("fails-1") == root
 
 
-def test_a_restore_of_all_names_what_only_other_runs_have(user: User) -> None:
+def test_restore_all_reports_spaces_that_only_other_runs_contain(user: User) -> None:
     for name in ("left-1", "right-1"):
         user.run("space", "create", name)
         user.run("backup", "run", "bk", "--prefix", name[:-1])
@@ -570,7 +572,7 @@ def test_a_restore_of_all_names_what_only_other_runs_have(user: User) -> None:
     assert "right-1: restore each by its name" in user.run(*drill)
 
 
-def test_keys_stay_as_long_as_any_run_names_them_and_damage_hides_none(user: User) -> None:
+def test_referenced_key_backups_are_retained_and_damage_is_reported(user: User) -> None:
     user.run("space", "create", "rules-1")
     for value in "abc":
         user.run("kv", "put", "rules", value)
@@ -589,7 +591,7 @@ def test_keys_stay_as_long_as_any_run_names_them_and_damage_hides_none(user: Use
     assert user.run("kv", "get", "rules") == "d"
 
 
-def test_a_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
+def test_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
     for name in ("noted-1", "noted-2"):
         user.run("space", "create", name)
     for text in (b"one", b"two"):
@@ -606,7 +608,7 @@ def test_a_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
     assert newest.name in user.run("backup", "verify", "bk", code=1)
 
 
-def test_a_run_that_is_not_whole_replaces_nothing_until_its_lost_backup_is_deleted(user: User) -> None:
+def test_incomplete_run_restores_nothing_until_its_lost_backup_is_deleted(user: User) -> None:
     for name in ("half-1", "half-2"):
         user.run("space", "create", name)
         change(user, name, b"then")
@@ -624,7 +626,7 @@ def test_a_run_that_is_not_whole_replaces_nothing_until_its_lost_backup_is_delet
     assert "backup of half-2 was deleted on request" in user.run(*restore) and user.root("half-1") == then
 
 
-def test_a_restore_keeps_the_limit_of_a_space_that_was_once_larger(user: User) -> None:
+def test_restore_keeps_the_limit_of_a_space_that_was_once_larger(user: User) -> None:
     far = 65 << 30
     with lastgood.sync.connect(user.endpoints) as store:
         store.space("tiny", create=True, max_pages=3)
@@ -659,7 +661,7 @@ def test_all_streams_of_a_pipe_are_received(user: User) -> None:
     user.run("receive", "more.lgs", "--space", "had-junk", code=1)
 
 
-def test_a_dash_is_a_pipe_or_part_of_a_value(user: User) -> None:
+def test_dash_means_standard_streams_or_starts_a_value(user: User) -> None:
     with user.start("import", "piped", "-", stdin=subprocess.PIPE) as process:
         assert not process.communicate(b"hello")[1] and process.returncode == 0
     for words in (

@@ -268,7 +268,7 @@ class History:
 
 
 @pytest.mark.parametrize(("seed", "packed_from"), [(0, 16), (4, 2), (5, 1)])
-def test_every_run_restores_whole_and_right(
+def test_every_run_restores_its_exact_state(
     seed: int, packed_from: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lastgood_server.tools.backups.packing.CHANGED_MIN", packed_from)

@@ -27,7 +27,7 @@ def back_up(game) -> str:
 
 
 @pytest.mark.parametrize("room_count", [20, pytest.param(4, marks=pytest.mark.slow)])
-def test_restore_and_erasure_after_the_new_cluster_was_backed_up(started, tmp_path, room_count):
+def test_restore_and_erasure_distinguish_the_lost_and_the_new_cluster(started, tmp_path, room_count):
     rooms = range(room_count)
     game = Game(User(started(), tmp_path))
     game.play(1, rooms)

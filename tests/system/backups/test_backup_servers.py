@@ -1,4 +1,4 @@
-"""Backups in buckets of servers that others wrote."""
+"""Backups work with third-party S3 servers."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def moto_user(url: str) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("server", [rclone, moto], ids=["rclone", "moto"])
-def test_on_a_server_of_others(
+def test_backups_work_on_a_third_party_s3_server(
     running: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: Server
 ) -> None:
     user = User(running, tmp_path)

@@ -1,5 +1,4 @@
-"""`send` and `receive` as users run them, against real node processes that die, pipes that break, clients that are
-killed."""
+"""`lastgood send` and `lastgood receive` on real nodes, including node failures, broken pipes and killed clients."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ def ended(user: User, peer: str) -> dict[tuple[str, str], dict[str, Any]]:
     return {(row["purpose"], row["state"]): row for row in found if row["state"] in ("done", "failed")}
 
 
-def test_streams_are_seen_among_the_transfers_as_they_lie_in_the_file(user: User) -> None:
+def test_streams_are_listed_as_transfers_with_their_exact_size(user: User) -> None:
     fill(user.endpoints, "seen", 3)
     sent = user.json("send", "seen@two", "seen.lgs")
     user.run("receive", "seen.lgs", "--space", "seen-2")
@@ -61,7 +60,7 @@ def test_streams_are_seen_among_the_transfers_as_they_lie_in_the_file(user: User
     assert row["wire_bytes"] == row["done_bytes"] == row["total_bytes"] > MIB
 
 
-def test_what_a_space_was_at_a_time(user: User) -> None:
+def test_send_can_select_an_earlier_moment(user: User) -> None:
     with lastgood.sync.connect(user.endpoints) as store:
         room = store.space("then", create=True)
         room.save({"gold": 17})
@@ -80,7 +79,7 @@ def test_what_a_space_was_at_a_time(user: User) -> None:
 
 
 @pytest.mark.promise(of="features")
-def test_full_then_incremental(user: User) -> None:
+def test_full_and_incremental_streams_reproduce_the_space(user: User) -> None:
     content = fill(user.endpoints, "a", 3)
     user.run("send", "a@one", "one.lgs")
     sent = user.json("send", "a@two", "--from", "@one", "two.lgs")
@@ -100,7 +99,7 @@ def test_full_then_incremental(user: User) -> None:
     assert again["root"] == user.root("a")
 
 
-def test_an_incremental_without_its_base_names_the_root_that_is_wanted(user: User) -> None:
+def test_incremental_stream_without_its_base_reports_the_required_root(user: User) -> None:
     fill(user.endpoints, "c", 1, seed=2)
     user.run("send", "c@two", "--from", "@one", "two.lgs")
     root = user.json("snapshot", "show", "c", "@one")["root"]
@@ -111,7 +110,7 @@ def test_an_incremental_without_its_base_names_the_root_that_is_wanted(user: Use
     assert "c" not in user.names()
 
 
-def test_a_space_that_stands_elsewhere_is_replaced_only_when_told_to(user: User) -> None:
+def test_diverged_space_is_replaced_only_on_request(user: User) -> None:
     fill(user.endpoints, "d", 1, seed=3)
     user.run("send", "d@one", "one.lgs")
     before = user.root("d")
@@ -125,7 +124,7 @@ def test_a_space_that_stands_elsewhere_is_replaced_only_when_told_to(user: User)
     assert user.root("d") == before
 
 
-def test_a_stream_may_take_the_name_of_a_space_that_an_update_can_bring_back(user: User) -> None:
+def test_stream_may_reuse_the_name_of_a_space_deleted_during_an_update(user: User) -> None:
     fill(user.endpoints, "tried", 1, seed=3)
     user.run("send", "tried@one", "one.lgs")
     update = user.json("update", "open", "tried", "--label", "v2", "--deadline", "5m")["id"]
@@ -139,7 +138,7 @@ def test_a_stream_may_take_the_name_of_a_space_that_an_update_can_bring_back(use
     assert user.root("tried") == before
 
 
-def test_a_refusal_comes_before_the_data_and_takes_no_snapshot(user: User) -> None:
+def test_rejected_receive_stores_no_data_and_takes_no_snapshot(user: User) -> None:
     fill(user.endpoints, "k", 1, seed=3)
     user.run("send", "k@one", "one.lgs")
     before, pending = user.json("snapshot", "list", "k"), user.json("receive", "--pending")
@@ -153,7 +152,7 @@ def test_a_refusal_comes_before_the_data_and_takes_no_snapshot(user: User) -> No
     user.run("receive", "one.lgs", "--replace")
 
 
-async def test_a_space_is_replaced_under_writes_and_the_snapshot_told_of_holds_what_was_sent(user: User) -> None:
+async def test_reported_snapshot_matches_the_stream_despite_concurrent_writes(user: User) -> None:
     await asyncio.to_thread(fill, user.endpoints, "w", 1, seed=3)
     await asyncio.to_thread(user.run, "send", "w@one", "one.lgs")
     async with lastgood.connect(user.endpoints) as store:
@@ -178,7 +177,7 @@ async def test_a_space_is_replaced_under_writes_and_the_snapshot_told_of_holds_w
         writer.cancel()
 
 
-def test_a_damaged_and_a_cut_stream_leave_nothing_to_be_seen(user: User) -> None:
+def test_corrupt_or_truncated_stream_creates_no_visible_space(user: User) -> None:
     fill(user.endpoints, "e", 2, seed=4)
     user.run("send", "e@one", "one.lgs", "--codec", "zstd")
     whole = (user.folder / "one.lgs").read_bytes()
@@ -196,8 +195,8 @@ def test_a_damaged_and_a_cut_stream_leave_nothing_to_be_seen(user: User) -> None
     assert user.root("e2") == user.json("snapshot", "show", "e", "@one")["root"]
 
 
-def test_a_whole_of_another_root_is_thrown_away(user: User) -> None:
-    """Every frame is sound, and yet it is not the snapshot that the head says."""
+def test_stream_with_a_wrong_root_hash_is_discarded(user: User) -> None:
+    """Every frame is intact, but the content is not the snapshot that the header declares."""
     (user.folder / "liar.lgs").write_bytes(b"".join(frames(head(3))))
     said = user.json("receive", "liar.lgs", "--space", "liar", code=1)["error"]
     assert (said["code"], "11" * 16 in said["detail"]) == ("wrong_root", True)
@@ -205,7 +204,7 @@ def test_a_whole_of_another_root_is_thrown_away(user: User) -> None:
     assert user.json("receive", "--pending") == []
 
 
-def test_a_killed_receiver_is_gone_on_with_by_its_token(user: User, running: LocalCluster) -> None:
+def test_killed_receive_resumes_with_its_token(user: User, running: LocalCluster) -> None:
     fill(user.endpoints, "f", 8, seed=5)
     user.run("send", "f@one", "one.lgs", "--codec", "raw")
     whole = (user.folder / "one.lgs").read_bytes()
@@ -237,8 +236,8 @@ def test_a_killed_receiver_is_gone_on_with_by_its_token(user: User, running: Loc
     assert user.run("send", "f@two", "-", "--resume", token, code=2)
 
 
-def test_a_killed_sender_goes_on_with_its_file(user: User) -> None:
-    """What a kill leaves is the file up to some byte."""
+def test_killed_send_resumes_its_partial_file(user: User) -> None:
+    """A kill can truncate the file at any byte."""
     fill(user.endpoints, "h", 8, seed=6)
     done = user.json("send", "h@one", "one.lgs")
     whole = (user.folder / "one.lgs").read_bytes()
@@ -255,7 +254,7 @@ def test_a_killed_sender_goes_on_with_its_file(user: User) -> None:
     assert user.json("send", "h@one", "one.lgs", code=1)["error"]["code"] == "other_stream"
 
 
-def test_two_senders_to_one_file_do_not_write_into_each_other(user: User) -> None:
+def test_second_sender_to_the_same_file_is_rejected(user: User) -> None:
     fill(user.endpoints, "k", 2, seed=9)
     done = user.json("send", "k@one", "one.lgs")
     whole = (user.folder / "one.lgs").read_bytes()
@@ -272,7 +271,7 @@ def test_two_senders_to_one_file_do_not_write_into_each_other(user: User) -> Non
 
 
 @pytest.mark.slow
-def test_what_is_sent_may_go_meanwhile_and_a_killed_sender_holds_nothing_for_long(user: User) -> None:
+def test_send_survives_deletion_of_its_source_and_abandoned_copies_expire(user: User) -> None:
     mib = 16  # more than what waits in the pipe and in the sender
     fill(user.endpoints, "j", mib, seed=8)
     user.run("send", "j@one", "one.lgs", "--codec", "raw")
@@ -303,7 +302,7 @@ async def hidden(endpoints: list[str]) -> list[list[lastgood.Snapshot]]:
         return [[one async for one in (await store.space(name)).snapshots()] for name in names]
 
 
-def test_straight_into_another_cluster(user: User, started, tmp_path: Path) -> None:
+def test_send_copies_directly_to_another_cluster(user: User, started, tmp_path: Path) -> None:
     fill(user.endpoints, "i", 2, seed=7, page_size=4096)
     other = User(started(), tmp_path)
     there = ("--to", ",".join(other.endpoints))

@@ -1,7 +1,7 @@
-"""Short fault runs hold, and each planted bug is found: a suite that finds nothing proves nothing.
+"""Short chaos runs pass, and they detect each planted bug.
 
-Truncation on a match needs batches that are sent again and shorter than before, which one FIFO connection does not do
-by itself: chaos/sim finds that one (tests/sim), these find others. A write that counts twice: test_judge.py.
+The bug that truncates a matching log needs a batch that is resent with fewer entries, which does not happen on a single
+FIFO connection, so tests/sim covers it. test_judge.py covers writes that are applied twice.
 """
 
 import json
@@ -37,27 +37,27 @@ def hurt(name, seconds, tmp_path, seed=3, plant=None, hear=lambda line: None, **
 
 
 @pytest.mark.promise(of="durability")
-def test_holds(tmp_path):
+def test_run_with_mixed_faults_passes(tmp_path):
     report, broken, told = hurt("mixed", 5, tmp_path)
     assert report.holds and not broken, told
 
 
 @pytest.mark.slow
-def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
+def test_killing_all_nodes_on_slow_disks_loses_nothing(tmp_path):
     _, broken, told = hurt("kill-all", 4, tmp_path, **slow_disk())
     assert not broken, told
 
 
 @pytest.mark.slow
-def test_a_leader_that_reads_without_asking_is_found(tmp_path):
-    """It is cut off until the next leader has acknowledged writes, and does not step down by itself meanwhile."""
+def test_leader_that_reads_without_a_quorum_is_detected(tmp_path):
+    """The leader stays partitioned, without stepping down, until its successor has acknowledged writes."""
     _, broken, told = hurt("partition-leader", 4, tmp_path, plant="stale-read", LASTGOOD_LEADER_FALLBACK_MS="60s")
     assert "linearizable" in broken, told
 
 
 @pytest.mark.slow
-def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypatch):
-    """The disks hang before the first client writes, and all are killed after an acknowledgement."""
+def test_acknowledgement_before_sync_is_detected(tmp_path, monkeypatch):
+    """The disks hang before the first client writes, and all nodes are killed after an acknowledgement."""
     # A planted node may never come back. These waits follow the first write after the restart.
     monkeypatch.setattr("lastgood_server.chaos.run.RECOVERY_S_MAX", 5)
     monkeypatch.setattr("lastgood_server.chaos.verdict.judge.RETRY_TIMEOUT_S", 2)
@@ -76,7 +76,7 @@ def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypat
 
 
 @pytest.mark.slow
-def test_a_wrong_page_in_the_transferred_space_fails_the_run(tmp_path):
+def test_wrong_page_in_the_transferred_space_fails_the_run(tmp_path):
     """Audits are off, so that only the comparison of the replicas can detect the page."""
     _, broken, told = hurt("transfer-cut", 1, tmp_path, plant="wrong-page", LASTGOOD_AUDIT_INTERVAL_MS="0")
     assert broken == {"nodes are equal", "the scenario's own checks"}, told
@@ -89,7 +89,7 @@ def slow_disk():
 
 
 @pytest.mark.slow
-def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
+def test_command_reports_its_result_in_the_exit_status(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     call = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run"]
     good = subprocess.run(
@@ -108,7 +108,7 @@ def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
     assert wrong.returncode == 2
 
 
-def test_a_run_that_can_not_start_does_not_hold_and_leaves_nothing_behind(tmp_path):
+def test_run_that_cannot_start_fails_and_stops_its_nodes(tmp_path):
     report, broken, told = hurt("calm", 2, tmp_path, LASTGOOD_HEARTBEAT_MS="5000")
     assert not report.holds
     assert "the run itself" in broken, told

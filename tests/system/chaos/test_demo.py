@@ -1,5 +1,4 @@
-"""`lastgood demo` as users run it: with a file of their own, while somebody kills nodes under it, and what it tells
-them to type next."""
+"""`lastgood demo` works with a user's file and survives killed nodes, and the commands that it suggests work."""
 
 import json
 import os
@@ -28,7 +27,7 @@ def scratch(tmp_path, monkeypatch):
         LocalCluster(folder).stop(grace_s=5)
 
 
-def test_any_file_will_do_and_json_says_what_was_checked(scratch):
+def test_demo_accepts_any_input_file_and_reports_its_checks_as_json(scratch):
     given = scratch / "save.bin"
     given.write_bytes(random.Random(1).randbytes(1_234_567))
     call = [*DEMO, "--input", str(given), "--json", "--keep"]
@@ -46,8 +45,8 @@ def test_any_file_will_do_and_json_says_what_was_checked(scratch):
     assert "".join(cluster.endpoints) == "".join(document["endpoints"])
 
 
-def test_nodes_that_are_killed_while_it_works_cost_nothing_that_was_acknowledged(scratch):
-    """One node after the other is killed and started again from the first players to the rollback."""
+def test_demo_loses_no_acknowledged_write_when_nodes_are_killed(scratch):
+    """Nodes are killed and restarted one at a time, from the arrival of the first players until the rollback."""
     stop, killed = threading.Event(), []
 
     def killer(cluster):
@@ -86,7 +85,7 @@ def test_nodes_that_are_killed_while_it_works_cost_nothing_that_was_acknowledged
     assert killed, "nothing was killed, so nothing was shown"
 
 
-def test_what_it_says_to_type_next_works_as_typed(lastgood_cluster, tmp_path):
+def test_suggested_commands_work_verbatim(lastgood_cluster, tmp_path):
     (tmp_path / "lastgood").symlink_to(lastgood_cluster.folder)  # where `lastgood up` and `down` look for the cluster
     environ = {
         **os.environ,

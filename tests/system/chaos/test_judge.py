@@ -1,4 +1,4 @@
-"""Workload and judge end to end: a real node holds, and each way in which its answers are falsified is found."""
+"""End-to-end tests of the workload and the judge: a real node passes, and each falsified response is detected."""
 
 import asyncio
 import itertools
@@ -72,7 +72,7 @@ def broken(findings):
 
 
 @pytest.mark.parametrize("pieces", [1, 5])
-async def test_a_correct_store_holds(running, pieces):
+async def test_correct_store_passes(running, pieces):
     ops, judge, findings = await run(Lying(running), pieces)
     assert broken(findings) == set(), findings
     assert len(judge.pieces) == pieces and judge.checked_writes == judge.counts["write", "ok"]
@@ -82,7 +82,7 @@ async def test_a_correct_store_holds(running, pieces):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pieces", [1, 6])
-async def test_a_correct_store_whose_answers_get_lost_holds(running, pieces):
+async def test_correct_store_with_lost_responses_passes(running, pieces):
     ops, _, findings = await run(Lying(running, silence=0.1), pieces, 400)
     assert broken(findings) == set(), findings
     used = [op.process for op in ops if op.outcome == "info"]
@@ -101,7 +101,7 @@ async def test_a_correct_store_whose_answers_get_lost_holds(running, pieces):
         ("moving", 0, {"snapshots are unchanged", "linearizable"}),  # whoever meets it first
     ],
 )
-async def test_each_bug_is_found(running, bug, silence, names):
+async def test_each_bug_is_detected(running, bug, silence, names):
     _, _, findings = await run(Lying(running, bug, silence=silence), 4)
     assert names & broken(findings), findings
 
@@ -119,7 +119,7 @@ async def test_spaces_outside_the_workload_are_compared_to_the_last_byte(started
         assert not finding.holds and f"large: bytes {CHUNK_BYTES:,} to" in finding.detail
 
 
-async def test_a_node_that_does_not_come_back_is_named(running):
+async def test_unreachable_node_is_reported(running):
     async with Lying(running) as door:
         workload = Workload(door, seed=1, shape=SMALL, prefix=next(PREFIXES))
         await workload.prepare()
@@ -127,7 +127,7 @@ async def test_a_node_that_does_not_come_back_is_named(running):
         assert await workload.read_everywhere(within_s=0.2) == ["n3"]
 
 
-async def test_nobody_there_is_a_definite_refusal_and_silence_is_not():
+async def test_refused_connection_is_a_failure_and_missing_response_is_unknown():
     async def swallow(reader, writer):
         await reader.read(10)
         writer.close()

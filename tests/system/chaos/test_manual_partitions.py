@@ -45,7 +45,7 @@ def configurations(cluster):
 
 
 @pytest.mark.slow
-def test_the_minority_refuses_writes_and_catches_up_after_healing(folder):
+def test_minority_refuses_writes_and_catches_up_after_healing(folder):
     cluster = LocalCluster.create(folder)
     direct = configurations(cluster)
     up(folder, "--chaos")
@@ -80,7 +80,7 @@ def test_the_minority_refuses_writes_and_catches_up_after_healing(folder):
 
 
 @pytest.mark.slow
-def test_a_secure_cluster_is_partitioned_and_ctrl_c_stops_the_proxies(folder):
+def test_secure_cluster_is_partitioned_and_ctrl_c_stops_the_proxies(folder):
     cluster = LocalCluster.create(folder, secure=True)
     with subprocess.Popen([*COMMAND, "up", "--chaos", "--data", folder], stdout=subprocess.PIPE) as process:
         try:

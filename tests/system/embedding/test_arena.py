@@ -29,7 +29,7 @@ async def open_space(contract_cluster: LocalCluster) -> AsyncIterator[Open]:
         yield partial(store.space, next(NAMES), create=True)
 
 
-async def test_only_touched_pages_travel(open_space: Open) -> None:
+async def test_commit_sends_only_changed_pages(open_space: Open) -> None:
     space = await open_space()
     arena = made(space)
     assert (await arena.commit()).parts == 0  # zeros: what a new space is
@@ -44,7 +44,7 @@ async def test_only_touched_pages_travel(open_space: Open) -> None:
     assert (await arena.commit()).lvc == 2  # nothing to send
 
 
-async def test_a_local_rollback_goes_to_the_space(open_space: Open) -> None:
+async def test_local_rollback_is_committed_to_the_space(open_space: Open) -> None:
     space = await open_space()
     arena = made(space)
     arena.memory[: 3 * PAGE] = b"g" * (3 * PAGE)
@@ -60,7 +60,7 @@ async def test_a_local_rollback_goes_to_the_space(open_space: Open) -> None:
     assert (await arena.commit()).lvc == done.lvc
 
 
-async def test_commits_do_not_push_snapshots_out(open_space: Open) -> None:
+async def test_commits_do_not_evict_snapshots(open_space: Open) -> None:
     arena = made(await open_space(), ring=4)
     arena.memory[0] = 1
     good = arena.snapshot("good")
@@ -73,7 +73,7 @@ async def test_commits_do_not_push_snapshots_out(open_space: Open) -> None:
     assert bytes(arena.memory) == b"\1" + bytes(PAGES * PAGE - 1)
 
 
-async def test_commits_between_snapshots_take_no_room(open_space: Open) -> None:
+async def test_commits_between_snapshots_do_not_fill_the_ring(open_space: Open) -> None:
     arena = made(await open_space(), ring=4)
     for value in range(1, 9):
         arena.memory[0] = value
@@ -85,7 +85,7 @@ async def test_commits_between_snapshots_take_no_room(open_space: Open) -> None:
     assert [arena.memory[value * PAGE] for value in range(8)] == [6, *range(101, 106), 0, 0]
 
 
-async def test_a_new_process_loads(open_space: Open) -> None:
+async def test_new_arena_must_load_before_committing(open_space: Open) -> None:
     space = await open_space()
     await space.tx([(0, b"a" * 10), (30 * PAGE, b"b" * PAGE)], size=40 * PAGE + 3)
     arena = made(await open_space())
@@ -99,7 +99,7 @@ async def test_a_new_process_loads(open_space: Open) -> None:
     assert (await space.read(0, 3)) == b"aca"
 
 
-async def test_somebody_elses_rollback_is_pulled_by_difference(open_space: Open) -> None:
+async def test_load_after_an_external_rollback_fetches_only_changed_pages(open_space: Open) -> None:
     space = await open_space()
     arena = made(space)
     arena.memory[:] = b"1" * (PAGES * PAGE)
@@ -127,8 +127,8 @@ async def test_somebody_elses_rollback_is_pulled_by_difference(open_space: Open)
     assert await other.read() == bytes(arena.memory)
 
 
-async def test_a_rollback_by_its_own_handle_must_be_loaded_too(open_space: Open) -> None:
-    """As after a guard that failed: the handle has followed, and the memory holds the bad state."""
+async def test_rollback_through_the_same_handle_also_requires_a_load(open_space: Open) -> None:
+    """This happens after a failed guard: the handle has the new epoch, but the memory still holds the bad state."""
     space = await open_space()
     arena = made(space)
     arena.memory[0] = 17
@@ -147,7 +147,7 @@ async def test_a_rollback_by_its_own_handle_must_be_loaded_too(open_space: Open)
     assert (await arena.commit()).pages == 1
 
 
-async def test_somebody_elses_write_is_a_conflict(open_space: Open) -> None:
+async def test_external_write_causes_a_conflict(open_space: Open) -> None:
     arena = made(await open_space())
     arena.memory[0] = 1
     await arena.commit()
@@ -162,8 +162,7 @@ async def test_somebody_elses_write_is_a_conflict(open_space: Open) -> None:
     assert bytes(arena.memory[:2]) == b"\1\0" and bytes(arena.memory[5 * PAGE : 5 * PAGE + 5]) == b"other"
 
 
-async def test_a_restart_goes_on(open_space: Open, tmp_path: Path) -> None:
-    """With its files, a new process sends what was not sent, and nothing else."""
+async def test_restarted_arena_sends_only_uncommitted_pages(open_space: Open, tmp_path: Path) -> None:
     arena = made(await open_space(), tmp_path)
     arena.memory[:] = b"1" * (PAGES * PAGE)
     await arena.commit()
@@ -184,7 +183,7 @@ async def test_a_restart_goes_on(open_space: Open, tmp_path: Path) -> None:
     third.close()
 
 
-async def test_a_local_rollback_survives_restarts(open_space: Open, tmp_path: Path) -> None:
+async def test_local_rollback_survives_restarts(open_space: Open, tmp_path: Path) -> None:
     arena = made(await open_space(), tmp_path)
     arena.memory[: 3 * PAGE] = b"g" * (3 * PAGE)
     arena.snapshot("good")
@@ -200,8 +199,8 @@ async def test_a_local_rollback_survives_restarts(open_space: Open, tmp_path: Pa
     arena.close()
 
 
-async def test_commits_that_do_not_wait(open_space: Open) -> None:
-    """`wait=False`: many commits, few transactions; the space ends at the newest."""
+async def test_background_commits_converge_to_the_latest_state(open_space: Open) -> None:
+    """With `wait=False`, many commits are combined into few transactions."""
     space = await open_space()
     arena = made(space)
     for value in range(1, 50):
@@ -212,7 +211,7 @@ async def test_commits_that_do_not_wait(open_space: Open) -> None:
     assert (await arena.commit()).pages == 0
 
 
-def test_the_blocking_client(contract_cluster: LocalCluster) -> None:
+def test_sync_arena_commits_and_loads(contract_cluster: LocalCluster) -> None:
     with lastgood.sync.connect(contract_cluster.endpoints) as store:
         room = store.space(next(NAMES), create=True)
         arena = lastgood.SyncArena(room, MIB)
@@ -228,8 +227,8 @@ def test_the_blocking_client(contract_cluster: LocalCluster) -> None:
         assert bytes(other.memory[:5]) == b"other"
 
 
-async def test_a_space_that_was_emptied_is_like_a_new_one(open_space: Open) -> None:
-    """As one is that was deleted and made again while an update is open."""
+async def test_emptied_space_needs_no_load(open_space: Open) -> None:
+    """A space is also empty after it was deleted and recreated during an open update."""
     room = await open_space()
     await room.write(0, b"before")
     await room.tx(size=0)
@@ -239,7 +238,7 @@ async def test_a_space_that_was_emptied_is_like_a_new_one(open_space: Open) -> N
     assert await room.read(0, 6) == b"hello\0"
 
 
-async def test_a_state_larger_than_a_message_is_one_transaction(open_space: Open) -> None:
+async def test_state_larger_than_a_message_is_one_transaction(open_space: Open) -> None:
     room = await open_space()
     arena = lastgood.Arena(room, 6 * MIB)
     arena.memory[:] = os.urandom(6 * MIB)

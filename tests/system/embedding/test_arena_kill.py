@@ -1,4 +1,4 @@
-"""A service is killed at any moment: its arena is what it was at the last snapshot, and the ring is whole."""
+"""After a kill at any moment, an arena recovers its last snapshot and an intact snapshot ring."""
 
 from __future__ import annotations
 
@@ -70,17 +70,17 @@ def check_kills(folder: Path, seed: int, kills: int) -> None:
         assert found in allowed, [number for number, _ in found]
 
 
-def test_killed_at_any_moment(tmp_path: Path) -> None:
+def test_arena_recovers_after_random_kills(tmp_path: Path) -> None:
     check_kills(tmp_path, 1, 6)
 
 
 @pytest.mark.slow
-def test_killed_three_hundred_times(tmp_path: Path) -> None:
+def test_arena_recovers_after_300_random_kills(tmp_path: Path) -> None:
     check_kills(tmp_path, 1000, 300)
 
 
-def test_killed_and_started_again_and_again(tmp_path: Path) -> None:
-    """The same folder: each child takes up what the killed one left, and the chain stays what the model says."""
+def test_same_arena_recovers_across_repeated_kills(tmp_path: Path) -> None:
+    """Each child continues from the files of its killed predecessor, and the snapshots must match the model."""
     path, done, model = str(tmp_path / "arena"), 0, Model()
     coming = arena_child.steps(7)
     for _ in range(5):

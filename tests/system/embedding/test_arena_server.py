@@ -1,4 +1,4 @@
-"""The arena server on a real cluster: its players' updates, a kill, and its page."""
+"""The example arena server on a real cluster: hot updates during play, a kill, and its web page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 PLAYERS = 12
 
 
-async def test_updates_and_a_kill(running, tmp_path):
+async def test_server_keeps_players_during_updates_and_its_version_after_a_kill(running, tmp_path):
     with room(running.endpoints, tmp_path) as (url, process):
         felt, lost = await updates(url, PLAYERS)
         assert lost == 0
@@ -37,8 +37,7 @@ async def test_updates_and_a_kill(running, tmp_path):
 
 
 @pytest.mark.slow
-async def test_the_page_in_a_real_browser(running, tmp_path):
-    """It shows the players, and a click updates the game."""
+async def test_web_page_shows_players_and_triggers_updates(running, tmp_path):
     path = browser.find()
     if path is None:
         pytest.skip("there is no browser here (Debian: apt-get install chromium)")

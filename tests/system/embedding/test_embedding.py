@@ -1,4 +1,4 @@
-"""What an application embeds, against a real cluster: the pytest fixtures, mementos, guarded hot swaps, uvloop."""
+"""The embeddable parts of the SDK on a real cluster: pytest fixtures, mementos, guarded hot swaps and uvloop."""
 
 from __future__ import annotations
 
@@ -35,14 +35,16 @@ class Scores:
         self.by_name = self.codec.unpack(memento)
 
 
-def test_a_space_of_its_own(lastgood_space: lastgood.sync.Space, lastgood_store: lastgood.sync.Store) -> None:
-    assert lastgood_space.read() == b"" and "test_a_space_of_its_own" in lastgood_space.name
+def test_each_test_gets_its_own_space(lastgood_space: lastgood.sync.Space, lastgood_store: lastgood.sync.Store) -> None:
+    assert lastgood_space.read() == b"" and "test_each_test_gets_its_own_space" in lastgood_space.name
     lastgood_space.write(0, b"mine")
     here = [one.name for one in lastgood_store.spaces() if one.name.startswith("test-")]
     assert here == [lastgood_space.name], "those of earlier tests are gone"
 
 
-async def test_mementos(lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space) -> None:
+async def test_caretaker_keeps_and_restores_mementos(
+    lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space
+) -> None:
     scores = Scores(ann=1)
     async with lastgood.connect(lastgood_cluster.endpoints) as store:
         space = await store.space(lastgood_space.name)
@@ -79,10 +81,10 @@ def write(folder: Path, version: str, step: int) -> Path:
     return path
 
 
-async def test_a_bad_swap_takes_the_cluster_back(
+async def test_failed_swap_rolls_back_the_space(
     lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path
 ) -> None:
-    """Every turn is written; after the bad version both the state and the space are those of the switch."""
+    """Every turn is written. After the bad version fails, the state and the space are as they were at the swap."""
     codec = lastgood.JsonCodec(dict[str, int], name="rules", version=1)
     limits = hotswap.Limits(probation_ticks=3, tick_s=60, guard_s=60, probation_s=120)
     async with lastgood.connect(lastgood_cluster.endpoints) as store:
@@ -115,10 +117,10 @@ async def test_a_bad_swap_takes_the_cluster_back(
             assert await room.read() == b"%08d" % turn
 
 
-async def test_a_rollback_from_outside_takes_the_code_back_too(
+async def test_external_rollback_also_reverts_the_code(
     lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path
 ) -> None:
-    """As `lastgood rollback ROOM --update v2` does: the version that made that state goes on from it."""
+    """After `lastgood rollback ROOM --update v2`, the version that produced the restored state continues from it."""
     limits = hotswap.Limits(probation_ticks=3, tick_s=60, guard_s=60, probation_s=120)
     async with lastgood.connect(lastgood_cluster.endpoints) as store:
         room = await store.space(lastgood_space.name)
@@ -142,7 +144,7 @@ async def test_a_rollback_from_outside_takes_the_code_back_too(
             assert await host.tick() == turn + 1
 
 
-def test_the_client_under_uvloop(lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space) -> None:
+def test_client_works_under_uvloop(lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space) -> None:
     async def work() -> list[int]:
         assert type(asyncio.get_running_loop()).__module__.startswith("uvloop")
         async with lastgood.connect(lastgood_cluster.endpoints) as store:
@@ -164,7 +166,9 @@ def test_the_client_under_uvloop(lastgood_cluster: testing.TestCluster, lastgood
 
 
 @pytest.mark.slow
-def test_a_killed_node_comes_back(lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space) -> None:
+def test_start_restarts_only_the_killed_node(
+    lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space
+) -> None:
     before = {node["id"]: node["pid"] for node in lastgood_cluster.nodes}
     lastgood_cluster.kill("n2")
     lastgood_space.write(0, b"written meanwhile")
@@ -177,7 +181,7 @@ def test_a_killed_node_comes_back(lastgood_cluster: testing.TestCluster, lastgoo
 
 
 def test_pytest_finds_the_fixtures(tmp_path: Path) -> None:
-    """By the entry point of the installed distribution; with `-p` too the plugin would be there twice."""
+    """Pytest must load the plugin through its entry point. Adding `-p` would register it twice."""
     done = subprocess.run(
         [
             sys.executable,
@@ -199,7 +203,7 @@ def test_pytest_finds_the_fixtures(tmp_path: Path) -> None:
         assert name in done.stdout
 
 
-def test_which_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_is_located_by_environment_interpreter_or_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert testing.find_server({"LASTGOOD_SERVER": "docker exec 'my node' lastgood"}) == [
         *("docker", "exec", "my node", "lastgood")
     ]
@@ -216,7 +220,7 @@ def test_which_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("status", "words"), [(1, "no room"), (3, "not ready")])
-def test_a_server_that_does_not_start(tmp_path: Path, status: int, words: str) -> None:
+def test_failed_server_start_reports_status_and_output(tmp_path: Path, status: int, words: str) -> None:
     script = tmp_path / "lastgood"
     script.write_text(f"#!/bin/sh\necho {words} >&2\nexit {status}\n")
     script.chmod(0o755)
@@ -225,8 +229,7 @@ def test_a_server_that_does_not_start(tmp_path: Path, status: int, words: str) -
         cluster.start()
 
 
-def test_a_port_that_was_taken_meanwhile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next try takes others."""
+def test_start_retries_with_other_ports_after_a_port_conflict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(1)  # by luck the same ports are drawn twice in one of 300 runs
     monkeypatch.setattr(random, "SystemRandom", lambda: chance)
     script = tmp_path / "lastgood"

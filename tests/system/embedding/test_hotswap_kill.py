@@ -1,4 +1,4 @@
-"""A game, or the cluster's leader, is killed in and out of a probation: no failed version leaves anything."""
+"""Failed versions leave no changes, even if the game or the leader is killed during or outside a probation."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ class Game:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arena", [False, True], ids=["room", "arena"])
-def test_killed_at_any_moment(running: LocalCluster, tmp_path: Path, arena: bool) -> None:
+def test_failed_versions_leave_no_changes_after_random_kills(
+    running: LocalCluster, tmp_path: Path, arena: bool
+) -> None:
     chance = random.Random(3)
     with lastgood.sync.connect(running.endpoints) as store:
         name = f"killed-{arena}"

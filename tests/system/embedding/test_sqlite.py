@@ -1,4 +1,4 @@
-"""SQLite on a space of real nodes, beside the same database in a file."""
+"""SQLite databases in spaces on real nodes, compared with the same databases in files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.cluster
 NODES = 3
 
 
-def test_sql_over_http_at_any_moment(running: LocalCluster) -> None:
+def test_sql_over_http_reads_current_and_earlier_states(running: LocalCluster) -> None:
     api = Client({node.id: node.http for node in running.nodes})
     place = "/v1/spaces/asked/sql"
     with lastgood.sqlite.connect(running.endpoints, "asked") as db:
@@ -84,8 +84,8 @@ def check_kills(cluster: LocalCluster, seed: int, folder: Path) -> None:
         cluster.wait_ready()
 
 
-def test_a_commit_may_change_pages_everywhere(running: LocalCluster) -> None:
-    """Each page is a range of its own, and there are more than one command of the log may have."""
+def test_commit_can_change_many_scattered_pages(running: LocalCluster) -> None:
+    """Each page is a separate range, and there are more ranges than one log command can hold."""
     with lastgood.sqlite.connect(running.endpoints, "scattered") as db:
         db.execute("create table a(id integer primary key, x, y)")
         db.executemany("insert into a values (?, 0, zeroblob(3000))", [(number,) for number in range(4000)])
@@ -98,7 +98,7 @@ def test_a_commit_may_change_pages_everywhere(running: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(503)))
-def test_random_sql_while_clients_and_nodes_are_killed(running: LocalCluster, seed: int, tmp_path: Path) -> None:
+def test_random_sql_matches_a_local_file_despite_kills(running: LocalCluster, seed: int, tmp_path: Path) -> None:
     check_kills(running, seed, tmp_path)
 
 
@@ -166,7 +166,7 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
-def test_writers_together_while_they_and_nodes_are_killed(running: LocalCluster, seed: int, tmp_path: Path) -> None:
+def test_concurrent_writers_stay_consistent_despite_kills(running: LocalCluster, seed: int, tmp_path: Path) -> None:
     check_writers(running, seed, tmp_path)
 
 
@@ -181,8 +181,8 @@ sys.exit(main())
 
 
 @pytest.mark.slow
-def test_a_long_transaction_beside_many_short_ones(started) -> None:
-    """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
+def test_long_and_short_transactions_all_succeed(started) -> None:
+    """Writers wait for their turn, and the turn of a killed writer ends."""
     cluster = started(nodes=3, command=(sys.executable, "-P", "-c", LONG_LEASES))
     with lastgood.sync.connect(cluster.endpoints) as store:
         db, other = (lastgood.sqlite.connect(store, "busy", timeout=60) for _ in range(2))
@@ -236,8 +236,8 @@ while True:
 
 
 @pytest.mark.slow
-def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path) -> None:
-    """Pauses or kills the writer, another one, or the leader meanwhile."""
+def test_autocommit_statements_apply_exactly_once(running: LocalCluster, tmp_path: Path) -> None:
+    """The writers and the leader are paused or killed during the run."""
     chance = random.Random(1)
     endpoints = ",".join(running.endpoints)
     with contextlib.closing(lastgood.sqlite.connect(endpoints, "counts", timeout=30)) as db:  # leases and elections
@@ -280,8 +280,9 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_an_interrupted_commit_refuses_no_later_one(running: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C, or a time limit by a signal: that commit may still be on its way, and is nobody else's."""
+def test_interrupted_commit_does_not_fail_the_next_one(running: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After Ctrl-C or an alarm signal, the commit may still be in flight. It must not be mistaken
+    for another client's."""
     pauses_s = (turn % 10 / 2000 for turn in range(150))
 
     def interrupted(worker: Worker, start: Callable[[], Awaitable[object]]) -> None:
@@ -302,8 +303,8 @@ def test_an_interrupted_commit_refuses_no_later_one(running: LocalCluster, monke
             db.execute("begin; update a set x = x + 1; commit")
 
 
-def test_an_import_under_open_connections(running: LocalCluster, tmp_path: Path) -> None:
-    """The file is in use as well."""
+def test_import_is_visible_to_open_connections(running: LocalCluster, tmp_path: Path) -> None:
+    """The imported file is also in use."""
     user = User(running, tmp_path)
     file = sqlite3.connect(tmp_path / "live.db")
     file.executescript("pragma journal_mode = wal; create table b(x); insert into b values (1)")
@@ -322,7 +323,7 @@ def test_an_import_under_open_connections(running: LocalCluster, tmp_path: Path)
     db.close()
 
 
-def test_a_dump_is_utf8_in_any_locale(running: LocalCluster, tmp_path: Path) -> None:
+def test_dump_is_utf8_in_any_locale(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path, LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
     user.run("space", "create", "towns.db")
     dumped, said = user.start(
@@ -331,7 +332,7 @@ def test_a_dump_is_utf8_in_any_locale(running: LocalCluster, tmp_path: Path) -> 
     assert "INSERT INTO a VALUES('杭州 é');" in dumped.decode().splitlines(), said
 
 
-def test_the_command(running: LocalCluster, tmp_path: Path) -> None:
+def test_sql_command_runs_queries_and_scripts(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path)
     with lastgood.sqlite.connect(running.endpoints, "told.db") as db:
         db.execute("create table a(id integer primary key, x); insert into a values (1, 0.5), (2, 'b'), (3, x'00ff')")

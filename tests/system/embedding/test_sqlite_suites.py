@@ -1,6 +1,7 @@
-"""Others' own tests of SQLite, on spaces: what fails there must stand here with its reason.
+"""Runs third-party SQLite test suites on spaces. Every expected failure must be listed here with its reason.
 
-Python and SQLAlchemy bring theirs along, those of others come with their source, by name. Peewee's releases have none.
+Python and SQLAlchemy install their tests, and the other suites come from source distributions. Peewee's releases
+contain no tests.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ PYTHON: Final = {
 }
 
 
-def test_those_of_python(running: LocalCluster, tmp_path: Path) -> None:
+def test_python_suite_has_only_expected_failures(running: LocalCluster, tmp_path: Path) -> None:
     pytest.importorskip("test.test_sqlite3", reason="this Python comes without its own tests")
     found = run(Path(__file__).parents[1] / "sqlite_python.py", folder=tmp_path, SPACES=running.endpoints[0])
     assert int(re.findall(r"^ran (\d+)", found, re.M)[0]) > 400, found
@@ -94,7 +95,7 @@ SUITE: Final = {
 }
 
 
-def test_those_of_sqlalchemy(running: LocalCluster, tmp_path: Path) -> None:
+def test_sqlalchemy_suite_has_only_expected_failures(running: LocalCluster, tmp_path: Path) -> None:
     for name, text in SUITE.items():
         (tmp_path / name).write_text(re.sub(r"^ {8}", "", text, flags=re.M))
     url = running.endpoints[0].replace("http", "sqlite+lastgood")
@@ -138,7 +139,7 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
         ("4.2.30", ("transactions",), 50),
     ],
 )
-def test_those_of_django(
+def test_django_suite_has_only_expected_failures(
     running: LocalCluster, tmp_path: Path, release: str | None, parts: tuple[str, ...], least: int
 ) -> None:
     tests = source("Django", tmp_path, release) / "tests"
@@ -172,13 +173,13 @@ def on_spaces(folder: Path, running: LocalCluster, *, beside: str = "") -> str:
     return run("-m", "pytest", "tests", *options, folder=folder, PYTHONPATH=paths, SPACES=running.endpoints[0], CI="1")
 
 
-def test_those_of_alembic(running: LocalCluster, tmp_path: Path) -> None:
+def test_alembic_suite_has_only_expected_failures(running: LocalCluster, tmp_path: Path) -> None:
     found = on_spaces(source("alembic", tmp_path), running)
     assert int(re.findall(r"(\d+) passed", found)[0]) > 1900, found
     assert unexplained(found, r"^(?:FAILED|ERROR) (\S+)", ALEMBIC) == []
 
 
-def test_those_of_sqlite_utils(running: LocalCluster, tmp_path: Path) -> None:
+def test_sqlite_utils_suite_has_only_expected_failures(running: LocalCluster, tmp_path: Path) -> None:
     folder, needs = source("sqlite-utils", tmp_path, "4.4"), tmp_path / "needs"
     said = run("-m", "pip", "install", "--no-deps", "--target", needs, "sqlite-utils==4.4", *NEEDS, folder=tmp_path)
     if not needs.exists():

@@ -1,5 +1,7 @@
-"""The shipped alerts in a real Prometheus that scrapes a cluster: none while it is restarted and upgraded, and one for
-each fault. A minute of the rules takes four seconds here, and an hour one."""
+"""A real Prometheus evaluates the shipped alerts: each fault fires one, and restarts and upgrades fire none.
+
+Time is compressed: a minute in the rules takes four seconds here, and an hour takes one second.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +128,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
         made.close()
 
 
-def test_each_fault_has_its_alert_and_normal_work_has_none(watched: Watched, tmp_path: Path) -> None:
+def test_alerts_fire_for_each_fault_but_not_during_normal_operation(watched: Watched, tmp_path: Path) -> None:
     cluster, trust = watched.cluster, watched.trust
     watched.start()
     stop, no_backup = threading.Event(), threading.Lock()

@@ -1,4 +1,4 @@
-"""`lastgood apply` on a real cluster: what it makes of files, once and while it watches them."""
+"""`lastgood apply` on a real cluster, both as a single run and with `--watch`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def policy(api: Client, space: str) -> dict[str, object]:
     return dict(api.good("GET", f"/v1/spaces/{space}")["policy"])
 
 
-def test_what_differs_is_shown_and_made(api: Client, user: User, tmp_path: Path) -> None:
+def test_differences_are_previewed_and_applied(api: Client, user: User, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("spaces:\n  ap-one: {page_size: 8KiB, policy: {ring: 3, ttl_s: 30d}}\n  ap-two:\n")
     created = "ap-one page_size=8192, policy.ring=3, policy.ttl_s=2592000.0\n"
     assert user.run("apply", ".", "--dry-run") == f"create {created}create ap-two\n"
@@ -35,21 +35,21 @@ def test_what_differs_is_shown_and_made(api: Client, user: User, tmp_path: Path)
     assert (now["ring"], now["labelled"], now["ttl_s"]) == (3, 5, 2_592_000)  # nobody asked for another `labelled`
 
 
-def test_what_cant_be_changed_is_said_and_the_rest_is_done(api: Client, user: User, tmp_path: Path) -> None:
+def test_immutable_setting_is_reported_and_other_changes_are_applied(api: Client, user: User, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("spaces:\n  fix-a: {page_size: 8192}\n  fix-b:\n")
     api.good("PUT", "/v1/spaces/fix-a", {})
     assert "page_size is 4096 and cannot be changed, but the files specify 8192" in user.run("apply", "a.yaml", code=1)
     assert api.ask("GET", "/v1/spaces/fix-b").status == 200
 
 
-def test_one_bad_file_and_nothing_happens(api: Client, user: User, tmp_path: Path) -> None:
+def test_one_invalid_file_prevents_all_changes(api: Client, user: User, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("spaces:\n  bad-a:\n")
     (tmp_path / "b.yaml").write_text("spaces:\n  bad-b: {policy: {ri")
     assert "b.yaml:2" in user.run("apply", ".", code=2)
     assert api.ask("GET", "/v1/spaces/bad-a").status == 404
 
 
-def test_prune_deletes_what_is_not_named(api: Client, user: User, tmp_path: Path) -> None:
+def test_prune_deletes_undeclared_spaces(api: Client, user: User, tmp_path: Path) -> None:
     for name in ("prune-a", "prune-b", "prune"):
         api.good("PUT", f"/v1/spaces/{name}", {})
     (tmp_path / "a.yaml").write_text("spaces:\n  prune-a:\n")
@@ -62,7 +62,7 @@ def test_prune_deletes_what_is_not_named(api: Client, user: User, tmp_path: Path
     assert "--watch cannot be combined" in user.run("apply", "a.yaml", "--prune", "--watch", code=2)
 
 
-def test_a_route_follows_its_file_and_not_what_was_there_before(user: User, tmp_path: Path) -> None:
+def test_route_is_updated_only_when_its_file_changes(user: User, tmp_path: Path) -> None:
     file = tmp_path / "a.yaml"
     file.write_text("routes:\n  ap-shop: {default: v1}\n")
     assert user.run("apply", "a.yaml", "--dry-run") == "create route ap-shop default=v1\n"
@@ -78,7 +78,7 @@ def test_a_route_follows_its_file_and_not_what_was_there_before(user: User, tmp_
     assert "default: v1 -> v3" in user.run("apply", "a.yaml")
 
 
-def test_a_file_is_not_applied_again_when_all_keys_have_gone_back(user: User, tmp_path: Path) -> None:
+def test_file_is_not_reapplied_after_all_keys_are_rolled_back(user: User, tmp_path: Path) -> None:
     file = tmp_path / "a.yaml"
     file.write_text("routes:\n  ap-news: {default: v1}\n")
     user.run("apply", "a.yaml")
@@ -97,7 +97,7 @@ def test_a_file_is_not_applied_again_when_all_keys_have_gone_back(user: User, tm
         assert [user.run("kv", "get", key) for key in ("route/ap-news/current", "fleet/truck")] == ["v1", "good"]
 
 
-def test_a_file_says_how_the_next_version_takes_over(user: User, tmp_path: Path) -> None:
+def test_file_can_declare_a_gradual_release(user: User, tmp_path: Path) -> None:
     file = tmp_path / "a.yaml"
 
     def want(version: str, check: str) -> None:
@@ -132,7 +132,9 @@ def watcher(user: User, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     assert process.returncode == 0
 
 
-def test_watching(api: Client, user: User, watcher: subprocess.Popen[bytes], tmp_path: Path) -> None:
+def test_watch_mode_corrects_drift_and_applies_file_changes(
+    api: Client, user: User, watcher: subprocess.Popen[bytes], tmp_path: Path
+) -> None:
     def changed() -> tuple[object, ...]:
         assert watcher.stdout is not None
         while "space" not in (found := json.loads(watcher.stdout.readline())):

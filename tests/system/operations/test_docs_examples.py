@@ -1,11 +1,11 @@
-"""What the manual shows is so: its Python and shell examples run on a real cluster as they are written.
+"""Runs the Python and shell examples of the manual verbatim on a real cluster.
 
-The pages run in reading order on one cluster, so each meets the spaces that those before it have left.
+The pages run in reading order on one cluster, so each page sees the spaces that earlier pages created.
 
-A `python` or `yaml` block that begins with a file's name is that file, one that begins with a path quotes a file of
-ours; what `print` shows is what the comment behind it begins with. A `console` block is a session: lines that begin
-with `$ ` are run, the others are what they print, where `…` stands for anything. Commands that are only named (`sh`
-blocks, inline code) are parsed: command and options must exist.
+A `python` or `yaml` block that begins with a file name defines that file, and one that begins with a path quotes a file
+in the repository. The comment after a `print` call must begin with its output. In a `console` block, lines that begin
+with `$ ` are run, and the other lines are their expected output, in which `…` matches anything. Commands in `sh` blocks
+and inline code are only parsed, to check that the command and its options exist.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ async def run_python(
         await names["test_my_service"](lastgood_cluster)
 
 
-def test_a_wrong_comment_is_seen() -> None:
+def test_wrong_output_comment_is_detected() -> None:
     source = "print(1 + 1)  # 2: a sum\nprint(5)  # 5\n"
     assert as_said(source, "2\n5\n")
     assert not as_said(source, "2\n")
@@ -182,7 +182,7 @@ def run_sessions(page: Path, lastgood_cluster: TestCluster, tmp_path: Path) -> N
     lastgood_cluster.start()
 
 
-def test_a_session_that_prints_something_else_is_seen() -> None:
+def test_wrong_console_output_is_detected() -> None:
     assert list(steps("$ a \\\n  b\n1\n2\n$ c\n")) == [Step("a   b", "1\n2"), Step("c", "")]
     assert matches('{"lvc":1,"tx_id":"…"}', '{"lvc":1,"tx_id":"20-0"}\n')
     assert not matches('{"lvc":1,"tx_id":"…"}', '{"lvc":2,"tx_id":"20-0"}\n')
@@ -217,7 +217,7 @@ async def test_examples_run_in_reading_order(
     lastgood_space: Any,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    """A page that is selected alone runs those before it first."""
+    """If only one page is selected, the preceding pages run first."""
     while page in unread:
         current = unread.pop(0)
         for language in languages(current):
@@ -237,7 +237,7 @@ def test_repair_script_handles_a_room_created_during_the_incident() -> None:
 
 
 @pytest.mark.parametrize("kind", [lastgood.Store, lastgood.Space])
-def test_the_reference_lists_all_methods(kind: type) -> None:
+def test_reference_lists_all_methods(kind: type) -> None:
     text = (ROOT / "docs/python-reference.md").read_text(encoding="utf-8")
     table = text.partition(f"## Methods of {kind.__name__}\n\n")[2].partition("\n\n")[0]
     public = {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")}
@@ -273,7 +273,7 @@ def unknown(line: str) -> str | None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_commands_that_are_named_exist(page: Path) -> None:
+def test_documented_commands_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     lines = NAMED.findall(BLOCK.sub("", text))
     for block in blocks(page, "sh"):
@@ -282,7 +282,7 @@ def test_commands_that_are_named_exist(page: Path) -> None:
     assert not wrong
 
 
-def test_commands_that_do_not_exist_are_seen() -> None:
+def test_unknown_commands_are_detected() -> None:
     assert unknown("lastgood snapshot create room-17 --label good") is None
     assert unknown("lastgood snapshot make room-17") is not None
     assert unknown("lastgood snapshot create --name x") is not None
@@ -298,7 +298,7 @@ def test_configurations_load(page: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_and_anchors_resolve(page: Path) -> None:
     for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text(encoding="utf-8")):
         name, _, anchor = target.partition("#")
         found = (page.parent / name if name else page).read_text(encoding="utf-8", errors="replace")  # or a picture

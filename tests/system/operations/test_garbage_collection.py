@@ -1,4 +1,4 @@
-"""A node collects young objects by the clock."""
+"""A node runs the garbage collector for young objects on a timer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ gc.callbacks.append(note)
 """
 
 
-def test_an_idle_node_collects(started, python_with, tmp_path):
+def test_idle_node_collects_garbage(started, python_with, tmp_path):
     noted = tmp_path / "collections"
     noted.touch()
     started(env=python_with(NOTES_COLLECTIONS.format(file=str(noted))))

@@ -26,7 +26,7 @@ def test_status_reports_a_full_key_store_instead_of_full_disks(running, tmp_path
         assert "disks or the key-value store were full" in user.invoke("status").output
 
 
-def test_an_integer_too_long_for_json_is_explained_and_can_be_rolled_back(running, tmp_path):
+def test_integer_too_long_for_json_is_explained_and_can_be_rolled_back(running, tmp_path):
     user, state = User(running, tmp_path), {"key": 10**4300, "gold": -1}
     with lastgood.sync.connect(running.endpoints) as store:
         room = store.space("digits-1", create=True)

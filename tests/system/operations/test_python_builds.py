@@ -1,4 +1,4 @@
-"""Nodes and arenas run with a Python that lacks names of the kernel, and `lastgood up` shows an error of a link."""
+"""Nodes and arenas run on Python builds that lack Linux-specific names, and `lastgood up` reports Raft link errors."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ with Arena(None, 1 << 20) as arena:
 
 
 @pytest.mark.slow
-def test_nodes_serve_without_the_names_of_linux(started, python_with):
+def test_nodes_serve_without_linux_specific_names(started, python_with):
     cluster = started(nodes=3, env=python_with(LACKS))
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.space("room", create=True).write(0, b"gold")
@@ -49,7 +49,7 @@ def test_nodes_serve_without_the_names_of_linux(started, python_with):
         assert '"level":"error"' not in (cluster.folder / node_id / "node.log").read_text()
 
 
-def test_an_arena_is_shared_without_the_names_of_linux(python_with, tmp_path):
+def test_arena_is_shared_without_linux_specific_names(python_with, tmp_path):
     environ = os.environ | python_with(LACKS)
     command = [sys.executable, "-c", SHARES_AN_ARENA, "arena.sock"]
     done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, check=False)
@@ -58,7 +58,7 @@ def test_an_arena_is_shared_without_the_names_of_linux(python_with, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["TCP_NOTSENT_LOWAT", "TCP_USER_TIMEOUT"], ids=["before the hello", "at the hello"])
-def test_up_shows_an_unexpected_error_of_a_link(name, python_with, tmp_path):
+def test_up_reports_an_unexpected_raft_link_error(name, python_with, tmp_path):
     planted = f"import lastgood_server.cluster.api.connections, lastgood.linux\ndel lastgood.linux.{name}"
     environ = os.environ | python_with(planted) | {"XDG_STATE_HOME": str(tmp_path / "state")}
     cluster = LocalCluster.create(tmp_path / "cluster", nodes=2)

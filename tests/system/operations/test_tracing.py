@@ -1,4 +1,4 @@
-"""One trace from a program's call to the disks: real nodes, and a collector that takes what they send."""
+"""A trace follows a call from the SDK to the disks of real nodes, which export their spans to a test collector."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def cluster(collector: Collector, started) -> LocalCluster:
     return started(nodes=3, settings={"trace_to": f"http://127.0.0.1:{collector.server_port}/", "trace_ratio": 0.0})
 
 
-async def test_a_write_shows_where_it_waited(cluster: LocalCluster, collector: Collector) -> None:
+async def test_trace_of_a_write_has_a_span_for_each_stage(cluster: LocalCluster, collector: Collector) -> None:
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(OWN))
     trace.set_tracer_provider(provider)
@@ -95,10 +95,8 @@ async def test_a_write_shows_where_it_waited(cluster: LocalCluster, collector: C
     assert not found
 
 
-def test_what_failed_at_a_node_is_an_error_and_what_a_client_did_wrong_is_none(
-    cluster: LocalCluster, collector: Collector
-) -> None:
-    """As OpenTelemetry's conventions for HTTP want it."""
+def test_only_server_failures_mark_a_span_as_an_error(cluster: LocalCluster, collector: Collector) -> None:
+    """The OpenTelemetry conventions for HTTP require this."""
     first = cluster.nodes[0]
     cluster.stop([node.id for node in cluster.nodes[1:]])
     for trace_id, path in (("a" * 32, "v1/spaces"), ("b" * 32, "v1/spaces/none?consistency=stale")):

@@ -61,7 +61,7 @@ def folder(tmp_path, state):
         LocalCluster(path).stop(grace_s=5)
 
 
-def test_up_again_and_down(folder):
+def test_up_and_down_are_idempotent_and_preserve_data(folder):
     chosen = ports()
     first = run("up", "--data", folder, "--detach", *chosen)
     assert first.returncode == 0, first.stderr
@@ -109,7 +109,7 @@ def test_up_again_and_down(folder):
 
 
 @pytest.mark.slow
-def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
+def test_down_refuses_if_the_endpoints_name_another_cluster(folder, tmp_path, monkeypatch):
     chosen = ports()
     assert run("up", "--data", folder, "--detach", "--nodes", 1, *chosen).returncode == 0
     for others in ("http://127.0.0.1:1", f"localhost:{chosen[1]},db1.example:7801", "no address"):
@@ -123,7 +123,7 @@ def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
     assert run("down").stdout == f"stopped n1 in {folder}\n"
 
 
-def test_a_node_that_lost_its_disk_is_shown_as_down(started):
+def test_node_that_lost_its_disk_is_shown_as_down(started):
     cluster = started(nodes=3)
     cluster.kill("n3")
     shutil.rmtree(cluster.node("n3").data)
@@ -141,7 +141,7 @@ def test_a_node_that_lost_its_disk_is_shown_as_down(started):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
+def test_foreground_up_stops_the_nodes_on_a_signal(folder, number):
     with foreground(folder, 1) as process:
         assert process.stdout.readline().startswith("ready http://")
         cluster = LocalCluster(folder)
@@ -153,7 +153,7 @@ def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
 
 
 @pytest.mark.slow
-def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
+def test_foreground_up_exits_after_down(folder):
     with foreground(folder, 1) as process:
         process.stdout.readline()
         assert run("down", "--data", folder).returncode == 0
@@ -162,7 +162,7 @@ def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
 
 
 @pytest.mark.slow
-def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
+def test_foreground_up_survives_node_restarts(folder):
     with foreground(folder, 2) as process:
         process.stdout.readline()
         cluster = LocalCluster(folder)
@@ -178,7 +178,7 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
     assert cluster.running() == []
 
 
-def test_in_the_foreground_a_node_is_named_that_ends_right_after_ready(folder, capsys):
+def test_foreground_up_reports_a_node_that_exits_immediately(folder, capsys):
     _run_in_foreground([LocalCluster.create(folder, nodes=1)], threading.Event())
     assert capsys.readouterr().err == "node n1 has exited; run `lastgood up` to restart it\n"
 
@@ -198,7 +198,7 @@ def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_state_folder_that_cant_be_written_does_not_matter_to_up(folder, monkeypatch):
+def test_up_with_a_data_path_tolerates_an_unwritable_state_directory(folder, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")
     done = run("up", "--detach", "--data", folder, "--nodes", 1, *ports())
     assert done.returncode == 0 and "`down` needs --data" in done.stderr
@@ -207,7 +207,7 @@ def test_a_state_folder_that_cant_be_written_does_not_matter_to_up(folder, monke
     assert refused.returncode == 1 and refused.stderr.startswith("Error: ")
 
 
-def test_a_taken_port_is_named(folder):
+def test_port_conflict_is_reported(folder):
     chosen = ports()
     with socket.create_server(("127.0.0.1", chosen[1] + 1)):
         refused = run("up", "--data", folder, "--detach", *chosen)
@@ -216,13 +216,13 @@ def test_a_taken_port_is_named(folder):
     assert not (folder / "cluster.json").exists()
 
 
-def test_down_without_a_cluster(folder):
+def test_down_fails_without_a_cluster(folder):
     refused = run("down", "--data", folder)
     assert refused.returncode == 1
     assert "holds no cluster" in refused.stderr
 
 
-def test_down_without_a_folder_stops_the_cluster_that_all_commands_talk_to(folder, tmp_path):
+def test_down_defaults_to_the_most_recently_started_cluster(folder, tmp_path):
     usual = tmp_path / "state" / "lastgood"
     for where in (usual, folder):
         row = LocalNode("n1", None, "http://127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", str(where / "n1" / "data"))
@@ -234,7 +234,7 @@ def test_down_without_a_folder_stops_the_cluster_that_all_commands_talk_to(folde
     assert run("down").stdout == f"nothing was running in {usual}\n"
 
 
-def test_a_node_that_does_not_start_is_an_error_with_its_reason(folder, monkeypatch):
+def test_failed_node_start_is_reported_with_its_reason(folder, monkeypatch):
     monkeypatch.setenv("LASTGOOD_HEARTBEAT_MS", "5000")
     refused = run("up", "--data", folder, "--detach", "--nodes", 1, *ports())
     assert refused.returncode == 1
@@ -242,7 +242,7 @@ def test_a_node_that_does_not_start_is_an_error_with_its_reason(folder, monkeypa
 
 
 @pytest.mark.slow
-def test_a_secured_fleet(tmp_path, state):
+def test_up_starts_and_restarts_a_secure_fleet(tmp_path, state):
     """Every command finds all clusters, with one token and one CA."""
     folder, rooms = tmp_path / "fleet", [f"room-{number}" for number in range(8)]
     try:

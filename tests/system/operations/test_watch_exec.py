@@ -1,4 +1,4 @@
-"""`lastgood watch --exec` as a small machine runs it, behind a link that breaks, garbles and comes back."""
+"""`lastgood watch --exec` on an edge device, whose network link fails, corrupts data and recovers."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def write(api: Client, space: str, content: bytes) -> None:
     api.good("PUT", f"/v1/spaces/{space}/data?offset=0", content)
 
 
-def test_each_state_once_and_nothing_of_an_open_update(api: Client, start: Start) -> None:
+def test_each_confirmed_state_is_delivered_once(api: Client, start: Start) -> None:
     place = "/v1/spaces/edge-states"
     edge = start(list(api.endpoints.values()), "edge-states")  # it waits for the space
     api.good("PUT", place, {})
@@ -111,7 +111,7 @@ def test_each_state_once_and_nothing_of_an_open_update(api: Client, start: Start
 
 
 @pytest.mark.parametrize("end", ["confirm", "abort", "deadline"])
-def test_a_state_is_tried_before_it_is_confirmed(api: Client, start: Start, end: str) -> None:
+def test_unconfirmed_option_delivers_states_during_an_update(api: Client, start: Start, end: str) -> None:
     place = f"/v1/spaces/edge-tried-{end}"
     api.good("PUT", place, {})
     api.good("PUT", f"{place}/state", {"fw": 1})
@@ -128,7 +128,7 @@ def test_a_state_is_tried_before_it_is_confirmed(api: Client, start: Start, end:
     assert json.loads(edge.next()) == {"fw": 3 if end == "confirm" else 1}
 
 
-def test_a_command_that_fails_gets_the_state_again(api: Client, start: Start, tmp_path: Path) -> None:
+def test_state_is_redelivered_after_the_command_fails(api: Client, start: Start, tmp_path: Path) -> None:
     api.good("PUT", "/v1/spaces/edge-red", {})
     write(api, "edge-red", b"first")
     (tmp_path / "red").touch()
@@ -145,8 +145,8 @@ def test_a_command_that_fails_gets_the_state_again(api: Client, start: Start, tm
     assert edge.next(after_failures=True) == b"first"  # once more: the command may have done half of the other
 
 
-def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
-    """Bytes change on the way, answers break off, then nothing comes through, and the newest state is what counts."""
+def test_latest_state_arrives_over_an_unreliable_link(api: Client, start: Start, tmp_path: Path) -> None:
+    """The link corrupts bytes, truncates responses, and then drops all traffic for a while."""
     content = os.urandom(2_500_000)
     api.good("PUT", "/v1/spaces/edge-link", {})
     api.good("PUT", "/v1/spaces/edge-link/data?offset=0", content[:1_000_000])
@@ -180,5 +180,5 @@ def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
     "words", [["--exec", "true"], ["--exec", "true", "--after", "1", "x"], ["--exec", "no-such-program", "x"],
               ["--exec", "'", "x"], ["--every", "1s", "x"], ["--unconfirmed", "x"], ["--space", "x", "x"]]
 )  # fmt: skip
-def test_wrong_usage(words: list[str]) -> None:
+def test_invalid_arguments_are_a_usage_error(words: list[str]) -> None:
     assert CliRunner().invoke(cli, ["watch", "--endpoints", "127.0.0.1:1", *words]).exit_code == 2

@@ -1,4 +1,5 @@
-"""A short slice of `make damage`: damaged files of a killed node end in a repair from peers or in a named refusal."""
+"""A subset of `make damage`: a node with damaged files either repairs them from peers or reports
+why it cannot start."""
 
 from __future__ import annotations
 
@@ -33,13 +34,13 @@ def bench(tmp_path_factory):
 @pytest.mark.parametrize(
     ("file", "kind", "right"), CASES, ids=[f"{file or 'folder'}-{kind}" for file, kind, _ in CASES]
 )
-def test_a_damaged_file(bench: DamageBench, file: str, kind: str, right: set[str]) -> None:
+def test_damaged_file_is_repaired_or_reported(bench: DamageBench, file: str, kind: str, right: set[str]) -> None:
     result = bench.run_case("n2", file, kind)
     assert result.outcome in right, (result.description, result.log[-3000:])
 
 
-def test_every_kind_changes_the_file(tmp_path) -> None:
-    """What damages nothing would prove nothing."""
+def test_every_kind_of_damage_changes_the_file(tmp_path) -> None:
+    """Otherwise, the preceding test would prove nothing."""
     import random
 
     for name, kind in KINDS.items():

@@ -1,4 +1,4 @@
-"""A node whose state differs from the others' says so, stops answering, installs afresh, and agrees again."""
+"""A node whose state has diverged reports it, stops serving, and recovers through a snapshot transfer."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def planted(started):
     return started(nodes=3, settings={**SETTINGS, "audit_interval_ms": 200}, launch=launch)
 
 
-def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalCluster) -> None:
+def test_diverged_node_stops_serving_and_recovers(planted: LocalCluster) -> None:
     url = planted.node("n3").http
     with lastgood.sync.connect(planted.endpoints) as store:
         room = store.space("room", create=True)

@@ -1,4 +1,4 @@
-"""A real node whose disk fails halts, and stays halted until somebody has looked."""
+"""A node halts after a disk failure or a bug in apply, and stays halted until an operator intervenes."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
-    """At each start they would halt again, half way through it."""
+def test_request_that_halts_every_node_can_be_skipped(started) -> None:
+    """Otherwise, the nodes would halt in the middle of the same entry at every start."""
     cluster = started(nodes=3, command=(sys.executable, "-P", "-c", FAULTY))
     reasons = [Path(node.data, "halted") for node in cluster.nodes]
 
@@ -90,7 +90,7 @@ def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
 
 
 @pytest.mark.slow
-def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(started, tmp_path: Path) -> None:
+def test_halted_node_reports_its_reason_until_the_marker_is_removed(started, tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     cluster = started(command=(sys.executable, "-c", NODE, str(broken)))
     why = "status 70: .*the journal cannot be made durable"

@@ -1,7 +1,7 @@
-"""Rot in what real nodes keep beside pages: segments of the journal and of the undo log, of a running and a killed one.
+"""Corrupt journal and undo log segments on running and killed nodes.
 
-Nothing wrong is ever answered, and the node has it whole again by itself: the journal is cut behind the damage, a state
-is fetched in place of an undo log that can't be read.
+The node never returns wrong data, and it recovers automatically: it discards the journal up to the end of the damage,
+and replaces an unreadable undo log through a snapshot transfer.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def rot(path: Path) -> None:
         file.write(content)
 
 
-def test_a_closed_journal_segment_of_a_running_node(bench: DamageBench) -> None:
+def test_corrupt_closed_journal_segment_is_reported_and_discarded(bench: DamageBench) -> None:
     bench.write(20)
     with at_rest(bench):
         closed = segments(bench, "journal")[2]  # older ones may be about to go
@@ -80,8 +80,8 @@ def test_a_closed_journal_segment_of_a_running_node(bench: DamageBench) -> None:
     bench.check_reads(NODE)
 
 
-def test_undo_segments_of_a_running_node(bench: DamageBench) -> None:
-    """A read of the past comes upon it: it is refused by name, and answered when another node's state has come."""
+def test_corrupt_undo_log_found_by_a_read_is_replaced(bench: DamageBench) -> None:
+    """The read fails with a specific error, and succeeds once the node has received the state of a peer."""
     bench.write(20)
     begun = bench.log_bytes(NODE)
     with at_rest(bench):
@@ -96,8 +96,7 @@ def test_undo_segments_of_a_running_node(bench: DamageBench) -> None:
     bench.check_reads(NODE)
 
 
-def test_undo_segments_of_a_killed_node(bench: DamageBench) -> None:
-    """Nobody reads the past: the scrub comes upon it."""
+def test_corrupt_undo_log_found_by_the_scrubber_is_replaced(bench: DamageBench) -> None:
     bench.write(20)
     with at_rest(bench):
         bench.cluster.kill(NODE)

@@ -1,4 +1,4 @@
-"""Rotten pages of real nodes, killed or running, read or written: no wrong byte is ever returned."""
+"""Nodes never return bytes from corrupt pages, whether the corruption occurs while they are running or stopped."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def room(running: LocalCluster) -> Room:
 
 
 @pytest.mark.promise(of="integrity")
-def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: LocalCluster, room: Room) -> None:
+def test_pages_corrupted_while_offline_are_repaired_before_they_are_served(running: LocalCluster, room: Room) -> None:
     running.kill("n2")
     room.rot("n2", list(range(ROTTEN)))
     running.start(["n2"])
@@ -117,8 +117,8 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: Local
 
 
 @pytest.mark.promise(of="integrity")
-def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Room) -> None:
-    """Pages that were read and verified before rot too: they are compared again."""
+def test_pages_corrupted_while_running_are_never_returned(running: LocalCluster, room: Room) -> None:
+    """A page can become corrupt after it was verified, so every read verifies it again."""
     for number, node in enumerate(running.nodes):
         assert room.read(node.id) == (200, room.content)
         room.rot(node.id, [3 + 10 * number, 4 + 10 * number])
@@ -136,7 +136,7 @@ def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Ro
     assert facts == ["page.repaired", "n1", room.name, 3] and found[0]["peer"] in ("n2", "n3")
 
 
-def test_rot_in_a_state_that_is_json_is_found_by_its_own_checksum(running: LocalCluster, room: Room) -> None:
+def test_corrupt_json_state_is_detected_by_its_checksum(running: LocalCluster, room: Room) -> None:
     state, text = f"/v1/spaces/{room.name}/state", random.Random(room.name).randbytes(4 * PAGE).hex()
     get_json(room.url("n1") + state, text, "PUT")
     room.checkpointed(get_json(f"{room.url('n1')}/v1/spaces/{room.name}/snapshots", {})["index"])
@@ -149,8 +149,8 @@ def test_rot_in_a_state_that_is_json_is_found_by_its_own_checksum(running: Local
         has_repaired(node.http, before + 1)
 
 
-def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
-    """The others have long written over those pages: what they were is made from their before-images."""
+def test_entries_that_touch_corrupt_pages_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
+    """The peers have already overwritten these pages, so they reconstruct them from before-images."""
     running.kill("n3")
     room.rot("n3", list(range(ROTTEN)))
     expected = bytearray(room.content)
@@ -176,7 +176,7 @@ def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: 
     assert len({json.loads(get(node.http + path)[1])["root"] for node in running.nodes}) == 1
 
 
-def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(running: LocalCluster, room: Room) -> None:
+def test_page_corrupt_on_all_nodes_is_an_error_until_one_copy_is_restored(running: LocalCluster, room: Room) -> None:
     for node in running.nodes:
         room.rot(node.id, [9])
     status, body = room.read("n1", 9 * PAGE, 20)
@@ -194,7 +194,7 @@ def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(runni
     until(lambda: metric(room.url("n1"), "pages_rotten") == 0)
 
 
-def test_verify_reads_all_that_running_nodes_have_and_repairs_what_it_can(running: LocalCluster, room: Room) -> None:
+def test_online_verify_checks_all_nodes_and_triggers_repairs(running: LocalCluster, room: Room) -> None:
     def verify() -> tuple[int, dict]:
         done = CliRunner().invoke(cli, ["verify", "--endpoints", ",".join(running.endpoints), "--json"])
         return done.exit_code, json.loads(done.stdout)

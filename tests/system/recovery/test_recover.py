@@ -1,4 +1,4 @@
-"""Real processes: two of three nodes are lost for good, and the third becomes a cluster of its own."""
+"""After two of three nodes are permanently lost, the third is recovered as a new cluster."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def connect(*endpoints: str) -> lastgood.sync.Store:
     return lastgood.sync.connect(endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S)
 
 
-def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> None:
+def test_surviving_node_becomes_a_new_cluster(started, tmp_path: Path) -> None:
     cluster = started(nodes=3)
     user = User(cluster, tmp_path)
     with connect(*cluster.endpoints) as store:
@@ -114,7 +114,7 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
         assert store.space("room").read() == b"good" and store.space("held").load() == "good"
 
 
-def test_the_archive_goes_on_across_a_recovery(started) -> None:
+def test_archive_stays_readable_across_a_recovery(started) -> None:
     cluster = started()
     with connect(*cluster.endpoints) as store:
         room = store.space("room", create=True)
@@ -138,8 +138,8 @@ def test_the_archive_goes_on_across_a_recovery(started) -> None:
 
 
 @pytest.mark.slow
-def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
-    """The same command again ends it, or says that it has ended."""
+def test_interrupted_recovery_can_be_rerun(tmp_path: Path) -> None:
+    """Rerunning the command either completes the recovery or reports that it is already complete."""
     tars.unpack(STORED, tmp_path)
     codes = []
     for steps in count():

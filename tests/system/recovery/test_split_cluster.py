@@ -1,4 +1,4 @@
-"""Operators save what only one side has, by the commands and edits of files that docs/recovery.md has."""
+"""Follows docs/recovery.md to salvage the data that only one side of a split cluster has."""
 
 from __future__ import annotations
 
@@ -44,8 +44,9 @@ def save(url: str, space: str, value: Any) -> None:
         run("state", "set", space, file.name, "--endpoints", url)
 
 
-def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> None:
-    """ "Two clusters run": a node that was cut off was recovered, and the others, which had gone on, come back."""
+def test_data_of_the_old_cluster_is_copied_to_the_recovered_one(games: LocalCluster) -> None:
+    """ "Two clusters run": a partitioned node was recovered while the others kept accepting writes, and they now
+    return."""
     old, new = games.node("n1").http, games.node("n3").http
     save(old, "room-17", {"gold": 17})
     assert state(new, "room-17") == {"gold": 17}  # a majority may be without n3
@@ -90,8 +91,8 @@ def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> No
     assert state(old, "room-17") == {"gold": 18} and state(old, "room-19") == {"gold": 1}
 
 
-def test_a_copy_of_the_node_that_has_more_becomes_a_cluster(games: LocalCluster, tmp_path: Path) -> None:
-    """ "Machines came back with older disks": two nodes lost writes, the third has them and does not follow."""
+def test_lost_writes_are_salvaged_from_a_copy_of_the_newest_node(games: LocalCluster, tmp_path: Path) -> None:
+    """ "Machines came back with older disks": two nodes lost writes, and the third has them and refuses to follow."""
     first, last = games.node("n1"), games.node("n3")
     save(first.http, "room-17", {"gold": 17})
     games.stop()

@@ -1,4 +1,4 @@
-"""Real processes: a lost majority is recovered from one node, and then the lost machines boot with their old data."""
+"""A cluster that lost its quorum is recovered from one node, and the lost machines later boot with their old data."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalClus
             assert shop.execute("select name from item").fetchall() == [("axe",), ("bow",)]
 
 
-def test_a_majority_in_service_goes_on_beside_a_successor(games: LocalCluster) -> None:
-    """Somebody has recovered a node that was only cut off."""
+def test_active_quorum_keeps_serving_alongside_a_successor(games: LocalCluster) -> None:
+    """An operator has recovered a node that was only partitioned."""
     games.stop(["n3"])
     with lastgood.sync.connect(games.endpoints[:2], timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S) as store:
         room = store.space("room", create=True)

@@ -1,4 +1,4 @@
-"""`lastgood verify` on what real nodes left on the disk: whole, in use, damaged."""
+"""`lastgood verify` on data directories that are intact, in use or damaged."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-def test_a_whole_node_a_rotten_page_a_damaged_journal(stopped: LocalCluster, tmp_path: Path) -> None:
+def test_verify_detects_a_corrupt_page_and_a_corrupt_journal(stopped: LocalCluster, tmp_path: Path) -> None:
     whole = verify(stopped.folder, "--json")
     assert whole.exit_code == 0
     (report,) = json.loads(whole.stdout)["nodes"]
@@ -71,7 +71,7 @@ def test_a_whole_node_a_rotten_page_a_damaged_journal(stopped: LocalCluster, tmp
     assert str(segment) in damaged.stdout
 
 
-def test_what_is_no_node_is_wrong_usage(tmp_path: Path) -> None:
+def test_directory_without_node_data_is_a_usage_error(tmp_path: Path) -> None:
     done = verify(tmp_path)
     assert done.exit_code == 2
     assert "neither" in done.stderr

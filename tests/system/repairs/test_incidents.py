@@ -1,5 +1,8 @@
-"""Five incidents happen to a game that never stops, and the scripts of examples/repairs mend them. Each player ends as
-the model says: as if nothing had happened. Three nodes that ask for tokens; the leader is killed during the saves."""
+"""The scripts in examples/repairs repair five incidents in a running game.
+
+Each player must end up as in a model without the incident. The three nodes require tokens, and the leader is killed
+while the repairs save.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ pytestmark = pytest.mark.cluster
 ROOMS, PAUSE_S = 6, 0.2
 
 
-async def test_five_incidents(started, tmp_path):
+async def test_example_scripts_repair_five_incidents_under_load(started, tmp_path):
     # With such a short undo log, only the archive has the incidents.
     cluster = started(nodes=3, secure=True, settings={"undo_records_max": 3})
     trust = cluster.trust("write")

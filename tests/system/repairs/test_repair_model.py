@@ -124,7 +124,7 @@ class Game:
 
 @pytest.mark.promise(of="repairs")
 @pytest.mark.parametrize("seed", range(2))
-async def test_rooms_that_are_busy_closed_and_recreated_end_as_the_model_says(started, tmp_path, seed):
+async def test_busy_closed_and_recreated_rooms_match_the_model_after_a_repair(started, tmp_path, seed):
     cluster = started(nodes=3)
     user = User(cluster, tmp_path)
 

@@ -1,4 +1,4 @@
-"""Real nodes that are ready although others can't reach them, or that have moved."""
+"""Nodes that are ready but unreachable for their peers, and nodes whose addresses have changed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def lead(user: User, node_id: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_restart_is_safe_only_if_those_who_stay_reach_each_other(tmp_path: Path) -> None:
+def test_restart_is_safe_only_if_the_remaining_nodes_are_connected(tmp_path: Path) -> None:
     with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT).up() as cluster:
         user = User(cluster, tmp_path)
         fabric.cut("n2", "n3", listeners=["raft"])
@@ -63,7 +63,7 @@ def test_a_restart_is_safe_only_if_those_who_stay_reach_each_other(tmp_path: Pat
         user.run("safe-to-restart", "n1", "--wait", 60)
 
 
-def test_a_node_behind_a_stale_name_dials_the_others(started, tmp_path: Path, nowhere: str) -> None:
+def test_node_with_an_outdated_address_connects_to_its_peers(started, tmp_path: Path, nowhere: str) -> None:
     def peers_of(node_id: str, nodes) -> list[Peer]:
         return [Peer(one.id, nowhere if one.id == "n2" != node_id else one.raft, one.bulk, one.http) for one in nodes]
 
@@ -74,7 +74,7 @@ def test_a_node_behind_a_stale_name_dials_the_others(started, tmp_path: Path, no
     user.run("space", "create", "room")
 
 
-def test_a_leader_with_a_wrong_url_gets_requests_and_can_be_corrected(started, tmp_path: Path, nowhere: str) -> None:
+def test_leader_with_a_wrong_url_gets_requests_and_can_be_corrected(started, tmp_path: Path, nowhere: str) -> None:
     cluster = started()
     user, first = User(cluster, tmp_path), cluster.endpoints[0]
     second = grow(cluster, user, http=f"http://{nowhere}")
@@ -114,7 +114,7 @@ def test_added_members_find_each_other_at_new_addresses(started, tmp_path: Path)
     assert user.names() == {"room"}
 
 
-def test_add_refuses_what_peers_refuses_and_does_not_undo_a_removal(started, tmp_path: Path, nowhere: str) -> None:
+def test_member_add_validates_addresses_and_does_not_undo_a_removal(started, tmp_path: Path, nowhere: str) -> None:
     cluster = started(secure=True)
     trust = cluster.trust()
     (tmp_path / "token").write_text(trust.token)

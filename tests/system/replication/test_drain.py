@@ -1,4 +1,4 @@
-"""A node that is told to stop: it hands over, answers what is open, and nobody who uses the SDK notices."""
+"""A stopping node transfers leadership and completes its open requests, so SDK clients see no errors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def running(started) -> LocalCluster:
     return started(nodes=3, settings=SETTINGS)
 
 
-def test_a_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:
+def test_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:
     with ExitStack() as writing:
         writers = [writing.enter_context(Writer(running.endpoints, f"w{number}")) for number in range(WRITERS)]
         for node_id in running.ids:
@@ -52,7 +52,7 @@ def ask(connection: http.client.HTTPConnection, target: str) -> tuple[int, str, 
     return answer.status, answer.headers.get("Connection", ""), answer.read()
 
 
-def test_a_stopped_node_has_nothing_to_replay(started) -> None:
+def test_stopped_node_has_nothing_to_replay(started) -> None:
     cluster = started()
     with Writer(cluster.endpoints) as writer:
         writer.goes_on()
@@ -61,7 +61,7 @@ def test_a_stopped_node_has_nothing_to_replay(started) -> None:
     assert verify(RealDisk(), cluster.node("n1").data).checkpoint_index >= applied > 20
 
 
-async def test_while_it_drains_and_when_it_is_told_twice(running: LocalCluster) -> None:
+async def test_drain_waits_for_open_requests_until_a_second_signal(running: LocalCluster) -> None:
     leader = until(running.leader, "nobody leads")
     get_json(f"{running.node(leader).http}/v1/spaces/w0", {}, "PUT")
     where = urlsplit(running.node(leader).http)

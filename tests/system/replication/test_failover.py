@@ -1,6 +1,7 @@
-"""Clients and followers go on as soon as another node leads, and stay with a leader that is only slow.
+"""Clients and followers switch to a new leader promptly, but stay with a leader that is merely slow.
 
-All other ways out take a minute or more here, longer than the tests wait, so no test has to measure a time.
+Every other recovery path takes at least a minute here, which is longer than the tests wait. Therefore no test has to
+measure time.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ async def net(world):
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["cut off", "frozen"])
-async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
+async def test_calls_fail_over_from_a_silent_leader_and_are_applied_once(net, frozen):
     cluster, fabric, leader, urls = net
     async with lastgood.connect(urls, timing=TIMING) as store, lastgood.connect(urls[1], timing=TIMING) as beside:
         room = await store.space(next(names), create=True)
@@ -59,7 +60,7 @@ async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
         assert (await room.info()).lvc == 5
 
 
-async def test_a_slow_leader_is_not_left(net):
+async def test_client_stays_with_a_slow_leader(net):
     _, fabric, leader, urls = net
     async with lastgood.connect(urls, timing=TIMING) as store:
         room = await store.space(next(names), create=True)
@@ -73,7 +74,7 @@ async def test_a_slow_leader_is_not_left(net):
         assert store.stream._link is link or (await store.cluster()).term > term  # a busy machine may cause an election
 
 
-async def test_plain_http_notices_no_handover(started):
+async def test_leadership_transfer_fails_no_http_request(started):
     cluster = started(nodes=3, settings=SETTINGS | PATIENT)  # it would notice an election
     urls = cluster.endpoints
     async with lastgood.connect(urls) as store, aiohttp.ClientSession() as http:

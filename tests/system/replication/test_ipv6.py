@@ -1,4 +1,4 @@
-"""A cluster on IPv6 addresses only: by number, and by a name that has no other address."""
+"""An IPv6-only cluster, addressed by IP literals or by a host name that has only an IPv6 address."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SMALL = {"segment_bytes": 65_536, "journal_bytes_max": 262_144, "checkpoint_inte
 
 
 @pytest.mark.parametrize("host", ["[::1]", "ip6-localhost"])
-def test_nodes_serve_meet_and_copy_over_ipv6(tmp_path: Path, host: str) -> None:
+def test_requests_replication_and_snapshot_transfers_work_over_ipv6(tmp_path: Path, host: str) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
         socket.getaddrinfo(host.strip("[]"), 0)

@@ -1,4 +1,4 @@
-"""Real processes: members come and go under load, the leader moves, a machine dies and is replaced."""
+"""Membership changes on real nodes: growing and shrinking under load, moving the leader, and replacing a machine."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def checks(cluster: LocalCluster, node_id: str) -> dict[str, Any]:
 
 
 @pytest.mark.promise(of="members")
-def test_three_five_three_under_load(three: LocalCluster) -> None:
+def test_cluster_grows_to_five_nodes_and_shrinks_under_load(three: LocalCluster) -> None:
     asyncio.run(_grow_and_shrink(three))
 
 
@@ -148,7 +148,7 @@ def _changes(cluster: LocalCluster) -> None:
     ]
 
 
-def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalCluster) -> None:
+def test_dead_machine_is_replaced_and_invalid_changes_are_rejected(three: LocalCluster) -> None:
     cluster = three
     api = at(cluster, "n1")
     api.good("PUT", "/v1/spaces/room", {})
@@ -198,8 +198,8 @@ def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalClu
     assert [row["id"] for row in User(cluster, cluster.folder).json("members", "list")] == ["n1", "n2", "n3"]
 
 
-def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) -> None:
-    """It is connected, but acknowledges nothing: if another one went, nothing could be written."""
+def test_node_with_an_outdated_journal_does_not_make_a_restart_safe(three: LocalCluster) -> None:
+    """The node is connected but acknowledges nothing, so stopping another node would block all writes."""
     api, data = at(three, "n1"), three.node("n3").data
 
     def seen() -> dict[str, Any]:
@@ -224,8 +224,8 @@ def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) 
 
 
 @pytest.mark.slow
-def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: LocalCluster) -> None:
-    """All were down, and n2 came back with an older copy of its disk beside n3, which was away at the last writes."""
+def test_node_keeps_writes_that_its_peers_lost_until_it_rejoins(three: LocalCluster) -> None:
+    """After an outage of all nodes, n2 returns with an older copy of its disk, and n3 has missed the last writes."""
     api, data = at(three, "n1"), three.node("n2").data
     api.good("PUT", "/v1/spaces/room", {})
     api.good("PUT", "/v1/spaces/room/data?offset=0", b"old")
@@ -260,7 +260,7 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
 
 
 @pytest.mark.promise(of="members")
-def test_one_becomes_two_and_one_again(started) -> None:
+def test_single_node_cluster_moves_to_another_node(started) -> None:
     cluster = started()
     cluster.add_node()
     api = at(cluster, "n1")

@@ -1,6 +1,6 @@
-"""Ten times what the cluster can do: what is accepted stays quick, and the rest is refused at once.
+"""At ten times the cluster's capacity, accepted requests stay fast and the rest are rejected immediately.
 
-`python -m benchmarks overload` does the same at full speed, and watches the leader's memory.
+`python -m benchmarks overload` does the same at full speed, and monitors the leader's memory.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def view(url: str) -> tuple[str, int]:
     return body["leader"], body["term"]
 
 
-async def test_ten_times_the_load(three) -> None:
+async def test_tenfold_overload_is_shed_without_an_election(three) -> None:
     async with lastgood.connect(three.endpoints) as store:
         for number in range(STREAMS):
             await store.space(f"load-{number}", create=True)

@@ -1,4 +1,4 @@
-"""Real processes, real sockets, proxies between them: what each node may say while it is cut off or paused."""
+"""The responses of partitioned or paused nodes, tested with real processes that are connected through proxies."""
 
 import asyncio
 import itertools
@@ -106,7 +106,7 @@ class Net:
 
 
 @pytest.mark.promise(of="durability")
-async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_stale(net):
+async def test_isolated_leader_serves_no_writes_or_linearizable_reads(net):
     old = net.leader()
     before = await net.write_through(old)
     await net.read_through(old)  # after an unplanned election it has only passed the write on
@@ -121,7 +121,7 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_s
     assert await net.read_through(old) == newest, "what a lost leader had alone must go"
 
 
-async def test_a_follower_that_is_cut_off_deposes_nobody_when_it_returns(tmp_path):
+async def test_returning_follower_does_not_depose_the_leader(tmp_path):
     with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT).up() as cluster:
         async with reached(cluster, fabric) as net:
             leader = net.leader()
@@ -139,7 +139,7 @@ async def test_a_follower_that_is_cut_off_deposes_nobody_when_it_returns(tmp_pat
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears nobody", "is heard by nobody"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_one_direction_lost(net, deaf, role):
+async def test_one_way_partition_allows_writes_and_no_stale_reads(net, deaf, role):
     leader = net.leader()
     victim = leader if role == "leader" else net.others(leader)[0]
     for other in net.others(victim):
@@ -151,8 +151,8 @@ async def test_one_direction_lost(net, deaf, role):
     assert await net.read_through(victim) == newest
 
 
-async def test_a_chain_still_has_a_majority(net):
-    """n1 and n3 do not hear each other, n2 hears both: no two leaders may keep deposing each other for ever."""
+async def test_partial_partition_keeps_a_stable_leader(net):
+    """Only n2 can reach both n1 and n3, which must not keep deposing each other."""
     ends = net.others("n2")
     net.fabric.partition(ends[:1], ends[1:])
     await net.write_through("n2", within_s=60)
@@ -163,7 +163,7 @@ async def test_a_chain_still_has_a_majority(net):
     assert len(terms) <= 4
 
 
-async def test_without_a_majority_everything_is_refused_or_unknown(net):
+async def test_only_stale_reads_succeed_without_a_quorum(net):
     leader = net.leader()
     for node in net.cluster.ids:
         net.fabric.isolate(node)
@@ -176,7 +176,7 @@ async def test_without_a_majority_everything_is_refused_or_unknown(net):
     await net.write_through(leader)
 
 
-async def test_resets_are_survived(net):
+async def test_writes_continue_after_connection_resets(net):
     leader = net.leader()
     for _ in range(5):
         for other in net.others(leader):
@@ -186,7 +186,7 @@ async def test_resets_are_survived(net):
 
 
 @pytest.mark.promise(of="durability")
-async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
+async def test_resumed_leader_serves_no_stale_reads(net):
     old = net.leader()
     await net.write_through(old)
     net.cluster.pause(old)
@@ -199,8 +199,8 @@ async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
 
 
 @pytest.mark.promise(of="durability")
-async def test_a_key_settles_a_write_of_unknown_outcome_exactly_once(net):
-    """The client gives up on a leader that is cut off, and repeats under the same key elsewhere, and after the heal."""
+async def test_idempotency_key_applies_a_write_of_unknown_outcome_exactly_once(net):
+    """The client times out on an isolated leader, and retries with the same key both during and after the partition."""
     old = net.leader()
     net.fabric.isolate(old)
     body = {"writes": [{"offset": 64, "data": b"once"}]}

@@ -1,4 +1,4 @@
-"""Replicas over real sockets and real files, in one process: what the simulation can't show."""
+"""Replicas in one process with real sockets and files, for behaviour that the simulation cannot cover."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ async def retried(call: Callable[[], Awaitable[Any]]) -> Any:
             await asyncio.sleep(0.01)
 
 
-async def test_commit_and_read_on_every_member(site: Site) -> None:
+async def test_committed_command_is_readable_on_every_member(site: Site) -> None:
     leader = await site.leader()
     outcome = await propose(leader, b"hello" * 50_000)
     assert isinstance(outcome, EntryCommitted)
@@ -147,8 +147,9 @@ async def test_many_commands_keep_their_order(site: Site) -> None:
     assert leader.syncs < 2000
 
 
-async def test_a_leader_that_cannot_apply_hands_over_what_is_committed(site: Site) -> None:
-    """An entry waits there for the repair of a page: its answer can't be waited for. The next leader has the entry."""
+async def test_leader_that_cannot_apply_transfers_leadership(site: Site) -> None:
+    """A committed entry waits for a page repair, so the leader cannot wait for its response. The successor has the
+    entry."""
     leader = await site.leader()
     for replica in site.replicas.values():
         replica.machine.jobs_may_end = replica is not leader
@@ -164,7 +165,7 @@ async def test_a_leader_that_cannot_apply_hands_over_what_is_committed(site: Sit
     await until(lambda: leader.machine.commands()[-2:] == [b"job", b"after"])
 
 
-async def test_another_cluster_is_refused(site: Site, tmp_path: Any) -> None:
+async def test_node_of_another_cluster_is_rejected(site: Site, tmp_path: Any) -> None:
     await site.leader()
     disk = RealDisk()
     stranger = ReplicaConfig("d", "elsewhere", "x", ("127.0.0.1", 0), {"a": ("127.0.0.1", site.ports["a"])})
@@ -183,7 +184,7 @@ async def test_another_cluster_is_refused(site: Site, tmp_path: Any) -> None:
     replica.journal.close()
 
 
-async def test_a_large_command_on_a_slow_line_costs_no_leader(tmp_path: Any) -> None:
+async def test_large_command_on_a_slow_link_causes_no_election(tmp_path: Any) -> None:
     site = Site(tmp_path, election_min_s=1.2, election_max_s=2.0, fallback_s=2.8)  # a command takes 2.7 s
     await site.start("a")
     first = LocalNode("a", None, "http://127.0.0.1:1", f"127.0.0.1:{site.ports['a']}", "127.0.0.1:1", "")
@@ -205,7 +206,7 @@ async def test_a_large_command_on_a_slow_line_costs_no_leader(tmp_path: Any) -> 
         await site.close()
 
 
-async def test_a_failed_fsync_ends_the_node_and_acknowledges_nothing() -> None:
+async def test_failed_fsync_halts_the_node_and_acknowledges_nothing() -> None:
     disk, fatal, outcomes = SimDisk(seed=5), [], []
     replica = Replica(
         config=ReplicaConfig("a", "test", "a-1", ("127.0.0.1", 0), {}),

@@ -1,4 +1,4 @@
-"""What HTTP, events, metrics and the CLI say of an install agrees: with each other and with what proxies carried."""
+"""HTTP, events, metrics and the CLI report a snapshot transfer consistently with the bytes that the proxies count."""
 
 import asyncio
 import json
@@ -68,7 +68,7 @@ async def install(victim, looked):
     return seen
 
 
-async def test_a_slow_link_packs_and_all_that_is_shown_agrees(world):
+async def test_transfer_on_a_slow_link_is_compressed_and_reported_consistently(world):
     cluster, fabric = world
     leader = await eventually(cluster.leader)
     victim, third = (cluster.node(node_id) for node_id in cluster.ids if node_id != leader)
@@ -115,9 +115,10 @@ def open_to_one(cluster, fabric, victim, other):
     fabric.partition([victim.id], [other.id], listeners=["bulk"])
 
 
-async def test_an_install_that_writes_outrun_says_so_and_ends_when_they_stop(world):
-    """While the first state is on its way all of it is written anew, and the journal is cut: another install follows,
-    which has to bring as much. Only one node ever serves it: another one would go on with a newer state instead."""
+async def test_transfer_outpaced_by_writes_is_reported_and_finishes_when_they_stop(world):
+    """During the first transfer, the whole state is rewritten and the journal is truncated, so an equally large
+    transfer follows. Only one node acts as the source, because another source would continue with a newer state
+    instead."""
     cluster, fabric = world
     source = cluster.node(await eventually(cluster.leader))
     victim, third = (node for node in cluster.nodes if node.id != source.id)

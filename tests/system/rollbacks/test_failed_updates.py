@@ -1,10 +1,9 @@
-"""A service as people run one, while its updates fail: what was rolled back is never seen again, by anybody.
+"""No client of a realistic service ever sees a rolled-back change again.
 
-A game has its state in memory and saves it every so often, without looking. Workers load, change and save the same
-room. A web service writes rows to a SQL database through a pool. Meanwhile updates fail, expire, are aborted or lose
-their process, operators roll back, and callers give up on what they asked for. Everybody does after a refusal what the
-manual says (docs/python.md), and no more. Each change has a number of its own: one that was seen, and then was gone
-with a rollback, may never come back.
+A game periodically saves its in-memory state without loading first. Workers load, change and save the same room. A web
+service writes rows to a SQL database through a pool. Meanwhile, updates fail, expire, are aborted or lose their
+process, operators roll back, and callers cancel requests. Each client handles errors exactly as docs/python.md
+describes. Every change has a unique number, which must never reappear after a rollback has removed it.
 """
 
 from __future__ import annotations
@@ -245,7 +244,7 @@ def sold(engine: sqlalchemy.Engine) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_nobody_brings_back_what_was_rolled_back(running) -> None:
+def test_rolled_back_changes_never_reappear(running) -> None:
     began = time.monotonic()
     service = asyncio.run(serve(",".join(running.endpoints), seed=24))
     reads = {name: seen.reads for name, seen in service.seen.items()}
@@ -253,7 +252,7 @@ def test_nobody_brings_back_what_was_rolled_back(running) -> None:
     assert min(service.ways[way] for way in WAYS) > 0
 
 
-def test_the_judge_sees_what_comes_back() -> None:
+def test_checker_detects_a_reappearing_change() -> None:
     seen = Seen()
     for epoch, changes in enumerate(([1], [1, 2], [1])):
         seen.end(seen.begin(), changes, epoch)

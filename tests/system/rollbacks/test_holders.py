@@ -1,4 +1,4 @@
-"""Guards of processes that die, are busy or lose their link, on real nodes: nobody is served a state that goes back."""
+"""Guards whose process dies, stalls or disconnects. Clients never load a state that is about to be rolled back."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def dead_guard(cluster: LocalCluster, room: str, *prefix: str) -> None:
     child.communicate()
 
 
-def test_whoever_starts_after_a_kill_gets_the_good_state(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
+def test_load_after_a_holder_is_killed_returns_the_good_state(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
     room.save(GOOD)
     dead_guard(whole, room.name)
     assert room.load() == GOOD, "a handle that was there before"
@@ -156,8 +156,8 @@ def test_whoever_starts_after_a_kill_gets_the_good_state(whole: LocalCluster, ro
 
 
 @pytest.mark.slow
-async def test_so_does_who_starts_after_a_guard_of_a_whole_service(whole: LocalCluster) -> None:
-    """Of more spaces than an update lists."""
+async def test_load_after_a_prefix_guard_holder_is_killed_returns_the_good_state(whole: LocalCluster) -> None:
+    """The guard covers more spaces than an update lists individually."""
     async with lastgood.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
         names = [f"player-{number}" for number in range(1_030)]
         players = await asyncio.gather(*(store.space(name, create=True) for name in names))
@@ -169,10 +169,10 @@ async def test_so_does_who_starts_after_a_guard_of_a_whole_service(whole: LocalC
 
 
 @pytest.mark.parametrize("kind", ["fork", "not closing descriptors", "uvloop"])
-def test_a_worker_that_lives_on_holds_nothing(
+def test_surviving_child_process_does_not_keep_a_guard_alive(
     whole: LocalCluster, room: lastgood.SyncSpace, kind: str, tmp_path: Path
 ) -> None:
-    """A guard is the process's that opened it, whatever its children have inherited."""
+    """A guard belongs to the process that opened it, regardless of what its children inherit."""
     room.save(GOOD)
     (tmp_path / "server.py").write_text(LEAVES_A_WORKER)
     command = [sys.executable, str(tmp_path / "server.py"), ",".join(whole.endpoints), room.name, kind]
@@ -197,8 +197,8 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 """
 
 
-def test_who_rolls_back_learns_who_still_writes(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
-    """On whatever node they are, and not when they have gone."""
+def test_rollback_reports_active_writers(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
+    """Writers on every node are reported, but only while they are connected."""
     room.save(GOOD)
     api = Client({node.id: node.http for node in whole.nodes})
     place = f"/v1/spaces/{room.name}"
@@ -223,8 +223,8 @@ def test_who_rolls_back_learns_who_still_writes(whole: LocalCluster, room: lastg
     until(lambda: told() == 3 * [set()])
 
 
-async def test_a_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
-    """Its event loop stands still for longer than a silent holder may: the kernel answers for it."""
+async def test_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
+    """The event loop stalls for longer than the holder timeout, but the kernel keeps the connection alive."""
     async with lastgood.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
         room = await store.space("busy", create=True)
         async with room.guard("v2", deadline_s=LONG_S, holder_s=0.5) as update:
@@ -234,8 +234,8 @@ async def test_a_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_by_http(started) -> None:
-    """Another language: a holder that says by itself that it lives, until it does not any more."""
+def test_update_is_aborted_when_http_heartbeats_stop(started) -> None:
+    """Clients in other languages hold an update by sending explicit heartbeats."""
     cluster = started(nodes=3, settings={"request_timeout_ms": 30_000})
     api = Client({node.id: node.http for node in cluster.nodes})
     place = "/v1/spaces/room"
@@ -256,11 +256,11 @@ def test_by_http(started) -> None:
 
 
 @pytest.mark.slow
-def test_killed_at_any_moment(whole: LocalCluster) -> None:
+def test_guarded_state_stays_consistent_after_random_kills(whole: LocalCluster) -> None:
     check_kills(whole, "killed", 1, 4)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3_000)
-def test_killed_two_hundred_times(whole: LocalCluster) -> None:
+def test_guarded_state_stays_consistent_after_200_random_kills(whole: LocalCluster) -> None:
     check_kills(whole, "killed-often", 2, 200)

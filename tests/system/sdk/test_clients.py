@@ -1,4 +1,4 @@
-"""The clients of examples/clients on real nodes. The released ones go through the same stories as today's."""
+"""The clients in examples/clients on real nodes. Released versions run the same scenarios as the current ones."""
 
 from __future__ import annotations
 
@@ -139,14 +139,14 @@ def do(command, room, meddler):
 
 @pytest.mark.slow
 @clients(*RELEASED, *TODAY)
-def test_room_with_colon_and_tilde_in_its_name(command, room, whole):
+def test_room_name_may_contain_colon_and_tilde(command, room, whole):
     with driven(command, f"~40:{room.name}", whole.endpoints) as driver:
         assert driver("load earn load") == ["0", "1", "1"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("client", TODAY, ids=client_id)
-def test_put_with_lost_responses_listing_counts_and_names(client, built, room, meddler):
+def test_put_survives_lost_responses_and_names_match_the_sdk(client, built, room, meddler):
     prefix = f"{room.name}:"
     overwritten = Room(room.api, f"{prefix}a")
     keys = ["user:42", "ann+x@example.org", "_a~40%41 /\n", "Zoë😀", "\ufeffa", "a" * 128, "a" * 129, "é" * 30]
@@ -178,7 +178,7 @@ def lose_answer(then=lambda: None):
 
 @clients(*TODAY, *RELEASED)
 @pytest.mark.parametrize("proxied", [False, True], ids=["direct", "nginx"])
-def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, meddler, command, proxied, tmp_path):
+def test_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, meddler, command, proxied, tmp_path):
     leader = until(whole.leader, "no leader")
     room = Room(api := Client({node.id: node.http for node in whole.nodes if node.id != leader}))
     base = room.path
@@ -212,7 +212,7 @@ def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, m
 
 
 @clients(*TODAY, *RELEASED)
-def test_a_client_with_a_token_reaches_its_room_at_any_cluster_of_a_fleet(command, fleet):
+def test_client_with_a_token_reaches_its_room_at_any_cluster_of_a_fleet(command, fleet):
     name = next(NAMES)
     for gold, cluster in zip((0, 2), fleet, strict=True):  # one of them redirects
         with driven(command, name, cluster.endpoints, **trusting(cluster)) as do:
@@ -238,7 +238,7 @@ def trusting(cluster: LocalCluster, role: str = "admin") -> dict[str, str]:
 
 
 @clients(*SINCE_0_6)
-def test_a_token_that_only_reads_loads_and_watches(command, fleet):
+def test_token_that_only_reads_loads_and_watches(command, fleet):
     cluster, name = fleet[0], next(NAMES)
     with (
         driven(command, name, cluster.endpoints, **trusting(cluster, "write")) as writer,
@@ -252,7 +252,7 @@ def test_a_token_that_only_reads_loads_and_watches(command, fleet):
 
 @pytest.mark.slow
 @clients(*SINCE_0_6)
-def test_a_wrong_setting_is_named_and_is_no_unknown_outcome(command, fleet, whole):
+def test_configuration_error_is_reported_as_a_definite_failure(command, fleet, whole):
     secure, (plain, *_), dead = fleet[0].endpoints[0], whole.endpoints, f"https://{HOST}:{free_ports(1)[0]}"
     for urls, env, words in [
         ([secure], {}, ["certificate"]),
@@ -270,7 +270,7 @@ def test_a_wrong_setting_is_named_and_is_no_unknown_outcome(command, fleet, whol
 
 
 @clients(*SINCE_0_6)
-def test_a_refusal_that_lasts_is_not_repeated(do, meddler, room):
+def test_permanent_error_is_not_retried(do, meddler, room):
     for rule, word in [
         (refuse(507, "storage_full"), "storage_full"),
         (lambda _: Reply(413, {"content-type": "text/html"}, b"<h1>Too large</h1>"), "413"),
@@ -285,7 +285,7 @@ def test_a_refusal_that_lasts_is_not_repeated(do, meddler, room):
 
 
 @clients(*SINCE_0_6)
-def test_a_save_with_an_unknown_outcome_can_be_repeated(do, meddler, room):
+def test_save_with_an_unknown_outcome_can_be_retried(do, meddler, room):
     meddler.once(SAVE, lose_answer())
     meddler.once(SAVE, refuse(507, "storage_full"))  # true of this attempt only
     assert do("earn save earn") == ["unknown", "2", "3"]
@@ -299,7 +299,7 @@ def repeat_as_before_0_6(request):
 
 
 @clients(*SINCE_0_6)
-def test_a_client_asks_after_each_412_who_has_saved(do, meddler, room):
+def test_client_checks_after_a_412_whether_its_own_save_succeeded(do, meddler, room):
     meddler.once(SAVE, repeat_as_before_0_6)
     assert do("earn earn") == ["2", "3"]
     meddler.once(SAVE, repeat_as_before_0_6)
@@ -308,7 +308,7 @@ def test_a_client_asks_after_each_412_who_has_saved(do, meddler, room):
 
 
 @clients(*SINCE_0_6)
-def test_a_weakened_tag_is_sent_as_the_node_made_it(do, meddler, room):
+def test_etag_weakened_by_a_proxy_is_sent_in_its_original_form(do, meddler, room):
     def weaken(request):
         reply = request.send()
         reply.headers["etag"] = "W/" + reply.headers["etag"]
@@ -320,7 +320,7 @@ def test_a_weakened_tag_is_sent_as_the_node_made_it(do, meddler, room):
 
 
 @clients(*SINCE_0_6)
-def test_a_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
+def test_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     room.save({"gold": 10})
     assert do("delete load") == ["conflict", "10"]
     room.api.good("POST", f"{room.path}/rollback", {"to": "lvc:1"})
@@ -332,13 +332,13 @@ def test_a_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
 
 
 @clients(*SINCE_0_6)
-def test_a_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
+def test_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
     meddler.once("/abort", refuse(403, "forbidden"))
     assert do("guard earn fail load earn") == ["guarded", "2", "failed", "1", "2"]
 
 
 @clients(*GO_SINCE_0_6)
-def test_a_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, room):
+def test_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, room):
     for words, told in [("cancel fail", "failed"), ("cancel end", "canceled"), ("panic", "panicked")]:
         assert do(f"guard earn {words}")[-1] == told
         assert room.load().body == {"gold": 1}
@@ -356,7 +356,7 @@ def test_a_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler,
 
 
 @clients(*GO_SINCE_0_6)
-def test_a_cancelled_call_says_so_and_whether_it_may_have_happened(do, meddler):
+def test_cancelled_call_reports_whether_its_outcome_is_unknown(do, meddler):
     assert do("cancel load earn guard renew load") == ["ok", "canceled", "canceled", "canceled", "ok", "1"]
 
     def cancel(_):
@@ -412,7 +412,7 @@ def test_each_number_is_saved_as_it_was_loaded(do, meddler, command):
 
 
 @clients(*JAVASCRIPT_SINCE_0_6)
-def test_javascript_has_other_types_only_for_what_no_number_holds(do, meddler):
+def test_javascript_uses_special_types_only_if_number_would_lose_precision(do, meddler):
     meddler.once(LOAD, loading("[17, 0.1, 123450000000000000000, 76561198000000001, 99999999999999.99]"))
     assert do("types") == [
         "Number:17 Number:0.1 Number:123450000000000000000 BigInt:76561198000000001 LongDecimal:99999999999999.99"
@@ -717,7 +717,7 @@ def test_requests_over_a_limit_are_refused(back_end_command, whole, prefix):
         assert listing.count("=2") == 1000 and "1000 rooms, but got 1001" in refusal
 
 
-def test_listings_batches_and_atomic_changes_in_a_fleet(back_end_command, fleet):
+def test_listings_batches_and_atomic_changes_work_in_a_fleet(back_end_command, fleet):
     names = "abcdefgh"
     prefix = f"fleet{Path(back_end_command[-1]).suffix}-"  # fixed, so that the rooms are always in both clusters
     for gold, cluster in enumerate(fleet):

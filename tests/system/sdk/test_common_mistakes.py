@@ -1,4 +1,4 @@
-"""What people write before they have read the manual: it works, or says what to write."""
+"""Calls that users try before reading the manual either work or fail with a helpful message."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def store(contract_cluster):
         yield store
 
 
-def test_a_single_one_where_a_list_is_taken(store) -> None:
+def test_single_value_is_accepted_in_place_of_a_list(store) -> None:
     room = store.space("tries-one", create=True)
     for given in (room, room.name):
         with store.guard(given, label="v2", deadline_s=30):
@@ -43,7 +43,7 @@ def test_a_single_one_where_a_list_is_taken(store) -> None:
     assert store.kv.put("tries/motd", "hello") and store.kv.get("tries/motd").value == b"hello"
 
 
-def test_a_dict_is_a_policy(store) -> None:
+def test_dict_is_accepted_as_a_policy(store) -> None:
     room = store.space("tries-policy", create=True, policy={"ring": 8})
     assert room.info().policy.ring == 8
     assert room.set_policy({"interval_s": 5}).policy == lastgood.PolicyState(ring=8, interval_s=5)
@@ -52,7 +52,7 @@ def test_a_dict_is_a_policy(store) -> None:
             take({"rings": 8})
 
 
-def test_each_instance_starts_its_version(store) -> None:
+def test_starting_a_route_version_is_idempotent(store) -> None:
     start = store.routes.start
     first = start("tries", "v1", url="http://10.0.0.1:80")
     assert start("tries", "v1", url="http://10.0.0.1:80") == first
@@ -69,8 +69,8 @@ def test_each_instance_starts_its_version(store) -> None:
     assert store.release("tries", "v3", weights=100, every_s=0, url="http://10.0.0.4:80").state == "confirmed"
 
 
-def test_an_instance_that_starts_again_brings_no_version_back(store) -> None:
-    """Of the version before, of one that was rolled back, of one whose release failed, and of the next one."""
+def test_restarted_instance_does_not_reactivate_its_version(store) -> None:
+    """The instance may run the previous version, a rolled-back one, one whose release failed, or the next one."""
     room, start = store.space("tries-checked", create=True), store.routes.start
     room.save({"gold": 17})
     start("again", "v1")
@@ -92,7 +92,7 @@ class Game:
     lock: Any = field(default_factory=threading.Lock, compare=False)
 
 
-def test_codecs() -> None:
+def test_codec_accepts_a_single_excluded_field() -> None:
     made = lastgood.StructCodec(Game, version=1, exclude="Game.lock")
     assert made.unpack(made.pack(Game(7))) == Game(7)
 
@@ -115,14 +115,14 @@ def test_codecs() -> None:
         (lambda store, room: lastgood.FixedCodec({"hp": int}, name="r", version=1), "is not a valid field type; use "),
     ],
 )  # fmt: skip
-def test_words_for_what_can_not_be(store, attempt: Callable[..., Any], words: str) -> None:
+def test_invalid_arguments_get_helpful_errors(store, attempt: Callable[..., Any], words: str) -> None:
     room = store.space("tries-words", create=True)
     room.save({"score": 1})
     with pytest.raises((TypeError, ValueError), match=words):
         attempt(store, room)
 
 
-def test_a_host_needs_a_handle(tmp_path: Path) -> None:
+def test_host_rejects_a_room_name_in_place_of_a_handle(tmp_path: Path) -> None:
     (tmp_path / "rules.py").write_text("def tick(state): pass")
     with pytest.raises(TypeError, match="'game-17' is a room name"):
         hotswap.Host(hotswap.load(tmp_path / "rules.py"), room="game-17")

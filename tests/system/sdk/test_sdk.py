@@ -32,7 +32,9 @@ async def room(store: lastgood.Store, request: pytest.FixtureRequest) -> lastgoo
 
 
 @pytest.mark.promise(of="features")
-async def test_the_main_job(store: lastgood.Store, room: lastgood.Space, tmp_path: Path) -> None:
+async def test_import_snapshot_rollback_and_fork_preserve_content(
+    store: lastgood.Store, room: lastgood.Space, tmp_path: Path
+) -> None:
     content = os.urandom((3 << 20) + 77)
     (tmp_path / "in").write_bytes(content)
     imported = await room.import_file(tmp_path / "in")
@@ -54,8 +56,8 @@ async def test_the_main_job(store: lastgood.Store, room: lastgood.Space, tmp_pat
     assert await fork.read() == content
 
 
-async def test_a_cut_of_many_spaces_is_of_one_moment(store: lastgood.Store, whole: LocalCluster) -> None:
-    """One writer goes from space to space meanwhile, so the newest round is in the first of them, and in no others."""
+async def test_snapshot_of_many_spaces_captures_one_moment(store: lastgood.Store, whole: LocalCluster) -> None:
+    """A writer updates the spaces in order, so its latest round must appear only in an initial run of them."""
     many = 100
     rooms = await asyncio.gather(*(store.space(f"cut-{at:03}", create=True) for at in range(many)))
     cuts: list[asyncio.Future[lastgood.Cut]] = []
@@ -71,7 +73,7 @@ async def test_a_cut_of_many_spaces_is_of_one_moment(store: lastgood.Store, whol
         assert newest > 30 and found == [bytes([number])] * newest + [bytes([number - 1])] * (many - newest)
 
 
-async def test_a_sparse_file_stays_sparse_and_a_private_one_private(room: lastgood.Space, tmp_path: Path) -> None:
+async def test_sparse_file_stays_sparse_and_a_private_one_private(room: lastgood.Space, tmp_path: Path) -> None:
     with open(tmp_path / "image", "wb") as image:
         image.truncate(20 << 20)
         image.seek(9 << 20)
@@ -87,7 +89,7 @@ async def test_a_sparse_file_stays_sparse_and_a_private_one_private(room: lastgo
     assert out.stat().st_mode & 0o777 == 0o600
 
 
-async def test_large_transactions_and_reads_go_by_http(room: lastgood.Space) -> None:
+async def test_large_transactions_and_reads_use_http(room: lastgood.Space) -> None:
     piece = os.urandom(6 << 20)
     done = await room.write(5, piece)
     assert done.lvc == 1
@@ -99,7 +101,7 @@ async def test_large_transactions_and_reads_go_by_http(room: lastgood.Space) -> 
 
 
 async def test_before_images_of_any_size_are_listed(room: lastgood.Space) -> None:
-    """An arena asks for them when its service starts again after a kill: one answer has no room for all of these."""
+    """An arena requests them when its service restarts after a kill. These do not fit into one response."""
     for byte in (b"a", b"b"):
         await room.tx([(0, byte * (9 << 20))])
     records = [record async for record in room.wal()]
@@ -107,7 +109,7 @@ async def test_before_images_of_any_size_are_listed(room: lastgood.Space) -> Non
     assert b"".join(record.before or b"" for record in records[9:]) == b"a" * (9 << 20)
 
 
-async def test_events_come_and_resume(store: lastgood.Store, room: lastgood.Space) -> None:
+async def test_events_arrive_in_order_and_can_be_resumed(store: lastgood.Store, room: lastgood.Space) -> None:
     snapshot = await room.snapshot()
     await room.rollback(snapshot)
     seen: list[lastgood.Event] = []
@@ -123,7 +125,7 @@ async def test_events_come_and_resume(store: lastgood.Store, room: lastgood.Spac
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
-async def test_every_write_happens_once_while_the_leader_goes(
+async def test_every_write_applies_once_across_a_leader_failure(
     whole: LocalCluster, room: lastgood.Space, how: signal.Signals
 ) -> None:
     """No write fails, and the LVC counts each exactly once."""

@@ -1,8 +1,7 @@
-"""Every public name of the SDK has a docstring whose example runs, here, one after the other, on one real cluster.
+"""Every public name of the SDK has a docstring example. The examples run in sequence on one real cluster.
 
-Examples are written as for doctest and may `await` at the top level. Each finds what a program has: `store` and `room`
-(a new space), `sync_store` and `sync_room` (the same space), `game` (an originator), `plugins` (a folder of versions),
-`path` (a file).
+They use doctest syntax and may `await` at the top level. Each can use `store` and `room` (a new space), `sync_store`
+and `sync_room` (the same space), `game` (an originator), `plugins` (a directory of versions) and `path` (a file).
 """
 
 from __future__ import annotations
@@ -176,7 +175,7 @@ async def outcome(example: doctest.Example, names: dict[str, Any]) -> str | None
 
 
 @pytest.mark.parametrize("name", PUBLIC)
-async def test_the_example_runs(
+async def test_docstring_example_runs(
     name: str, lastgood_cluster: testing.TestCluster, lastgood_store: lastgood.sync.Store, tmp_path: Path
 ) -> None:
     found = examples(PUBLIC[name])
@@ -190,7 +189,7 @@ async def test_the_example_runs(
 
 
 def test_every_method_is_in_an_example() -> None:
-    """Methods are shown together, in the example of their class or of another."""
+    """A method may appear in the example of its own class or in any other example."""
     shown = "\n".join(example.source for thing in PUBLIC.values() for example in examples(thing))
     missing = []
     for name, kind in PUBLIC.items():
@@ -204,7 +203,7 @@ def test_every_method_is_in_an_example() -> None:
     assert missing == []
 
 
-async def test_the_harness_sees_what_is_wrong() -> None:
+async def test_harness_detects_failing_examples() -> None:
     def example(source: str, want: str) -> doctest.Example:
         return doctest.DocTestParser().get_examples(f">>> {source}\n{want}\n")[0]
 

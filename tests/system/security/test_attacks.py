@@ -1,4 +1,4 @@
-"""Attacks on the ports of real nodes: each ends in a clear 4xx or a closed connection, and the nodes go on."""
+"""Attacks on the ports of real nodes end in a clear 4xx or a closed connection, and the nodes keep serving."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def watched(running: LocalCluster) -> Iterator[Watched]:
     found.check()
 
 
-def test_every_request_is_refused_or_cut_off(watched: Watched) -> None:
+def test_every_malicious_request_is_rejected_or_disconnected(watched: Watched) -> None:
     address = watched.http("n1")
     wrong = []
     for name, raw in REQUESTS.items():
@@ -116,7 +116,7 @@ def test_every_request_is_refused_or_cut_off(watched: Watched) -> None:
 
 
 @pytest.mark.parametrize("name", FRAMES)
-def test_every_broken_frame_ends_its_stream(watched: Watched, name: str) -> None:
+def test_every_malformed_frame_closes_its_stream(watched: Watched, name: str) -> None:
     got, closed = answer_to(watched.http("n1"), UPGRADE + FRAMES[name])
     assert got.startswith(b"HTTP/1.1 101"), got[:100]
     assert b"permessage-deflate" not in got.lower(), "a bomb could come compressed"
@@ -124,8 +124,8 @@ def test_every_broken_frame_ends_its_stream(watched: Watched, name: str) -> None
     assert closed or after[:1] == CLOSE, f"{name}: the stream is still open"
 
 
-def test_thousands_of_connections_that_say_nothing_or_half_a_word(watched: Watched) -> None:
-    """Idle ones, half heads, half bodies, and streams: 2,000 in all. The node is as quick as before."""
+def test_node_serves_writes_despite_thousands_of_stalled_connections(watched: Watched) -> None:
+    """The 2,000 connections are idle, have partial headers or bodies, or are unused streams."""
     leader, _ = watched.view
     address = watched.http(leader)
     says = [b"", GET[:20], b"PUT /v1/spaces/x HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{", UPGRADE]
@@ -137,7 +137,7 @@ def test_thousands_of_connections_that_say_nothing_or_half_a_word(watched: Watch
         watched.check()
 
 
-def test_floods_of_pings_and_empty_pieces(watched: Watched) -> None:
+def test_node_serves_writes_despite_floods_of_pings_and_empty_frames(watched: Watched) -> None:
     leader, _ = watched.view
     ping, piece = b"\x89\x80" + bytes(4), b"\x00\x80" + bytes(4)
     with ExitStack() as held:
@@ -157,7 +157,7 @@ def raft_hello(cluster_id: str, node_id: str, to: str) -> bytes:
     return encode_hello(Hello(PROTOCOL_VERSION, cluster_id, node_id, to, "someone", "00", 1, None))
 
 
-def test_the_raft_port_takes_members_only(watched: Watched) -> None:
+def test_raft_port_accepts_only_members(watched: Watched) -> None:
     node = watched.cluster.node("n1")
     address = address_of(node.raft)
     for raw in (
@@ -184,7 +184,7 @@ def transfer_hello(cluster_id: str) -> bytes:
     )
 
 
-def test_the_transfer_port_takes_receivers_only(watched: Watched) -> None:
+def test_transfer_port_accepts_only_valid_receivers(watched: Watched) -> None:
     node = watched.cluster.node("n1")
     address = address_of(node.bulk)
     bomb = transfer.HEADER.pack(b"LGBK", 1, transfer.FrameKind.HELLO, 0, 0, 0, (1 << 32) - 1, 0, 0)

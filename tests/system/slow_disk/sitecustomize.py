@@ -1,8 +1,8 @@
-"""Loaded by every Python process that has this folder on its path: writes of worker threads take `SLOW_DISK_MS` longer.
+"""Delays the writes of worker threads by `SLOW_DISK_MS` in every Python process with this directory on its path.
 
-What a disk does that is busy. Without it, a write reaches the kernel within a fraction of a millisecond, and SIGKILL
-can't tell a node that waits for its disk from one that does not. Once the file `SLOW_DISK_HANGS` appears, the
-writes of the processes that run then never end.
+This simulates a busy disk. Otherwise, a write reaches the kernel within a fraction of a millisecond, and SIGKILL cannot
+distinguish a node that waits for its disk from one that does not. Once the file `SLOW_DISK_HANGS` appears, writes hang
+forever in the processes that are already running.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""`--folder` of the benchmarks."""
+"""The `--folder` option of the benchmarks."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 from benchmarks.harness import made_folder
 
 
-def test_a_missing_folder_is_made(tmp_path):
+def test_missing_directory_is_created(tmp_path):
     assert made_folder(f"{tmp_path}/a/b") == f"{tmp_path}/a/b"
     assert (tmp_path / "a" / "b").is_dir()
 
 
-def test_one_that_cannot_be_made_is_wrong_usage(tmp_path):
+def test_directory_that_cannot_be_created_is_a_usage_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(argparse.ArgumentTypeError, match="can't be made"):
         made_folder(f"{tmp_path}/file")

@@ -1,4 +1,4 @@
-"""The table of hot updates in the page of benchmarks."""
+"""The hot update table on the benchmark page."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from benchmarks.harness import replace_table
 DOCUMENT = {"at": "2026-01-01 10:00:00", "kernel": "6.12", "python": "3.11.7", "runs": 3, "players": 1000}
 
 
-def test_every_figure_has_a_row_and_what_was_not_measured_says_so():
+def test_table_has_every_row_and_marks_missing_measurements():
     lines = "\n".join(hotupdate.table({**DOCUMENT, "values": {"rollback_1024MiB_15pct_changed_p99": {"median": 5.25}}}))
     assert "| Rollback of 1 GiB with 15% changed, p99 latency | 5.25 ms |" in lines
     assert lines.count("| not measured |") == len(hotupdate.ROWS) - 1
 
 
-def test_a_page_without_marks_is_left_alone(tmp_path):
+def test_table_is_replaced_only_between_markers(tmp_path):
     page = tmp_path / "page.md"
     page.write_text("nothing here")
     with pytest.raises(ValueError, match="lacks the marks"):

@@ -1,4 +1,4 @@
-"""The table of docs/memento.md: what it says about sizes and compatibility is so."""
+"""The sizes and compatibility claims in the table of docs/memento.md are correct."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def rows() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_the_page_tells_what_happens(name: str) -> None:
+def test_table_matches_codec_behaviour(name: str) -> None:
     if name == "ProtobufCodec":
         pytest.importorskip("google.protobuf", reason="protobuf is an extra of the SDK")
     make = CODECS[name]
@@ -30,7 +30,7 @@ def test_the_page_tells_what_happens(name: str) -> None:
     assert compatible == [tried(make, change) for change in CHANGES]
 
 
-def test_it_replaces_the_table_and_nothing_else(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_benchmark_replaces_only_the_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"before\n{memento.BEGIN}\nstale\n{memento.END}\nafter\n")
     assert main(["--seconds", "0.001", "--page", str(page)]) == 0

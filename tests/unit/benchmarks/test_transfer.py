@@ -1,4 +1,4 @@
-"""The page that the transfer benchmarks write, and the proxy that they break the peers' links with."""
+"""The page that the transfer benchmarks generate, and the proxy with which they interrupt transfers."""
 
 import json
 import socket
@@ -24,7 +24,7 @@ def results(tmp_path, **values):
     return path
 
 
-def test_the_table_has_a_column_for_each_store_and_keeps_the_text_around(tmp_path):
+def test_table_has_a_column_per_store_and_preserves_surrounding_text(tmp_path):
     found = results(
         tmp_path,
         rejoin_lastgood_64MiB_rate_with_process_start=[700.0],
@@ -59,7 +59,7 @@ def test_unknown_parts_are_refused(capsys):
     assert ended.value.code == 2 and "rejoin, cut, delta" in capsys.readouterr().err
 
 
-def test_the_proxy_counts_and_breaks_at_the_promised_byte():
+def test_proxy_counts_bytes_and_cuts_the_connection_at_the_limit():
     with socket.create_server((HOST, 0)) as server, CutProxy(server.getsockname()[1]) as proxy:
 
         def serve():

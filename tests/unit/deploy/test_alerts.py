@@ -1,4 +1,4 @@
-"""deploy/prometheus/alerts.yml, by promtool: what makes each alert fire, and that restarts make none."""
+"""Checks with promtool when each alert in deploy/prometheus/alerts.yml fires, and that restarts fire none."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_each_alert_has_a_case() -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
-def test_each_alert_says_what_to_do_and_where_that_is_explained(rule: dict) -> None:
+def test_each_alert_has_a_severity_a_summary_and_a_link_to_the_manual(rule: dict) -> None:
     assert rule["labels"]["severity"] in ("warning", "critical")
     assert rule["annotations"]["summary"]
     (page, anchor) = re.search(r" (docs/\w+\.md)#([\w-]+)$", rule["annotations"]["description"]).groups()

@@ -1,4 +1,4 @@
-"""deploy/grafana: the dashboard works wherever it is imported, and Prometheus understands what it asks."""
+"""The dashboard in deploy/grafana can be imported anywhere, and its queries are valid."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PANELS = FOUND["panels"]
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 
 
-def test_it_names_no_source_or_host_of_its_own() -> None:
+def test_dashboard_hardcodes_no_data_source_or_host() -> None:
     assert {one["name"]: one["type"] for one in FOUND["templating"]["list"]} == {
         "datasource": "datasource",
         "job": "query",
@@ -25,7 +25,7 @@ def test_it_names_no_source_or_host_of_its_own() -> None:
     assert "://" not in DASHBOARD.read_text(encoding="utf-8")
 
 
-def test_panels_have_ids_and_places_of_their_own() -> None:
+def test_panels_have_unique_ids_and_do_not_overlap() -> None:
     assert len({panel["id"] for panel in PANELS}) == len(PANELS)
     for one, other in combinations([panel["gridPos"] for panel in PANELS], 2):
         beside = one["x"] + one["w"] <= other["x"] or other["x"] + other["w"] <= one["x"]
@@ -33,7 +33,7 @@ def test_panels_have_ids_and_places_of_their_own() -> None:
     assert all(panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24 for panel in PANELS)
 
 
-def test_queries_are_understood(tmp_path: Path) -> None:
+def test_queries_are_valid_promql(tmp_path: Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("promtool is not installed: queries of the dashboard are not tested")
     queries = [

@@ -1,4 +1,4 @@
-"""What `make` shows while pip installs: signs of life, none of pip's noise, its words when it fails."""
+"""During installation, `make` shows progress and pip's errors, but hides its other output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def run(program: str) -> int:
     return install.watched([sys.executable, "-c", program], "at first", time.monotonic())
 
 
-def test_a_long_install_shows_what_it_is_at(capsys, monkeypatch, tmp_path):
+def test_long_install_shows_progress(capsys, monkeypatch, tmp_path):
     step, seen = install.step, tmp_path / "seen"
 
     def look(lines):
@@ -35,13 +35,13 @@ def test_a_long_install_shows_what_it_is_at(capsys, monkeypatch, tmp_path):
     assert "WARNING" not in shown.out + shown.err
 
 
-def test_a_failed_install_says_why(capsys):
+def test_failed_install_shows_the_error(capsys):
     program = f"import sys; print({NOISE!r}); print('ERROR: No matching distribution', file=sys.stderr); sys.exit(3)"
     assert run(program) == 3
     assert capsys.readouterr().err == "ERROR: No matching distribution\n"
 
 
-def test_what_follows_a_failure_is_not_tried(capsys, monkeypatch, tmp_path):
+def test_setup_stops_at_the_first_failure(capsys, monkeypatch, tmp_path):
     tried = []
     monkeypatch.setattr(install, "watched", lambda command, what, begun: tried.append(command) or 4)
     assert install.main(str(tmp_path / "venv")) == 4
@@ -49,8 +49,8 @@ def test_what_follows_a_failure_is_not_tried(capsys, monkeypatch, tmp_path):
     assert "installed" not in capsys.readouterr().out
 
 
-def test_a_checkout_beside_a_program_does_not_hide_the_library(tmp_path):
-    """`git clone …/lastgood`, then Python in the folder where that was done."""
+def test_checkout_in_the_working_directory_does_not_shadow_the_library(tmp_path):
+    """This happens if Python starts in the directory in which the user ran `git clone …/lastgood`."""
     (tmp_path / "lastgood").mkdir()
     command = [sys.executable, "-c", "import lastgood; lastgood.connect"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)

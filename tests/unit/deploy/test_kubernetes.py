@@ -1,4 +1,4 @@
-"""deploy/kubernetes: each overlay builds, is what Kubernetes takes, and nodes can start with its settings."""
+"""Each overlay in deploy/kubernetes builds, passes schema validation, and produces valid node settings."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_kubernetes_takes_it(name: str, folder: Path) -> None:
+def test_overlay_passes_schema_validation(name: str, folder: Path) -> None:
     validate = pytest.importorskip("kubernetes_validate").validate
     for version in ("1.27", "1.37"):
         for one in build(name, folder).values():
@@ -59,7 +59,7 @@ def test_kubernetes_takes_it(name: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_each_node_can_start_with_it(name: str, folder: Path, tmp_path: Path) -> None:
+def test_overlay_gives_each_node_valid_settings(name: str, folder: Path, tmp_path: Path) -> None:
     objects = build(name, folder)
     (tmp_path / "node.toml").write_text(objects["ConfigMap/lastgood"]["data"]["node.toml"])
     spec = objects["StatefulSet/lastgood"]["spec"]
@@ -73,7 +73,7 @@ def test_each_node_can_start_with_it(name: str, folder: Path, tmp_path: Path) ->
         assert config.insecure == (name != "secured")
 
 
-def test_a_secured_node_finds_its_files(folder: Path) -> None:
+def test_secured_node_finds_its_files(folder: Path) -> None:
     objects = build("secured", folder)
     pod = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]
     (mount,) = (one["mountPath"] for one in pod["containers"][0]["volumeMounts"] if one["name"] == "secrets")
@@ -87,7 +87,7 @@ def test_a_secured_node_finds_its_files(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_it_asks_for_no_rights(name: str, folder: Path) -> None:
+def test_pods_run_without_privileges(name: str, folder: Path) -> None:
     pod = build(name, folder)["StatefulSet/lastgood"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert pod["securityContext"]["runAsNonRoot"] and not pod["automountServiceAccountToken"]
@@ -100,7 +100,7 @@ def test_it_asks_for_no_rights(name: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_nodes_reach_names_and_the_collector_of_the_manual(name: str, folder: Path) -> None:
+def test_network_policy_allows_dns_and_the_trace_collector(name: str, folder: Path) -> None:
     egress = build(name, folder)["NetworkPolicy/lastgood"]["spec"]["egress"]
     anywhere = {
         (port["port"], port.get("protocol", "TCP")) for one in egress if "to" not in one for port in one["ports"]
@@ -111,7 +111,7 @@ def test_nodes_reach_names_and_the_collector_of_the_manual(name: str, folder: Pa
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_a_platform_that_gives_the_user_meets_no_fixed_one(name: str, folder: Path, tmp_path: Path) -> None:
+def test_openshift_component_sets_no_fixed_user(name: str, folder: Path, tmp_path: Path) -> None:
     """OpenShift refuses pods whose user or group is outside the range of their namespace."""
     shutil.copytree(folder, tmp_path / "kubernetes")
     own = tmp_path / "own"
@@ -123,7 +123,7 @@ def test_a_platform_that_gives_the_user_meets_no_fixed_one(name: str, folder: Pa
 
 
 @pytest.mark.parametrize("name", ["three", "secured"])
-def test_the_backup_is_a_client_that_may_reach_a_bucket(name: str, folder: Path, tmp_path: Path) -> None:
+def test_backup_job_is_a_client_with_access_to_a_bucket(name: str, folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder, tmp_path / "kubernetes")
     (tmp_path / "own").mkdir()
     listed = {"resources": [f"../kubernetes/{name}", "../kubernetes/backup"], "components": ["../kubernetes/openshift"]}
@@ -142,7 +142,7 @@ def test_the_backup_is_a_client_that_may_reach_a_bucket(name: str, folder: Path,
         assert needed == given <= objects["Secret/lastgood"]["data"].keys()
 
 
-def test_certificates_follow_the_namespace_and_the_authority_stays(tmp_path: Path) -> None:
+def test_namespace_change_renews_certificates_and_keeps_the_ca(tmp_path: Path) -> None:
     script = shutil.copy(FOLDER / "secured/prepare.sh", tmp_path)
     secrets = tmp_path / "secrets"
     make(secrets, {"lastgood-0": ["lastgood.before.svc"]}, now=utc_now())
@@ -182,10 +182,8 @@ GOOD = {"signatures": 1, "attestations": {"bom": 1, "scan": 1}, "scan": scanned(
     ],
 )
 @pytest.mark.parametrize("place", ["containers", "initContainers"])
-def test_the_policy_admits_only_images_that_were_checked(
-    changed: dict[str, Any], refused: str | None, place: str
-) -> None:
-    """Its expressions, with functions in place of those that Kyverno adds to CEL."""
+def test_policy_admits_only_verified_images(changed: dict[str, Any], refused: str | None, place: str) -> None:
+    """Evaluates the policy's expressions with stubs for the functions that Kyverno adds to CEL."""
     cel = pytest.importorskip("cel_expr_python.cel")
     image = GOOD | changed
     kind, text, whole = cel.Type, cel.Type.STRING, cel.Type.INT
@@ -222,8 +220,9 @@ def test_the_policy_admits_only_images_that_were_checked(
 
 
 @pytest.mark.parametrize("others_stay", [True, False])
-def test_a_needed_pod_waits_unless_all_stop(others_stay: bool, folder: Path, tmp_path: Path) -> None:
-    """Its script, with commands that take no time: the node is needed until the name was asked for three times."""
+def test_pod_needed_for_quorum_waits_unless_all_pods_stop(others_stay: bool, folder: Path, tmp_path: Path) -> None:
+    """Runs the preStop script with stub commands. The node is needed until the service has been
+    looked up three times."""
     objects = build("three", folder)
     staying = objects["Service/lastgood-staying"]["spec"]
     assert staying["clusterIP"] == "None" and not staying.get("publishNotReadyAddresses")

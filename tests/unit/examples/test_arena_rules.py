@@ -1,4 +1,4 @@
-"""The arena server's versions: good ones keep its rule, bad ones are bad in the way that they say."""
+"""The good versions of the arena server preserve its invariant, and the bad versions fail as documented."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def memory():
     return memoryview(bytearray(world.SIZE))
 
 
-def test_gold_changes_hands_and_stays_the_same_in_all(memory):
+def test_trades_conserve_total_gold(memory):
     for version, ticks in ((v1, 200), (v2, 200)):
         head, players = played(version, memory, ticks)
         gold = players["gold"][players["key"] != 0]
@@ -35,7 +35,7 @@ def test_gold_changes_hands_and_stays_the_same_in_all(memory):
     assert head["tick"] == 400
 
 
-def test_a_player_comes_back_to_its_row_for_a_minute(memory):
+def test_disconnected_player_is_retained_for_a_minute(memory):
     v1.tick(memory, [5, 6], {5: (1, 1)})
     _, players = world.arrays(memory)
     before = players[players["key"] == 5].copy()
@@ -47,18 +47,18 @@ def test_a_player_comes_back_to_its_row_for_a_minute(memory):
     world.invariant(memory)
 
 
-def test_a_full_room(memory):
+def test_full_room_preserves_the_invariant(memory):
     v1.tick(memory, list(range(1, world.SLOTS + 100)), {})
     assert (world.arrays(memory)[1]["key"] != 0).all()
     world.invariant(memory)
 
 
 @pytest.mark.parametrize(("version", "error"), [(v3, KeyError), (v4, BrokenRule)])
-def test_bad_versions(memory, version, error):
+def test_bad_versions_raise_their_expected_errors(memory, version, error):
     with pytest.raises(error):
         played(version, memory, 20)
 
 
-def test_a_bad_migration(memory):
+def test_bad_migration_raises(memory):
     with pytest.raises(ZeroDivisionError):
         v6.migrate(memory, "v2")
