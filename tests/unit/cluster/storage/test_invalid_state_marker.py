@@ -6,9 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, PropertyMock
 
 from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState, invalid_reason
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.consensus.solo import Solo
 
 
 def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -> None:
@@ -37,3 +39,21 @@ def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -
     replica.on_state_fetched()
     jobs[-1]()
     assert invalid_reason(RealDisk(), str(tmp_path)) is None
+
+
+def test_corruption_during_apply_writes_the_marker(tmp_path: Path) -> None:
+    solo = Solo()
+    replica = Mock(core=solo.core, copy_state_again=Mock(wraps=solo.core.installer.copy_state_again))
+    type(replica).state_invalid = PropertyMock(side_effect=lambda: solo.core.state_invalid)
+    lost = LostState(
+        replica=replica, metrics=Mock(), disk=RealDisk(), folder=str(tmp_path), submit=Mock(), at_start=None
+    )
+    lost.on_lost = Mock()
+
+    solo.core.on_corrupt_state(Exception("corrupt undo record"))
+
+    assert invalid_reason(RealDisk(), str(tmp_path)) == "corrupt undo record"
+    lost.on_lost.assert_called_once()
+    replica.copy_state_again.assert_called_once()
+    assert solo.core.state_invalid
+    assert len(solo.fetches) == 1
