@@ -329,3 +329,27 @@ def test_undo_of_second_rollback_includes_spaces_with_the_first_still_pending(en
     undone = rig.one(RollbackSpacesOp(f"@{second.undo}"))
     assert {rig.bytes_of(name) for name in names} == {b"old"}
     assert (second.changed, undone.changed) == (60, 60)
+
+
+def test_scan_finds_pending_rollback_when_an_earlier_one_completes_meanwhile() -> None:
+    rig = World(many=1).rig
+    registry = rig.machine.registry
+    other_names = [f"a{number}" for number in range(40)]
+    names = [f"b{number}" for number in range(600)]
+    rig.apply(*map(CreateSpaceOp, other_names + names))
+    rig.apply(TakeSnapshotsOp(prefix="a", label="x"), TakeSnapshotsOp(prefix="b", label="x"))
+    rig.apply(*(Tx(name, [(0, memoryview(b"good"))]) for name in other_names + names))
+    rig.now_ms += 60_000
+    rig.one(Tick())
+    at_ms = rig.now_ms + WALL_MS
+    rig.now_ms += 60_000
+    rig.apply(RollbackSpacesOp("@x", "a"), RollbackSpacesOp("@x", "b"))
+    assert len(registry.bulk.pending) == 2
+
+    scan = sinces.find_changed_since(registry, "b", at_ms, registry.counter, 0, allow_empty=False)
+    assert next(scan) is None
+    while len(registry.bulk.pending) == 2:
+        rig.one(Tick())
+    assert registry.bulk.pending
+
+    assert sorted(run_to_completion(scan).changed) == sorted(names)
