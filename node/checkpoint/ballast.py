@@ -71,9 +71,10 @@ class Ballast:
 
     def release(self) -> None:
         """Frees all of the space."""
-        if self.held_bytes:
-            file = self._disk.open(self.path)
-            try:
-                file.truncate(0)
-            finally:
-                file.close()
+        with self._lock:
+            if self.held_bytes:
+                file = self._disk.open(self.path)
+                try:
+                    file.truncate(0)
+                finally:
+                    file.close()
