@@ -64,7 +64,7 @@ def proof_of(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) 
     """
     class_proofs = {} if class_proofs is None else class_proofs
     if isinstance(node, inspect.UnionType):
-        return _union_proof([proof_of(member, class_proofs) for member in node.types])
+        return _union_proof([proof_of(member, class_proofs) for member in node.types], class_proofs)
     if isinstance(node, inspect.StructType | inspect.DataclassType):
         return _class_proof(node, class_proofs)
     if isinstance(node, inspect.EnumType):
@@ -86,13 +86,17 @@ def proof_of(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) 
     return None
 
 
-def _union_proof(proofs: list[Proof | None]) -> Proof | None:
+def _union_proof(proofs: list[Proof | None], class_proofs: dict[type, Proof]) -> Proof | None:
     """Combines the proofs of a union's members. A member that has children may only be combined with None."""
     if None in proofs:
         return None
     union = Proof(*chain.from_iterable(member.classes for member in proofs if member is not None))
-    union.children = [child for member in proofs if member is not None for child in member.children]
-    return union if len(union.classes - {NoneType}) == 1 or not union.children else None
+    for member in proofs:
+        # The proof of a recursive class is still incomplete here, so its list of children is shared, not copied.
+        if member is not None and (member.children or member in class_proofs.values()):
+            union.children = member.children
+            return union if len(union.classes - {NoneType}) == 1 else None
+    return union
 
 
 def _class_proof(node: inspect.StructType | inspect.DataclassType, class_proofs: dict[type, Proof]) -> Proof | None:
