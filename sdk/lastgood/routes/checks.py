@@ -48,7 +48,7 @@ def url_check(url: str) -> Check:
     """
 
     async def probe(has_users: bool) -> None:
-        await _http_get(url, {})
+        await _http_get(url, {}, bytes_max=1)  # only the status matters, and the body may never end
 
     return EarlyCheck(probe)
 
@@ -76,13 +76,15 @@ def metric_check(prometheus: str, expression: str) -> Check:
     return EarlyCheck(probe)
 
 
-async def _http_get(url: str, query: dict[str, str]) -> bytes:
+async def _http_get(url: str, query: dict[str, str], bytes_max: int = _RESPONSE_BYTES_MAX) -> bytes:
     timeout = aiohttp.ClientTimeout(total=CHECK_TIMEOUT_S)
     try:
         async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, params=query) as response:
             if response.status >= 400:
                 raise CheckFailed(f"{url} returned status {response.status}")
-            return await response.content.read(_RESPONSE_BYTES_MAX)
+            return await response.content.readexactly(bytes_max)
+    except asyncio.IncompleteReadError as end_of_body:  # the body is shorter than the limit
+        return end_of_body.partial
     except (aiohttp.ClientError, OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise CheckFailed(f"{url}: {str(error) or type(error).__name__}") from error
 
