@@ -107,3 +107,17 @@ def test_stored_rules_round_trip() -> None:
     rules = keys.start("v2")
     assert parse_rules(keys.rows["route/shop/v2/rules"][0]) == rules
     assert msgspec.json.decode(keys.rows["route/shop/v1/rules"][0]) == {"default": "v1"}
+
+
+def test_failed_trials_do_not_evict_rollback_targets() -> None:
+    keys = Keys()
+    keys.begin("v1")
+    for version in ("v2", "v3"):
+        keys.start(version)
+        keys.promote()
+    for number in range(2 * RETAINED_VERSIONS):
+        keys.start(f"trial{number}")
+        keys.do(keys.draft().steps(*keys.draft().rollback_target()))
+    assert len(keys.rows) <= RETAINED_VERSIONS + 3
+    for version in ("v2", "v1"):
+        assert keys.do(keys.draft().steps(*keys.draft().rollback_target())).default == version
