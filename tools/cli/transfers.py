@@ -9,6 +9,7 @@ import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, failure
 from lastgood_server.tools.cli.output import (
     rate_text,
+    readable,
     size_text,
 )
 
@@ -29,6 +30,9 @@ def transfers(client: Client) -> None:
     failures = [response for response in responses.values() if isinstance(response, lastgood.LastgoodError)]
     if len(failures) == len(responses):
         raise failure(failures[0])
+    for url, response in responses.items():
+        if isinstance(response, lastgood.LastgoodError):
+            click.echo(readable(f"warning: the transfers of {url} are missing: {response}"), err=True)
     rows = [
         {"endpoint": url, **msgspec.structs.asdict(transfer)}
         for url, response in responses.items()
