@@ -60,9 +60,9 @@ async def test_exception_in_step_is_printed_and_fails_demo(tmp_path):
 
     async def act(_stage, shown):
         shown.add_check("this is so", True)
-        assert lines == ["\n1. It begins."]  # said before anything is done
+        assert lines == ["", "1. It begins."]  # said before anything is done
         raise RuntimeError("the node is gone")
 
     await stage.step("It begins.", act)
     assert not stage.holds
-    assert lines[1:] == ["   ok   this is so", "   FAIL RuntimeError: the node is gone"]
+    assert lines[2:] == ["   ok   this is so", "   FAIL RuntimeError: the node is gone"]
