@@ -1,5 +1,9 @@
-"""Identity of a data folder: cluster, node and incarnation. Written at the first start, changed only by `lastgood
-recover`."""
+"""The identity file, which records the cluster, node and incarnation that a data directory belongs to.
+
+The first start writes the identity to `identity.new`, creates the journal, and then renames the file to `identity`. A
+directory that has `identity` but no journal has therefore lost its journal. Only `lastgood recover` changes the file
+afterwards.
+"""
 
 from __future__ import annotations
 
@@ -20,104 +24,105 @@ INCARNATION_BYTES: Final = 16
 
 
 class WrongFolder(Exception):
-    """Raised if the folder belongs to another node or cluster. The text names both."""
+    """The data directory belongs to another node or cluster. The message names its owner and this node."""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """Owner of a data folder. `incarnation` is drawn when the folder is made, so a new disk under an old node id has
-    another one."""
+    """The owner of a data directory.
+
+    `incarnation` is chosen at random for each new directory, so it changes when a node's disk is replaced.
+    """
 
     cluster_id: str
     node_id: str
     incarnation: str
 
 
-def load_or_create(disk: Disk, folder: str, *, cluster_id: str, node_id: str) -> Identity:
-    """Returns the identity in `folder`; writes a new one, durably, if there is none. Raises WrongFolder or Corrupt."""
-    found = load(disk, folder, cluster_id=cluster_id, node_id=node_id)
-    if found is None:
-        found = stage(disk, folder, cluster_id=cluster_id, node_id=node_id)
-        settle(disk, folder)
-    return found
+def load_or_create(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:
+    """Returns the directory's identity, creating it durably if there is none. Raises WrongFolder or Corrupt."""
+    identity = load(disk, directory, cluster_id=cluster_id, node_id=node_id)
+    if identity is None:
+        identity = stage(disk, directory, cluster_id=cluster_id, node_id=node_id)
+        settle(disk, directory)
+    return identity
 
 
-def load(disk: Disk, folder: str, *, cluster_id: str, node_id: str, name: str = NAME) -> Identity | None:
-    """Returns the identity in `folder`, None if there is none. Raises WrongFolder or Corrupt."""
-    found = read(disk, folder, name=name)
-    if found is None:
+def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str = NAME) -> Identity | None:
+    """Returns the directory's identity, or None if it has none. Raises WrongFolder or Corrupt."""
+    identity = read(disk, directory, name=name)
+    if identity is None:
         return None
-    if (found.cluster_id, found.node_id) != (cluster_id, node_id):
+    if (identity.cluster_id, identity.node_id) != (cluster_id, node_id):
         raise WrongFolder(
-            f"{folder} belongs to node {found.node_id} of cluster {found.cluster_id}, but this is node {node_id} of "
-            f"cluster {cluster_id}. If `lastgood recover` created cluster {found.cluster_id} from this directory, or "
-            "the settings are wrong, correct `id`, `cluster_id` and `data` in the settings. To add a member of an "
+            f"{directory} belongs to node {identity.node_id} of cluster {identity.cluster_id}, but this is node "
+            f"{node_id} of cluster {cluster_id}. If `lastgood recover` created cluster {identity.cluster_id} from this "
+            "directory, or the settings are wrong, correct `id`, `cluster_id` and `data` in the settings. "
+            "To add a member of an "
             f"older cluster to {cluster_id}, give it an empty directory. If only the file `{name}` was replaced, "
             "restore the original"
         )
-    return found
+    return identity
 
 
-def read(disk: Disk, folder: str, *, name: str = NAME) -> Identity | None:
-    """Reads the identity in `folder`, whatever node it names; None if there is none. Raises Corrupt."""
-    path = posixpath.join(folder, name)
+def read(disk: Disk, directory: str, *, name: str = NAME) -> Identity | None:
+    """Returns the directory's identity without checking its owner, or None if it has none. Raises Corrupt."""
+    path = posixpath.join(directory, name)
     try:
         file = disk.open(path)
     except FileNotFoundError:
         return None
     try:
-        raw = file.pread(file.size(), 0)
+        content = file.pread(file.size(), 0)
     finally:
         file.close()
-    return _parse(path, raw)
+    return _decode(path, content)
 
 
-def rename_cluster(disk: Disk, folder: str, was: Identity, cluster_id: str) -> None:
-    """Gives the folder to a new cluster. Its journal and incarnation stay."""
-    install_file(disk, posixpath.join(folder, NAME), _body(Identity(cluster_id, was.node_id, was.incarnation)))
+def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: str) -> None:
+    """Assigns the directory to a new cluster. It keeps its journal and incarnation."""
+    install_file(
+        disk, posixpath.join(directory, NAME), _encode(Identity(cluster_id, identity.node_id, identity.incarnation))
+    )
 
 
-def stage(disk: Disk, folder: str, *, cluster_id: str, node_id: str) -> Identity:
-    """Writes a new identity, durably, as `identity.new`. If an interrupted first start left one, that is used.
-
-    It counts once `settle` has renamed it. The journal is made in between, so a folder with an identity but without a
-    journal has always lost its journal.
-    """
-    disk.makedirs(folder)
-    left = None
+def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:
+    """Durably writes `identity.new`, reusing any identity from an interrupted first start. `settle` activates it."""
+    disk.makedirs(directory)
+    staged_identity = None
     with suppress(Corrupt):
-        left = load(disk, folder, cluster_id=cluster_id, node_id=node_id, name=STAGED)
-    identity = left or Identity(cluster_id, node_id, disk.entropy(INCARNATION_BYTES).hex())
+        staged_identity = load(disk, directory, cluster_id=cluster_id, node_id=node_id, name=STAGED)
+    identity = staged_identity or Identity(cluster_id, node_id, disk.entropy(INCARNATION_BYTES).hex())
     # A staged identity is written again, because a killed process may have left it only in the page cache.
     # tests/unit/cluster/consensus/test_identity.py::test_identity_from_a_killed_start_survives_a_later_power_cut
-    file = disk.open(posixpath.join(folder, STAGED), create=True)
+    file = disk.open(posixpath.join(directory, STAGED), create=True)
     try:
-        if left is None:
-            file.truncate(0)  # a valid one is never truncated: the power may fail before it is written again
-        file.pwrite(_body(identity), 0)
+        if staged_identity is None:
+            file.truncate(0)  # A valid file is never truncated, because the power may fail before it is rewritten.
+        file.pwrite(_encode(identity), 0)
         file.fdatasync()
     finally:
         file.close()
-    disk.fsync_dir(folder)
+    disk.fsync_dir(directory)
     return identity
 
 
-def settle(disk: Disk, folder: str) -> None:
+def settle(disk: Disk, directory: str) -> None:
     """Renames the staged identity to `identity`, which makes it valid."""
-    disk.rename(posixpath.join(folder, STAGED), posixpath.join(folder, NAME))
-    disk.fsync_dir(folder)
+    disk.rename(posixpath.join(directory, STAGED), posixpath.join(directory, NAME))
+    disk.fsync_dir(directory)
 
 
-def _body(identity: Identity) -> bytes:
+def _encode(identity: Identity) -> bytes:
     body = msgspec.json.encode(identity)
     return body + b"\n%08x\n" % crc32(body)
 
 
-def _parse(path: str, raw: bytes) -> Identity:
-    body, _, rest = raw.partition(b"\n")
-    expected = b"%08x" % crc32(body)
-    if rest.strip() != expected:
-        raise Corrupt(path, len(body) + 1, expected.decode(), rest.strip().decode(errors="replace"))
+def _decode(path: str, content: bytes) -> Identity:
+    body, _, checksum_line = content.partition(b"\n")
+    expected_checksum = b"%08x" % crc32(body)
+    if checksum_line.strip() != expected_checksum:
+        raise Corrupt(path, len(body) + 1, expected_checksum.decode(), checksum_line.strip().decode(errors="replace"))
     try:
         return msgspec.json.decode(body, type=Identity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

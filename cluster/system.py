@@ -1,7 +1,7 @@
-"""Operating system of a node in one value, given at start: disk, clocks, randomness, threads, sockets.
+"""The operating system services that a node receives at startup: disk, clocks, randomness, threads and sockets.
 
-`real_system` is the machine that the process runs on. The simulation of whole nodes gives another one
-(`chaos.sim.cluster.system`), so that the same runtime runs there.
+`real_system` provides those of the actual machine. The cluster simulation substitutes its own
+(`chaos.sim.cluster.system`), so that it can run the same node code.
 """
 
 from __future__ import annotations
@@ -26,21 +26,20 @@ from lastgood_server.wal.disk import RealDisk
 
 @dataclass(frozen=True, kw_only=True)
 class System(StorageSystem):
-    """Operating system as a node uses it. `wall_ms`: for display and downtime. `rng` draws times, ids and the secret
-    of the process. `dial_stream` None: WebSockets to other nodes, with proof that this node is a member."""
+    """All operating system services that a node uses, in addition to those for its storage."""
 
-    wall_ms: Callable[[], int]
-    rng: random.Random
-    session_rng: random.Random  # draws only the ids of sessions
+    wall_ms: Callable[[], int]  # Unix time, for display and for measuring downtime
+    rng: random.Random  # generates timeouts, IDs and the process's secret
+    session_rng: random.Random  # generates only session IDs
     threads: Threads
     sockets: Sockets
-    lock_folder: Callable[[str], DataLock]
-    dial_stream: DialStream | None
-    serve: Callable[..., Awaitable[ApiRunner]]
-    knock: Knock | None = None  # None: the addresses of other members are not tried
+    lock_folder: Callable[[str], DataLock]  # locks the data directory
+    dial_stream: DialStream | None  # connects to another node; None uses a WebSocket that authenticates as a member
+    serve: Callable[..., Awaitable[ApiRunner]]  # starts the HTTP server
+    knock: Knock | None = None  # probes an address of another member; None disables these probes
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
-    open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # a file of `disk`
-    work_s: Callable[[], float] = time.thread_time  # processor time of the calling thread
+    open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # opens a database file on `disk`
+    work_s: Callable[[], float] = time.thread_time  # the CPU time of the calling thread
 
 
 def wall_ms() -> int:

@@ -1,8 +1,8 @@
-"""Threads, locks and queues as an interface, with real threads here and with greenlets in the simulation.
+"""A replaceable source of threads, locks and queues, and helpers that keep long work from blocking the event loop.
 
-All code in `cluster` that blocks beside the event loop (transfers, syncs of the journal, hashing) gets a `Threads` and
-makes its threads, locks and queues with it. `chaos.sim.cluster.threads.SimThreads` has the same methods. There a
-blocked thread costs no time, and a killed process never continues.
+All code in `cluster` that blocks outside the event loop, such as transfers, journal syncs and hashing, creates its
+threads, locks and queues through a `Threads` object. `chaos.sim.cluster.threads.SimThreads` implements the same methods
+with greenlets, so that a blocked thread costs no real time and the threads of a killed process never resume.
 """
 
 from __future__ import annotations
@@ -17,29 +17,30 @@ from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
-SLICE_S: Final = 0.004
-JOINED_BYTES_MAX: Final = 2 << 20  # on the event loop; more than a state of the simulation has
-Post = Callable[[Callable[[], object]], object]  # runs a function elsewhere: on the loop's thread, or in a pool
+SLICE_S: Final = 0.004  # the time that long reads share in each iteration of the event loop
+INLINE_JOIN_BYTES_MAX: Final = 2 << 20  # exceeds every state in the simulation, which must not use real threads
+Post = Callable[[Callable[[], object]], object]  # schedules a function on the event loop's thread or in a pool
 
 
 class Pool:
-    """Pool of threads. After `shutdown` it ignores further work instead of raising, because the loop's last callbacks
-    still submit some."""
+    """A thread pool that ignores work after `shutdown`, because the event loop's last callbacks may still
+    submit some.
+    """
 
     def __init__(self, workers: int, name: str) -> None:
         self._executor = ThreadPoolExecutor(workers, thread_name_prefix=name)
-        self._ended = False
+        self._is_shut_down = False
 
     def submit(self, work: Callable[[], object], /) -> object:
-        return None if self._ended else self._executor.submit(work)
+        return None if self._is_shut_down else self._executor.submit(work)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        self._ended = True
+        self._is_shut_down = True
         self._executor.shutdown(wait, cancel_futures=cancel_futures)
 
 
 class Threads:
-    """Makes threads of the operating system, and the locks and queues that they share."""
+    """Creates operating system threads, and the locks and queues that they share."""
 
     def spawn(self, work: Callable[[], None], *, name: str) -> threading.Thread:
         """Starts a thread that does not keep the process alive."""
@@ -48,14 +49,14 @@ class Threads:
         return thread
 
     def here(self) -> object:
-        """Identifies the calling thread."""
+        """Returns an identifier of the calling thread."""
         return threading.get_ident()
 
     def lock(self) -> threading.Lock:
         return threading.Lock()
 
     def condition(self) -> threading.Condition:
-        """Makes a condition with a reentrant lock."""
+        """Creates a condition variable with a reentrant lock."""
         return threading.Condition()
 
     def event(self) -> threading.Event:
@@ -65,6 +66,7 @@ class Threads:
         return SimpleQueue()
 
     def answer(self) -> Future[Any]:
+        """Creates a future through which one thread passes a result to another."""
         return Future()
 
     def pool(self, workers: int, *, name: str) -> Pool:
@@ -74,78 +76,83 @@ class Threads:
 REAL_THREADS = Threads()
 
 
-def _settle(answer: Future[T], work: Callable[[], T]) -> None:
+def _run_into_future(future: Future[T], work: Callable[[], T]) -> None:
     try:
-        answer.set_result(work())
+        future.set_result(work())
     except BaseException as error:
-        answer.set_exception(error)
+        future.set_exception(error)
 
 
 def done_elsewhere(
-    threads: Threads, submit: Post, work: Callable[[], Any], every_s: float, meanwhile: Callable[[], object]
+    threads: Threads, submit: Post, work: Callable[[], Any], interval_s: float, while_waiting: Callable[[], object]
 ) -> Any:
-    """Has `submit` run `work` elsewhere, and returns or raises its result. Blocks, and calls `meanwhile` every
-    `every_s`."""
-    answer = threads.answer()
-    submit(partial(_settle, answer, work))
+    """Runs `work` on another thread through `submit`, blocks until it finishes, and returns or raises its outcome.
+
+    It calls `while_waiting` every `interval_s`.
+    """
+    future = threads.answer()
+    submit(partial(_run_into_future, future, work))
     while True:
         try:
-            return answer.result(every_s)
+            return future.result(interval_s)
         except TimeoutError:
-            if answer.done():
+            if future.done():
                 raise
-            meanwhile()
+            while_waiting()
 
 
-# ------------------------------------------------------------------
-# Runs threads and callbacks as coroutines of the loop.
+async def called_back(start: Callable[[Callable[[T], None]], object]) -> T:
+    """Calls `start` with a callback, and returns the first value that the callback receives.
 
-
-async def called_back(ask: Callable[[Callable[[T], None]], object]) -> T:
-    """Calls `ask` with a callback, and returns the first value that it gets. Later values are ignored, and so are all
-    after a cancellation."""
-    told: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    ask(lambda found: None if told.done() else told.set_result(found))
-    return await told
+    Later values are ignored, as is any value that arrives after a cancellation.
+    """
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    start(lambda value: None if future.done() else future.set_result(value))
+    return await future
 
 
 async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
-    """Runs `work` in a thread through `submit`, and returns or raises its result. Cancelling does not stop the
-    thread."""
+    """Runs `work` in a thread through `submit`, and returns or raises its outcome.
 
-    def run(end: Callable[[Future[T]], None]) -> None:
-        done: Future[T] = Future()
-        _settle(done, work)
-        with suppress(RuntimeError):  # the loop has ended, and its waiting tasks with it
-            post(partial(end, done))
+    `post` passes the outcome back to the event loop. Cancelling the caller does not stop the thread.
+    """
 
-    done: Future[T] = await called_back(lambda end: submit(partial(run, end)))
-    return done.result()
+    def run(on_done: Callable[[Future[T]], None]) -> None:
+        outcome: Future[T] = Future()
+        _run_into_future(outcome, work)
+        with suppress(RuntimeError):  # The event loop has closed, so no task is waiting any more.
+            post(partial(on_done, outcome))
+
+    outcome: Future[T] = await called_back(lambda on_done: submit(partial(run, on_done)))
+    return outcome.result()
 
 
 async def joined(pieces: list[bytes]) -> bytes:
-    """Joins pieces. Many megabytes are joined in a thread, which releases the GIL for that."""
-    is_short = sum(map(len, pieces)) <= JOINED_BYTES_MAX
+    """Concatenates byte strings. Large results are built in a thread, because `bytes.join` releases the GIL
+    for them.
+    """
+    is_short = sum(map(len, pieces)) <= INLINE_JOIN_BYTES_MAX
     return b"".join(pieces) if is_short else await asyncio.to_thread(b"".join, pieces)
 
 
 async def drained(
     slices: Iterator[Any],
     now: Callable[[], float],
-    quiet: Callable[[], Awaitable[None]],
-    running: Callable[[], int] = lambda: 1,
+    wait_until_readable: Callable[[], Awaitable[None]],
+    count_readers: Callable[[], int] = lambda: 1,
 ) -> Any:
-    """Runs slices to their result, for a few milliseconds in each tick of the loop (node/reads/long_reads.py).
+    """Advances `slices` for a few milliseconds per iteration of the event loop, until it yields a result other than
+    None.
 
-    `now`: monotonic seconds. `quiet` returns when the state may be read; it is awaited before each tick.
-    `running`: counts the reads that share these milliseconds.
+    `now` returns monotonic seconds. `wait_until_readable` is awaited before each round, and returns once the state may
+    be read. `count_readers` returns the number of reads that share `SLICE_S`. See node/reads/long_reads.py.
     """
     while True:
-        await quiet()
-        until_s = now() + SLICE_S / running()
-        for found in slices:
-            if found is not None:
-                return found
-            if now() >= until_s:
+        await wait_until_readable()
+        round_end_s = now() + SLICE_S / count_readers()
+        for result in slices:
+            if result is not None:
+                return result
+            if now() >= round_end_s:
                 break
         await asyncio.sleep(0)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import lastgood
 from lastgood.answers import SessionOpened, SpaceInfo, Written
-from lastgood.connection.calls import Call, Calls, Limits
+from lastgood.connection.calls import Call, Limits, PendingCalls
 from lastgood.requests import GetData
 from lastgood.watch.events import SseParser
 
@@ -40,12 +40,12 @@ class Slot:
 @settings(max_examples=200)
 @given(st.integers(-1, 700), bodies, st.sampled_from(decoders), st.booleans())
 def test_any_answer_ends_the_call(status: int, body: bytes, decode: object, changing: bool) -> None:
-    calls, slot = Calls(limits=Limits(), chance=random.Random(1)), Slot()
+    calls, slot = PendingCalls(limits=Limits(), rng=random.Random(1)), Slot()
     calls.submit(Call("op", GetData(space="a", offset=0, length=1), decode, slot, 100, 5.0, changing))  # type: ignore[arg-type]
-    ((number, _, _),) = calls.take(1, 0.0)
-    calls.answered(number, status, body, 0.0)
+    ((number, _, _),) = calls.take_frame(1, 0.0)
+    calls.on_response(number, status, body, 0.0)
     calls.tick(10.0)
-    assert not calls.busy
+    assert not calls.has_pending
     assert isinstance(slot.outcome, lastgood.LastgoodError | tuple)
 
 

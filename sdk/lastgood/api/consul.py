@@ -1,6 +1,7 @@
-"""Requests and answers of Consul's key-value API. docs/kv.md describes how they are served.
+"""Requests and responses of Consul's key-value API. docs/kv.md describes how they are served.
 
-Members without a type of their own count by presence: `?recurse=false` recurses too. Errors are plain text.
+As in Consul, flags such as `recurse` are strings whose presence enables them, so `?recurse=false` also recurses. Errors
+are plain text.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from msgspec import Struct
 from lastgood.api.keys import Flags
 from lastgood.api.operation import READ, REST, IdempotencyKey, Natural, Request, Role, operation
 
-KEY: Final = f"/v1/kv/{REST}"
+_KEY_PATH: Final = f"/v1/kv/{REST}"
 
 
 class ConsulKey(Struct, frozen=True, rename="pascal"):
@@ -79,7 +80,14 @@ class ConsulChange(ConsulRequest, kw_only=True):
 
 
 @operation(
-    "GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul", reach="translated"
+    "GET",
+    _KEY_PATH,
+    Role.READ,
+    list[ConsulKey] | list[str],
+    *READ,
+    status=(200, 404),
+    content="consul",
+    reach="translated",
 )
 class GetKv(ConsulRequest, kw_only=True):
     """Returns a key, or all keys with a prefix, in Consul's format.
@@ -105,7 +113,15 @@ class GetKv(ConsulRequest, kw_only=True):
 
 
 @operation(
-    "PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul", reach="translated"
+    "PUT",
+    _KEY_PATH,
+    Role.WRITE,
+    bool,
+    *READ,
+    "update_in_progress",
+    "storage_full",
+    content="consul",
+    reach="translated",
 )
 class PutKv(ConsulChange, kw_only=True):
     """Writes a key and returns `true`, or `false` if the `cas` check fails.
@@ -126,7 +142,7 @@ class PutKv(ConsulChange, kw_only=True):
     release: str | None = None
 
 
-@operation("DELETE", KEY, Role.WRITE, bool, *READ, "update_in_progress", content="consul", reach="translated")
+@operation("DELETE", _KEY_PATH, Role.WRITE, bool, *READ, "update_in_progress", content="consul", reach="translated")
 class DeleteKv(ConsulChange, kw_only=True):
     """Deletes a key and returns `true`, or `false` if the `cas` check fails.
 

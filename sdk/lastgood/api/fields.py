@@ -1,4 +1,4 @@
-"""The comparison of the saves of one program version with those of another."""
+"""The request and response for comparing the saves of one program version with those of another."""
 
 from __future__ import annotations
 

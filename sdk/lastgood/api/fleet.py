@@ -1,4 +1,4 @@
-"""Contract of nodes and clients about fleets: whether a cluster belongs to one, and the headers of plain HTTP."""
+"""The fleet definitions that nodes and clients share, including how to recognize that a cluster belongs to a fleet."""
 
 from __future__ import annotations
 
@@ -6,26 +6,28 @@ from typing import Final
 
 import msgspec
 
-SHARES: Final = 1024
+SHARES: Final = 1024  # the number of hash ranges of space names that a fleet's map assigns to its clusters
 FLEET_NAME: Final = "fleet/name"
-"""Key with the name that this cluster has in the map. Fleets that 0.4.0 made lack it."""
+"""The key that stores this cluster's name in the fleet's map. Fleets created by release 0.4.0 do not have it."""
 MISSING: Final = "Lastgood-Missing-Clusters"
-"""A header of lists: the clusters of the fleet that the list lacks, as `b=URL, c=URL`."""
+"""The response header that names the clusters whose spaces are missing from a listing, as `b=URL, c=URL`."""
 
 
-class _Outline(msgspec.Struct):
+class _MapOutline(msgspec.Struct):
+    """The fields that a fleet's map has in every release."""
+
     version: int
     clusters: dict[str, str]
-    shares: str
+    shares: str  # for each share, the one-letter name of its cluster
 
 
 def is_map(value: bytes | None) -> bool:
-    """Tells whether a value of the key FLEET_MAP is the map of a fleet, of any release. Otherwise the key is a user's.
+    """Returns whether a value of the key `FLEET_MAP` is a fleet's map, from any release, rather than user data.
 
-    Apply decides by it, so a change needs a feature level.
+    Apply depends on the result, so any change to this function needs a feature level.
     """
     try:
-        found = msgspec.json.decode(value or b"", type=_Outline)
+        outline = msgspec.json.decode(value or b"", type=_MapOutline)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return False
-    return len(found.shares) == SHARES and set(found.shares) <= found.clusters.keys()
+    return len(outline.shares) == SHARES and set(outline.shares) <= outline.clusters.keys()

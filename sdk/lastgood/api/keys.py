@@ -1,4 +1,4 @@
-"""Keys and values: requests and answers. Consul's API for the same keys is served by `cluster/api/consul`."""
+"""Requests and responses of the key-value store. consul.py declares Consul's API for the same keys."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class KeyChange(Struct, frozen=True):
 
     key: The key.
     index: Index of the change.
-    at: Time of the step (RFC 3339).
+    at: Time of the change (RFC 3339).
     value: The new value, or null if the key was deleted.
     flags: The number that was written with it.
     by: Name of the token used; null if there was none or it is no longer known.

@@ -1,7 +1,7 @@
-"""Meanings of the members of requests and answers, for the OpenAPI document.
+"""Descriptions of the fields of requests and responses, for the OpenAPI document.
 
-A name that means the same everywhere is described here. What is special to one request or answer stands in its
-docstring, as a paragraph of lines `name: meaning`, and takes precedence.
+Fields that mean the same everywhere are described here. A struct can add or override descriptions in its docstring,
+with a paragraph of `name: meaning` lines.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 from lastgood.api.operation import Request
 
-ANY: Final = {
+COMMON_DESCRIPTIONS: Final = {
     "applied_index": "Index of the last log entry that the node has applied.",
     "bulk": "Address (`host:port`) for snapshot transfers from this node.",
     "codec": "Compression codec for pages in transit.",
@@ -69,7 +69,7 @@ ANY: Final = {
     "wire_bytes": "Bytes that crossed the network, after compression.",
 }
 
-ASKED: Final = {
+REQUEST_DESCRIPTIONS: Final = {
     "before": "Return only entries older than this id, the last one of the previous page.",
     "consistency": (
         "`linearizable` includes every previously acknowledged write. `stale` returns the responding node's local "
@@ -95,24 +95,27 @@ ASKED: Final = {
     "snapshot": "The snapshot: its ID or `@label`.",
     "spaces": "Names of the spaces. Specify either this or `prefix`.",
 }
-"""Names that only requests have, or that mean something else in a request than in an answer."""
+"""Fields that only requests have, or whose meaning in a request differs from that in a response."""
 
-_LINE: Final = re.compile(r"^(\w+): (.+(?:\n {4}.+)*)", re.MULTILINE)
+# Matches `name: meaning`, including any indented continuation lines.
+_FIELD_LINE: Final = re.compile(r"^(\w+): (.+(?:\n {4}.+)*)", re.MULTILINE)
 
 
 def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
-    """The meaning of each member by its name in JSON. Members without a description are left out."""
-    found = ANY | (ASKED if issubclass(struct, Request) else {})
-    for kind in reversed(struct.__mro__):
-        found |= {name: " ".join(text.split()) for name, text in _LINE.findall(_text(kind))}
-    return {name: found[name] for name in struct.__struct_encode_fields__ if name in found}
+    """Returns the description of each field that has one, keyed by the field's name in JSON."""
+    descriptions = COMMON_DESCRIPTIONS | (REQUEST_DESCRIPTIONS if issubclass(struct, Request) else {})
+    for base_class in reversed(struct.__mro__):
+        field_lines = _FIELD_LINE.findall(_docstring_without_examples(base_class))
+        descriptions |= {name: " ".join(text.split()) for name, text in field_lines}
+    return {name: descriptions[name] for name in struct.__struct_encode_fields__ if name in descriptions}
 
 
 def about(struct: type[msgspec.Struct]) -> str:
-    """Returns its docstring after the first line, without the lines of members and the examples."""
-    rest = _text(struct).partition("\n")[2]
-    return "\n\n".join(" ".join(part.split()) for part in rest.split("\n\n") if part and not _LINE.match(part.strip()))
+    """Returns a struct's docstring without its first line, its field descriptions and its examples."""
+    _, _, details = _docstring_without_examples(struct).partition("\n")
+    paragraphs = [text for text in details.split("\n\n") if text and not _FIELD_LINE.match(text.strip())]
+    return "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
 
 
-def _text(kind: type) -> str:
-    return inspect.cleandoc(kind.__doc__ or "").partition("\n>>> ")[0]
+def _docstring_without_examples(cls: type) -> str:
+    return inspect.cleandoc(cls.__doc__ or "").partition("\n>>> ")[0]

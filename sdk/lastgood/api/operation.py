@@ -3,10 +3,11 @@
     @operation("GET", "/v1/spaces/{space}/snapshots/{snapshot}", Role.READ, Snapshot)
     class GetSnapshot(Request, kw_only=True): ...
 
-The client's calls are derived from it, and so are the node's routes, type checks, stream operations and OpenAPI
-document. So they can't disagree. Members are strict where they are decoded: nothing unknown, no wrong type. Binary
-members are bytes: base64 in JSON, bin in msgpack. Defaults are not sent, so that an older node gets no member that it
-does not know.
+The client's calls and the node's routes, validation, stream operations and OpenAPI document are all derived from this
+declaration, so they cannot disagree. Decoding rejects unknown fields and wrong types. Binary fields are base64 in JSON
+and `bin` in MessagePack. Default values are not sent, so an older node does not receive new fields unless they are used.
+
+Programs can import the names in this module from `lastgood.requests`, so they cannot be renamed.
 """
 
 from __future__ import annotations
@@ -27,41 +28,44 @@ DATA_BYTES_MAX: Final = 1024 * 1024
 TX_BYTES_MAX: Final = 64 * 1024 * 1024
 TX_RANGES_MAX: Final = 16_384
 READ_PAGES_BYTES_MAX: Final = 1024 * 1024
-STREAM_OPEN_MAX: Final = 1024
+STREAM_OPEN_MAX: Final = 1024  # requests in flight on one stream
 TRACEPARENT: Final = "traceparent"
-"""On a stream no operation, but the W3C trace contexts of requests in the same message, by their numbers."""
+"""A pseudo-operation on the stream, which maps the IDs of requests in the same message to their W3C trace contexts."""
 STREAM_MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 HEADER_BYTES_MAX: Final = 8 * 1024
-# Most items of a list in a request. A longer one is refused by its announced length, before millions of small objects
-# are decoded on the loop. 64 MiB have 16,384 pages.
+# The maximum length of a list in a request. A longer list is rejected from its declared length, before millions of small
+# objects are decoded on the event loop. For comparison, the largest transaction covers 16,384 pages.
 LISTED_MAX: Final = 65_536
 
 Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Positive = Annotated[int, Meta(ge=1, le=2**63 - 1)]
-# The end of the text in Python and in JSON Schema alike: `$` lets a trailing newline through, `\Z` is unknown to ECMA.
-REST: Final = "{key}"  # in a path: all that is left of it, slashes too
+REST: Final = "{key}"  # the placeholder that matches the rest of a path, including slashes
+# Matches the end of the text in both Python and JSON Schema. `$` permits a trailing newline, and ECMAScript lacks `\Z`.
 END: Final = r"(?![\s\S])"
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _SPACE_NAME: Final = r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}"
-_REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
-_RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # name of a space that receives a stream, see files/hidden_spaces.py
+_SNAPSHOT_REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
+_RECEIVING_SPACE_NAME: Final = r"\.receive-[0-9a-f]{32}"  # receives a snapshot stream; see files/hidden_spaces.py
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?)"
-HOLDER: Final = (
-    "Lastgood-Holder"  # a header of the stream: the process that it belongs to, under which it holds updates
-)
+
+HOLDER: Final = "Lastgood-Holder"
+"""The handshake header with the ID under which a stream's client process holds updates."""
 CLUSTER: Final = "Lastgood-Cluster"
-"""A header: which cluster a client works with, as a node has told it. `?`: that is not known yet."""
+"""The header with a cluster's identity, or `?` if it is not known yet. A client sends back the value that it received."""
 NODE: Final = "Lastgood-Node"
-"""A header of answers to requests with CLUSTER: the node's id, and the last term in which it may have been led."""
+"""The response header with the node's ID and the last term in which it may have known a leader. It is sent only if the
+request has the `CLUSTER` header."""
 FLEET: Final = "Lastgood-Fleet"
-"""A header of the stream, from nodes of a fleet: index of its map, the key FLEET_MAP. `?`: that is not known yet."""
-FLEET_KEYS: Final = "fleet/"
+"""The handshake header in which a fleet's node sends the index of the key `FLEET_MAP`, or `?` if it is not known yet."""
+
+FLEET_KEYS: Final = "fleet/"  # the prefix of the keys that a fleet uses
 FLEET_MAP: Final = "fleet/map"
 APPLIED_KEYS: Final = "applied/route/"
-"""Prefix of the keys in which `lastgood apply` notes the file that it last applied to each route."""
+"""The prefix of the keys in which `lastgood apply` records the file that it last applied to each route."""
 FLEET_STEP: Final = "fleet-step-"
-"""Idempotency keys `fleet-step-NUMBER-…` mark one cluster's part of a step over a fleet. The prefix may be without
-spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters."""
+"""An idempotency key of the form `fleet-step-NUMBER-…` marks one cluster's part of a fleet-wide step. Such a request may
+name a prefix that matches no space in that cluster. If it is a rollback, its undo label is
+`before-rollback-fleet-NUMBER` in every cluster."""
 HOLDER_PATTERN: Final = f"^{_NAME}{END}"
 
 
@@ -69,19 +73,19 @@ class Names(enum.Enum):
     """Marks a field that names data. A restricted token must allow a prefix of the field's value."""
 
     SPACE = enum.auto()
-    SPACES = enum.auto()  # by a prefix
-    KEYS = enum.auto()  # one, or by a prefix
+    SPACES = enum.auto()  # a prefix of space names
+    KEYS = enum.auto()  # a key or a prefix of keys
     ROUTE = enum.auto()
 
 
-SpaceName = Annotated[str, Meta(pattern=f"^(?:{_SPACE_NAME}|{_RECEIVING}){END}"), Names.SPACE]
+SpaceName = Annotated[str, Meta(pattern=f"^(?:{_SPACE_NAME}|{_RECEIVING_SPACE_NAME}){END}"), Names.SPACE]
 SpacePrefix = Annotated[str, Meta(max_length=512), Names.SPACES]
 KeyName = Annotated[str, Names.KEYS]
-KeyPrefix = Annotated[str, Meta(max_length=512), Names.KEYS]  # no key is longer
-ServiceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}"), Names.ROUTE]
+KeyPrefix = Annotated[str, Meta(max_length=512), Names.KEYS]  # limited to the maximum length of a key
+ServiceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING_SPACE_NAME}){END}"), Names.ROUTE]
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]
-SnapshotRef = Annotated[str, Meta(pattern=f"^(?:{_REFERENCE}){END}")]
-SnapshotOrLive = Annotated[str, Meta(pattern=f"^(?:live|{_REFERENCE}){END}")]
+SnapshotRef = Annotated[str, Meta(pattern=f"^(?:{_SNAPSHOT_REFERENCE}){END}")]
+SnapshotOrLive = Annotated[str, Meta(pattern=f"^(?:live|{_SNAPSHOT_REFERENCE}){END}")]
 IdempotencyKey = Annotated[str, Meta(pattern=r"^[\x21-\x7e]{1,128}" + END)]
 MemberId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}" + END)]
 Address = Annotated[str, Meta(pattern=f"^{_HOST}:[0-9]{{1,5}}{END}")]
@@ -89,12 +93,12 @@ Url = Annotated[str, Meta(pattern=f"^https?://{_HOST}(?::[0-9]{{1,5}})?{END}")]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md, "Moments"
 Reason = Annotated[str, Meta(max_length=1024)]
-Notice = str | UnsetType  # labelled snapshots that this request pushed out, and how to keep one; left out if none
+Notice = str | UnsetType  # reports the labelled snapshots that the request evicted, if any, and how to keep them
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
 Limit = Annotated[int, Meta(ge=1, le=1000)]
 Consistency = Literal["linearizable", "stale"]
 
-# Place of these members in HTTP. Session numbers exist only on the stream, and `sse` comes from `Accept`.
+# The fields that HTTP carries in headers, with the names of those headers.
 HEADERS: Final = {
     "idempotency_key": "Idempotency-Key",
     "range": "Range",
@@ -102,27 +106,31 @@ HEADERS: Final = {
     "if_none_match": "If-None-Match",
     "last_event_id": "Last-Event-ID",
 }
+# The fields that HTTP clients cannot set. `session`, `seq` and `ack` exist only on the stream, `sse` is derived from
+# the `Accept` header, and nodes set the others.
 HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from", "within"})
 
+# The error codes that any linearizable read, and any change, can return.
 READ: Final = ("no_leader", "installing", "unknown_outcome")
 CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", "skipped", *READ, "storage_full")
 
-Body = Literal["none", "json", "tx", "value", "raw"]  # value: any JSON, not validated
-# consul: JSON as Consul writes it, and plain-text errors
+# The format of a request body. `value` is arbitrary JSON that is not validated.
+Body = Literal["none", "json", "tx", "value", "raw"]
+# The format of a response body. `consul` is JSON in Consul's format, with errors in plain text.
 Content = Literal["json", "value", "consul", "bytes", "text", "events", "nothing", "websocket"]
-# What a token that is limited to prefixes may do with an operation:
-#   anyone      it names no data
-#   named       it must name something, and all its names must be the token's
-#   update      also all that the update `id` covers must be the token's
-#   filtered    the answer has only what is the token's
-#   translated  the request that it becomes is judged
-#   closed      nothing, as for an operation that does not say
+# The access that a token which is restricted to prefixes has to an operation:
+#   anyone      It is allowed, because it refers to no data.
+#   named       The request must name some data, and the token must cover all of it.
+#   update      The token must also cover everything that the update `id` covers.
+#   filtered    The response contains only what the token covers.
+#   translated  The request is translated into other requests, which are checked instead.
+#   closed      It is denied, as is any operation that declares no `reach`.
 Reaches = Literal["anyone", "named", "update", "filtered", "translated", "closed"]
 R = TypeVar("R", bound="type[Request]")
 
 
 def one_of(*values: str) -> Meta:
-    """The known values of a text in an answer. For the document only: a newer node may know more."""
+    """Documents the known values of a string in a response. They are not enforced, because newer nodes may add more."""
     return Meta(extra_json_schema={"enum": list(values)})
 
 
@@ -136,7 +144,7 @@ class Role(enum.IntEnum):
 
 
 class Request(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, kw_only=True):
-    """Base of all requests: path, query, header and body members together."""
+    """Base class of all requests. One struct holds the path, query, header and body fields."""
 
     operation: ClassVar[Operation]
 
@@ -189,59 +197,56 @@ class Accountable(Signed, kw_only=True):
 
 
 class Nothing(Request, kw_only=True):
-    """Base of requests without members."""
+    """Base class of requests without fields."""
 
 
 @dataclass(frozen=True, eq=False)
 class Operation:
-    """An API operation. `answer` is the response type or None; `statuses` are its success codes, the usual first.
-
-    `errors` lists error codes in addition to those implied by the request's fields.
-    """
+    """An API operation, as declared with `operation`."""
 
     id: str
     method: str
     path: str
-    role: Role
+    role: Role  # the minimum role of the caller's token
     args: type[Request]
-    answer: Any
-    statuses: tuple[int, ...]
+    answer: Any  # the response type, or None
+    statuses: tuple[int, ...]  # the success statuses, the usual one first
     content: Content
     body: Body
-    own_errors: tuple[str, ...]
+    own_errors: tuple[str, ...]  # error codes in addition to those that the request's fields imply
     reach: Reaches | None
 
     @cached_property
     def members(self) -> tuple[str, ...]:
-        """Names of the members that HTTP requests have."""
+        """The names of the request fields that HTTP clients can set."""
         return tuple(name for name in self.args.__struct_encode_fields__ if name not in HIDDEN)
 
     @cached_property
     def headers(self) -> dict[str, str]:
-        """Members that are headers, with their names."""
+        """Maps each field that is sent as a header to the name of that header."""
         return {name: HEADERS[name] for name in self.members if name in HEADERS}
 
     @cached_property
     def query(self) -> tuple[str, ...]:
-        """Members in the query: all where there is no JSON body, else the epoch."""
-        path = re.findall(r"{(\w+)}", self.path)
-        others = {*path, *self.headers, *self.families}
-        rest = [name for name in self.members if name not in others]
+        """The fields that are sent as query parameters. If the body carries the fields, only `epoch` is one."""
+        path_fields = re.findall(r"{(\w+)}", self.path)
+        fields_sent_elsewhere = {*path_fields, *self.headers, *self.families}
+        remaining_fields = [name for name in self.members if name not in fields_sent_elsewhere]
         if self.body in ("json", "tx"):
-            return ("epoch",) if "epoch" in rest else ()
-        return tuple(name for name in rest if name != "data")
+            return ("epoch",) if "epoch" in remaining_fields else ()
+        return tuple(name for name in remaining_fields if name != "data")
 
     @cached_property
     def families(self) -> frozenset[str]:
-        """Members that are many parameters in the query: `attr` has those that begin with `attr.`."""
+        """The dictionary fields, which collect several query parameters. For example, `attr` collects `attr.*`."""
         return frozenset(
             field.encode_name for field in msgspec.structs.fields(self.args) if field.type == dict[str, str]
         )
 
     @cached_property
     def errors(self) -> tuple[str, ...]:
-        """Codes that it may answer, beside those that any operation may."""
-        follow = {
+        """The error codes that this operation can return, in addition to those that every operation can."""
+        is_implied = {
             "not_found": "{space}" in self.path,
             "idempotency_conflict": "idempotency_key" in self.members and not self.changing,
             "stale_epoch": "epoch" in self.members,
@@ -250,12 +255,17 @@ class Operation:
             "range_not_satisfiable": "range" in self.members,
             "unsupported_media_type": self.body != "none",
         }
-        shared = CHANGE if self.changing else READ if "consistency" in self.members else ()
-        return tuple(dict.fromkeys((*(code for code, does in follow.items() if does), *self.own_errors, *shared)))
+        codes = [code for code, applies in is_implied.items() if applies]
+        codes += self.own_errors
+        if self.changing:
+            codes += CHANGE
+        elif "consistency" in self.members:
+            codes += READ
+        return tuple(dict.fromkeys(codes))
 
     @cached_property
     def changing(self) -> bool:
-        """True for an operation that takes an Idempotency-Key."""
+        """True if the operation is a change that accepts an idempotency key or a sequence number."""
         return issubclass(self.args, Seated)
 
     @property
@@ -270,18 +280,18 @@ class Operation:
 
     @property
     def as_it_came(self) -> bool:
-        """The HTTP body is the member `data`."""
+        """True if the HTTP body is passed on unparsed, as the field `data`."""
         return self.body in ("raw", "value")
 
     @property
     def stream(self) -> bool:
-        """Offered on /v1/stream."""
-        only_http = self.body == "value" or self.content in ("value", "consul", "websocket")
-        return self.path.startswith("/v1/") and not only_http
+        """True if the operation is available on the WebSocket at /v1/stream."""
+        is_http_only = self.body == "value" or self.content in ("value", "consul", "websocket")
+        return self.path.startswith("/v1/") and not is_http_only
 
     @property
     def paged(self) -> bool:
-        """Answers may carry Link rel=next."""
+        """True if a response can have a `Link` header that points to the next page."""
         return get_origin(self.answer) is list and "limit" in self.members
 
     @property
@@ -290,23 +300,23 @@ class Operation:
 
     @cached_property
     def answers(self) -> tuple[Any, ...]:
-        """The types that the body may have."""
+        """The possible types of the response body."""
         if self.answer is None:
             return ()
         return get_args(self.answer) if isinstance(self.answer, UnionType) else (self.answer,)
 
     @cached_property
     def decode(self) -> Callable[[Any], Any]:
-        """From msgpack, as the stream has it, to the first of `answers`."""
-        return msgspec.msgpack.Decoder(self.answers[0]).decode if self.answers else _nothing
+        """The function that decodes a MessagePack response from the stream as the first type in `answers`."""
+        return msgspec.msgpack.Decoder(self.answers[0]).decode if self.answers else _decode_empty_body
 
 
-def _nothing(_body: Any) -> None:
-    """A 204."""
+def _decode_empty_body(_body: Any) -> None:
+    """Ignores the body of a response that has no declared type, such as a 204."""
 
 
 OPERATIONS: Final[list[Operation]] = []
-"""All that there are, once `lastgood.api` is imported."""
+"""All declared operations. The list is complete once `lastgood.api` has been imported."""
 
 
 def operation(
@@ -321,34 +331,35 @@ def operation(
     body: Body | None = None,
     reach: Reaches | None = None,
 ) -> Callable[[R], R]:
-    """Declares the operation that a struct asks for. `id`: the struct's name by default, with a small letter.
+    """Declares an operation on the struct of its request. `answer` is the response type.
 
-    Its docstring begins with what the operation does, in one sentence, and tells what its members mean, where
-    `meanings.py` does not. Without `body`: JSON where the method has one, raw
-    bytes where they are a member `data`.
+    `id` defaults to the struct's name with a lowercase first letter. If the request has a body, `body` defaults to raw
+    bytes for a struct with a `data` field, and to JSON otherwise.
+
+    The struct's docstring begins with a one-sentence summary, and describes any field that `meanings.py` does not.
     """
 
-    def declare(args: R) -> R:
+    def declare(request_type: R) -> R:
         if body is not None:
-            sent = body
-        elif method not in ("POST", "PUT", "PATCH") or issubclass(args, Nothing):
-            sent = "none"
+            body_format = body
+        elif method not in ("POST", "PUT", "PATCH") or issubclass(request_type, Nothing):
+            body_format = "none"
         else:
-            sent = "raw" if "data" in args.__struct_fields__ else "json"
-        args.operation = Operation(
-            id=id or args.__name__[0].lower() + args.__name__[1:],
+            body_format = "raw" if "data" in request_type.__struct_fields__ else "json"
+        request_type.operation = Operation(
+            id=id or request_type.__name__[0].lower() + request_type.__name__[1:],
             method=method,
             path=path,
             role=role,
-            args=args,
+            args=request_type,
             answer=answer,
             statuses=status if isinstance(status, tuple) else (status,),
             content="nothing" if status == 204 else content,
-            body=sent,
+            body=body_format,
             own_errors=errors,
             reach=reach,
         )
-        OPERATIONS.append(args.operation)
-        return args
+        OPERATIONS.append(request_type.operation)
+        return request_type
 
     return declare

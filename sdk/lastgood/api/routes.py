@@ -1,4 +1,4 @@
-"""Routes: the request and its answer. The rules themselves are keys, see `lastgood.routes`."""
+"""The request and response for looking up a route. The routing rules are stored as keys; see `lastgood.routes`."""
 
 from __future__ import annotations
 

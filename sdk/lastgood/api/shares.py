@@ -1,6 +1,7 @@
-"""Hash that assigns names to shares. It must never change: users would be sent back to versions that they have left.
+"""The hash that assigns names to weighted shares, such as the users of a service to its versions.
 
-Hash and limits are those of NGINX's `split_clients`, so that both choose the same version for a user.
+It must never change, or users would be sent back to versions that they have already left. The hash and the limits match
+NGINX's `split_clients`, so that both choose the same version for a user.
 """
 
 from __future__ import annotations
@@ -10,47 +11,51 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-PARTS: Final = 10_000  # the steps of a share: 0.01 %
-_FACTOR: Final = 0x5BD1E995
-_MASK: Final = 0xFFFFFFFF
+PARTS: Final = 10_000  # Shares are measured in parts of 0.01 %.
+_MURMUR_FACTOR: Final = 0x5BD1E995
+_UINT32_MAX: Final = 0xFFFFFFFF
 
 
-@lru_cache(maxsize=4_096)  # requests of one user come close together
+@lru_cache(maxsize=4_096)  # A user's requests tend to arrive in quick succession.
 def hash_of(name: str) -> int:
-    """Returns 32 bits: MurmurHash2 of the name's UTF-8, with seed 0."""
-    raw = name.encode("utf-8", "surrogatepass")
-    found = size = len(raw)
-    words, lanes, mask = _layout(size >> 2)
-    # All words are mixed within one large number, 64 bits apart, which is quicker than one after the other.
-    mixed = int.from_bytes(lanes.pack(*words.unpack_from(raw)), "little") * _FACTOR & mask
-    mixed = (mixed ^ mixed >> 24 & mask) * _FACTOR & mask
-    for word in lanes.unpack(mixed.to_bytes(lanes.size, "little")):
-        found = found * _FACTOR & _MASK ^ word
-    if size & 3:
-        found = (found ^ int.from_bytes(raw[words.size :], "little")) * _FACTOR & _MASK
-    found = (found ^ found >> 13) * _FACTOR & _MASK
-    return found ^ found >> 15
+    """Returns the 32-bit MurmurHash2 of the UTF-8 encoded name, with seed 0."""
+    encoded = name.encode("utf-8", "surrogatepass")
+    size = len(encoded)
+    words, lanes, lane_mask = _word_layouts(size // 4)
+    # Each word gets a 64-bit lane of one large integer, because mixing them all together is faster than a loop.
+    mixed_words = int.from_bytes(lanes.pack(*words.unpack_from(encoded)), "little") * _MURMUR_FACTOR & lane_mask
+    mixed_words = (mixed_words ^ ((mixed_words >> 24) & lane_mask)) * _MURMUR_FACTOR & lane_mask
+    digest = size
+    for word in lanes.unpack(mixed_words.to_bytes(lanes.size, "little")):
+        digest = (digest * _MURMUR_FACTOR & _UINT32_MAX) ^ word
+    if size % 4:
+        tail = int.from_bytes(encoded[words.size :], "little")
+        digest = (digest ^ tail) * _MURMUR_FACTOR & _UINT32_MAX
+    digest = (digest ^ (digest >> 13)) * _MURMUR_FACTOR & _UINT32_MAX
+    return digest ^ (digest >> 15)
 
 
 @lru_cache(maxsize=64)
-def _layout(words: int) -> tuple[struct.Struct, struct.Struct, int]:
-    """Returns the layout of so many 32-bit words in a text, their layout 64 bits apart, and a mask for the latter."""
+def _word_layouts(word_count: int) -> tuple[struct.Struct, struct.Struct, int]:
+    """Returns the layouts of adjacent 32-bit words and of 64-bit lanes, and a mask for the low half of each lane."""
     return (
-        struct.Struct(f"<{words}I"),
-        struct.Struct(f"<{words}Q"),
-        int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * words, "little"),
+        struct.Struct(f"<{word_count}I"),
+        struct.Struct(f"<{word_count}Q"),
+        int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * word_count, "little"),
     )
 
 
 def limits_of(parts: Sequence[int]) -> list[int]:
-    """Returns the limit of each share: a name belongs to the first share whose limit is above its hash.
+    """Returns the limit of each share. A name belongs to the first share whose limit is above its hash.
 
-    The shares are at most PARTS together. Each is rounded as in NGINX. If they add up to 100 %, the last limit is
-    above all hashes, as with `*` in NGINX.
+    `parts` holds the sizes of the shares, which total at most `PARTS`. Each is rounded as in NGINX. If they add up to
+    100 %, the last limit is above all hashes, as with `*` in NGINX.
     """
-    limits, taken, last = [], 0, 0
-    for part in parts:
-        taken += part
-        last += part * _MASK // PARTS
-        limits.append(_MASK + 1 if taken == PARTS else last)
+    limits = []
+    total_parts = 0
+    limit = 0
+    for share_parts in parts:
+        total_parts += share_parts
+        limit += share_parts * _UINT32_MAX // PARTS
+        limits.append(_UINT32_MAX + 1 if total_parts == PARTS else limit)
     return limits

@@ -1,4 +1,4 @@
-"""Commit-confirmed updates, over one space and over several as one: requests and answers."""
+"""Requests and responses for updates, which roll back one or several spaces unless they are confirmed in time."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ from lastgood.api.operation import (
 from lastgood.api.snapshots import RolledBack, Writer
 from lastgood.api.spaces import SPACE
 
-DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # node/apply/updates.py has the bounds that decide
-LostS = Annotated[float, Meta(ge=0.5, le=3_600)]  # with less, a busy machine would count as dead
+DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # The authoritative bounds are in node/apply/updates.py.
+# Seconds of silence after which a holder is lost. With a lower minimum, a busy machine would be considered dead.
+LostS = Annotated[float, Meta(ge=0.5, le=3_600)]
 
 
 class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):

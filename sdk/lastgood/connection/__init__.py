@@ -1,1 +1,1 @@
-"""The way to the nodes: addresses, retries, HTTP and the WebSocket stream."""
+"""The client's connections to the nodes: endpoints, credentials, retries, HTTP and the WebSocket stream."""

@@ -1,8 +1,8 @@
-"""Reads small WebSocket messages directly from the connection, past aiohttp's queue.
+"""Reads small WebSocket messages directly from the connection, bypassing aiohttp's queue.
 
-aiohttp passes each message through a queue, a future and a task, which costs more than a small message itself. So
-`Frames` looks at the bytes first. Binary messages that have arrived whole go to `take`. All other bytes go to aiohttp,
-which checks them, joins fragments, answers pings and enforces the limits.
+aiohttp passes each message through a queue, a future and a task, which costs more than handling a small message.
+`Frames` therefore examines the received bytes first, and delivers complete binary messages directly. All other bytes go
+to aiohttp, which validates them, joins fragments, responds to pings and enforces the limits.
 """
 
 from __future__ import annotations
@@ -10,79 +10,90 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-BINARY: Final = 0x82  # the first byte of a frame that is a whole binary message
-# First bytes of frames that begin no message: pings, pongs, and continuations.
-BETWEEN: Final = frozenset({0x89, 0x8A, 0x00, 0x80})
+COMPLETE_BINARY: Final = 0x82  # the first byte of a frame that holds an entire binary message
+# The first bytes of frames that do not start a message: ping, pong, continuation and final continuation.
+NOT_MESSAGE_STARTS: Final = frozenset({0x89, 0x8A, 0x00, 0x80})
 
 
 def head_of(size: int) -> bytes:
-    """Returns the header of a whole binary message that a server sends: servers don't mask."""
+    """Returns the frame header of an unfragmented binary message from a server, which is not masked."""
     if size < 126:
-        return bytes((BINARY, size))
+        return bytes((COMPLETE_BINARY, size))
     if size < 65_536:
         return b"\x82\x7e" + size.to_bytes(2, "big")
     return b"\x82\x7f" + size.to_bytes(8, "big")
 
 
 class Frames:
-    """Splits received bytes into messages for `take` and bytes for aiohttp. `take` returns whether it accepted a
-    message.
+    """Splits received bytes into messages for the callback `take` and bytes for aiohttp.
 
-    Messages keep their order: after one that went to aiohttp, all go there until `caught_up` was called for each of
-    them.
+    `take` returns whether it accepted the message. To preserve the order, once a message has gone to aiohttp, all later
+    messages go there too until `caught_up` has been called for each of them.
     """
 
-    __slots__ = ("_begun", "_behind", "_missing", "_rest", "_unmask", "take")
+    __slots__ = ("_feed_aiohttp", "_messages_in_aiohttp", "_missing_bytes", "_partial_header", "_unmask", "take")
 
-    def __init__(self, rest: Callable[[bytes], None], unmask: Callable[[bytes, bytearray], Any] | None = None) -> None:
-        """`rest` gets the other bytes. `unmask(mask, message)` is needed if the other side is a client: clients
-        mask."""
+    def __init__(
+        self, feed_aiohttp: Callable[[bytes], None], unmask: Callable[[bytes, bytearray], Any] | None = None
+    ) -> None:
+        """A server must pass `unmask(mask, message)`, because clients mask their messages."""
         self.take: Callable[[bytes | bytearray], bool] = lambda message: False
-        self._rest = rest
+        self._feed_aiohttp = feed_aiohttp
         self._unmask = unmask
-        self._behind = 0
-        self._begun = b""  # begin of a frame whose header is not complete
-        self._missing = 0  # bytes of the last frame that are still to come
+        self._messages_in_aiohttp = 0
+        self._partial_header = b""  # the start of a frame whose length has not fully arrived
+        self._missing_bytes = 0  # the bytes of the last frame that have yet to arrive
 
     def caught_up(self) -> None:
-        """Notes that aiohttp has delivered a message."""
-        self._behind -= 1
+        """Records that aiohttp has delivered a message."""
+        self._messages_in_aiohttp -= 1
 
     def feed(self, data: bytes, *, at_once: bool = True) -> None:
-        """Takes received bytes. Without `at_once` all of them go to aiohttp."""
-        if self._begun:
-            data, self._begun = self._begun + data, b""
-        given, at, end = 0, self._missing, len(data)
-        while end - at > 1:
-            kind, size = data[at], data[at + 1] & 0x7F
-            body = at + 2
-            if size > 125:
-                body += 2 if size == 126 else 8
-                if body > end:
+        """Processes received bytes. If `at_once` is false, no message is delivered directly."""
+        if self._partial_header:
+            data = self._partial_header + data
+            self._partial_header = b""
+        delivered_end = 0  # The bytes before this offset have gone to `take` or to aiohttp.
+        frame_start = self._missing_bytes
+        data_end = len(data)
+        while data_end - frame_start > 1:
+            # RFC 6455, section 5.2, defines the frame header.
+            first_byte = data[frame_start]
+            payload_bytes = data[frame_start + 1] & 0x7F
+            payload_start = frame_start + 2
+            if payload_bytes > 125:  # An extended length of 2 or 8 bytes follows.
+                payload_start += 2 if payload_bytes == 126 else 8
+                if payload_start > data_end:
                     break
-                size = int.from_bytes(data[at + 2 : body], "big")
-            mask = body
-            if data[at + 1] & 0x80:
-                body += 4
-            stop = body + size
-            if kind == BINARY and at_once and stop <= end and not self._behind and self._took(data, mask, body, stop):
-                if given < at:
-                    self._rest(data[given:at])
-                given = stop
-            elif kind not in BETWEEN:
-                self._behind += 1
-            at = stop
-        if at < end:
-            data, self._begun = data[:at], data[at:]
-        self._missing = max(0, at - end)
-        if given < len(data):
-            self._rest(data[given:])
+                payload_bytes = int.from_bytes(data[frame_start + 2 : payload_start], "big")
+            mask_start = payload_start
+            is_masked = data[frame_start + 1] & 0x80
+            if is_masked:
+                payload_start += 4
+            frame_end = payload_start + payload_bytes
 
-    def _took(self, data: bytes, mask: int, body: int, stop: int) -> bool:
-        if mask == body:
-            return self._unmask is None and self.take(data[body:stop])
+            is_complete_message = first_byte == COMPLETE_BINARY and frame_end <= data_end
+            can_bypass = is_complete_message and at_once and not self._messages_in_aiohttp
+            if can_bypass and self._try_deliver(data, mask_start, payload_start, frame_end):
+                if delivered_end < frame_start:
+                    self._feed_aiohttp(data[delivered_end:frame_start])
+                delivered_end = frame_end
+            elif first_byte not in NOT_MESSAGE_STARTS:
+                self._messages_in_aiohttp += 1
+            frame_start = frame_end
+        if frame_start < data_end:
+            self._partial_header = data[frame_start:]
+            data = data[:frame_start]
+        self._missing_bytes = max(0, frame_start - data_end)
+        if delivered_end < len(data):
+            self._feed_aiohttp(data[delivered_end:])
+
+    def _try_deliver(self, data: bytes, mask_start: int, payload_start: int, frame_end: int) -> bool:
+        """Offers a message to `take`. Returns False if it is declined, or if its masking is wrong for this peer."""
+        if mask_start == payload_start:
+            return self._unmask is None and self.take(data[payload_start:frame_end])
         if self._unmask is None:
             return False
-        message = bytearray(data[body:stop])
-        self._unmask(data[mask:body], message)
+        message = bytearray(data[payload_start:frame_end])
+        self._unmask(data[mask_start:payload_start], message)
         return self.take(message)

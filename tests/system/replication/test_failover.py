@@ -69,7 +69,7 @@ async def test_client_stays_with_a_slow_leader(net):
             if dst == leader:
                 fabric.shape(src, dst, delay_ms=600)  # followers hear it as ever, and their answers are late
         writing = room.write(0, b"x")
-        await eventually(lambda: store.stream._lookout.asking)
+        await eventually(lambda: store.stream._discovery.polls)
         assert (await writing).lvc == 1
         assert store.stream._link is link or (await store.cluster()).term > term  # a busy machine may cause an election
 

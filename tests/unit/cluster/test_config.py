@@ -1,4 +1,4 @@
-"""A node's configuration: what is refused, what wins, and that a written file reads back the same."""
+"""Validation, precedence, parsing and serialization of a node's configuration."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lastgood_server.tools.cli.client import read_token
 PEER = {"id": "n2", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}
 
 
-def test_file_then_environment_then_arguments(tmp_path: Path) -> None:
+def test_environment_and_overrides_take_precedence_over_the_file(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text('id = "n1"\ndata = "/d"\njournal_bytes_max = 1000000\nlog_level = "warning"\n')
     environ = {"LASTGOOD_JOURNAL_BYTES_MAX": "2000000", "LASTGOOD_INSECURE": "true"}
@@ -23,7 +23,7 @@ def test_file_then_environment_then_arguments(tmp_path: Path) -> None:
     assert (config.journal_bytes_max, config.log_level, config.insecure) == (2_000_000, "error", True)
 
 
-def test_round_trip(tmp_path: Path) -> None:
+def test_written_configuration_loads_unchanged(tmp_path: Path) -> None:
     config = NodeConfig(
         id="n1", data='/a "quoted" folder', peers=(Peer(**PEER),), allowed_hosts=("a", "b"), insecure=True
     )
@@ -57,12 +57,12 @@ def test_round_trip(tmp_path: Path) -> None:
         ({"peers": [{**PEER, "http": "ftp://x"}]}, "http"),
     ],
 )
-def test_what_is_refused_is_named(changed: dict[str, object], named: str) -> None:
+def test_error_names_the_invalid_setting(changed: dict[str, object], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         load_config(None, {}, {"id": "n1", "data": "/d", **changed})
 
 
-def test_what_is_secured_or_meant_to_be_open_may_be_reachable() -> None:
+def test_public_listeners_are_allowed_if_secured_or_marked_insecure() -> None:
     listen = {"http_listen": "0.0.0.0:1", "raft_listen": "0.0.0.0:2", "bulk_listen": "[::]:3"}
     files = {"tls_cert": "/c", "tls_key": "/k", "tls_ca": "/a", "token_file": "/t"}
     secured = load_config(None, {}, {"id": "n1", "data": "/d", **listen, **files})
@@ -72,12 +72,12 @@ def test_what_is_secured_or_meant_to_be_open_may_be_reachable() -> None:
     load_config(None, {}, {"id": "n1", "data": "/d", "http_listen": "0.0.0.0:1", "token_file": "/t"})
 
 
-def test_a_number_in_the_environment_is_a_whole_one() -> None:
+def test_number_with_underscores_in_the_environment_is_rejected() -> None:
     with pytest.raises(ConfigError, match="1_000"):
         load_config(None, {"LASTGOOD_JOURNAL_BYTES_MAX": "1_000"}, {"id": "n1", "data": "/d"})
 
 
-def test_missing_values_are_named() -> None:
+def test_error_names_missing_required_settings() -> None:
     with pytest.raises(ConfigError, match="id and data"):
         load_config(None, {})
 
@@ -99,13 +99,13 @@ def test_a_journal_segment_is_at_most_a_quarter_of_the_journal() -> None:
         ("http://[::1]/", "::1", 80, "/v1/traces"),
     ],
 )
-def test_the_address_of_a_collector(written: str, host: str, port: int, path: str) -> None:
+def test_collector_url_gets_default_port_and_path(written: str, host: str, port: int, path: str) -> None:
     assert NodeConfig(id="n1", data="/d", trace_to=written).trace_to == written
     assert collector_address(written)[1:] == (host, port, path)
 
 
 @pytest.mark.parametrize("written", ["tempo:4318", "http://", "http://tempo:99999", "http://[::1", "ftp://tempo"])
-def test_what_is_no_address_of_a_collector_is_refused_at_the_start(written: str) -> None:
+def test_invalid_collector_url_is_rejected(written: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(f"trace_to: '{written}' is not a URL")):
         NodeConfig(id="n1", data="/d", trace_to=written)
 
@@ -117,7 +117,7 @@ def test_peers_may_name_the_node_itself() -> None:
     assert [peer.id for peer in config.others] == ["n2"]
 
 
-def test_a_clients_token_in_the_environment_does_not_mislead_a_node(tmp_path: Path) -> None:
+def test_client_token_file_in_the_environment_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "client").write_text(new_token() + "\n")
     (tmp_path / "own").write_text("a-token-that-we-have-not-made")
     (tmp_path / "table").write_text(token_line(new_token(), "read", "me") + "\n")
@@ -146,7 +146,7 @@ def saved_as(text: str) -> dict[str, bytes]:
     }
 
 
-def test_settings_and_tokens_are_read_however_they_were_saved(tmp_path: Path) -> None:
+def test_settings_and_tokens_accept_common_encodings_and_line_endings(tmp_path: Path) -> None:
     token = new_token()
     file = tmp_path / "saved"
     for way, raw in saved_as('id = "n1"\ndata = "/d" # größer\nlog_level = "INFO"\n').items():
@@ -163,7 +163,7 @@ def test_settings_and_tokens_are_read_however_they_were_saved(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-16-le"])
-def test_another_encoding_is_an_error_that_says_what_to_do(tmp_path: Path, encoding: str) -> None:
+def test_unsupported_encoding_error_recommends_utf8(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "saved"
     file.write_bytes('id = "n1"\ndata = "/größer"\n'.encode(encoding))
     for read in (lambda path: load_config(path, {}), load_tokens, read_token):
@@ -171,7 +171,7 @@ def test_another_encoding_is_an_error_that_says_what_to_do(tmp_path: Path, encod
             read(str(file))
 
 
-def test_times_sizes_and_lists_as_people_write_them(tmp_path: Path) -> None:
+def test_settings_accept_units_and_comma_separated_lists(tmp_path: Path) -> None:
     given = {"drain_ms": "20s", "audit_interval_ms": "1.5 min", "ballast_bytes": "32M", "audit_bytes": "128 kB"}
     given |= {"scrub_bytes_per_s": "2MiB/s", "allowed_hosts": "db1.example, db2.example", "undo_bytes_total": "1000000"}
     file = tmp_path / "node.toml"
@@ -205,7 +205,9 @@ def test_period_of_individual_changes_is_bounded(period: object) -> None:
         load_config(None, {}, {"id": "n1", "data": "/d", "archive_changes_ms": period})
 
 
-def test_paths_count_from_their_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_paths_are_resolved_against_the_configuration_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
@@ -219,9 +221,7 @@ def test_paths_count_from_their_file(tmp_path: Path, monkeypatch: pytest.MonkeyP
         load_config(str(file), {})
 
 
-def test_data_that_an_older_release_put_elsewhere_is_not_left_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_existing_data_in_the_working_directory_is_still_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, file = tmp_path / "elsewhere" / "lg", tmp_path / "node.toml"
     old.mkdir(parents=True)
     (old / "identity").touch()

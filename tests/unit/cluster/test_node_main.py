@@ -1,4 +1,4 @@
-"""How a node's process begins."""
+"""The startup of a node's process: garbage collection and file permission checks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from lastgood_server.cluster import node_main
 from lastgood_server.cluster.telemetry.logs import plain
 
 
-async def test_garbage_is_collected_before_anybody_waits_for_this_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
-    """With 100,000 spaces that takes two seconds, in which a node that listens would answer nobody. And not while they
-    are opened, where it would be done again and again."""
+async def test_full_collection_runs_between_opening_and_listening(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    """With 100,000 spaces, a collection blocks the node for two seconds. During `open`, it would run repeatedly."""
     steps: list[str] = []
 
     class Node:
@@ -56,7 +55,7 @@ async def test_garbage_is_collected_before_anybody_waits_for_this_node(monkeypat
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can be another user")
-def test_a_file_of_another_user_is_named_before_anything_is_written():
+def test_access_check_names_an_inaccessible_file_and_its_owner():
     with tempfile.TemporaryDirectory() as parent:
         data = Path(parent, "data")
         heap = data / "heap"

@@ -1,4 +1,4 @@
-"""What runs beside the loop's other work until the node stops: none of it may end unnoticed."""
+"""The failure of a node's background job is fatal, but its completion or cancellation is not."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def runtime(fatal: list[BaseException]) -> NodeRuntime:
     return made
 
 
-async def test_a_job_that_fails_ends_the_node():
-    """A keeper that met an error was gone for good, and the node went on without checkpoints."""
+async def test_failed_job_is_fatal():
+    """Otherwise, a node whose checkpoint job had failed would continue without checkpoints."""
     fatal: list[BaseException] = []
     node, failure = runtime(fatal), FailStop("the undo log cannot grow")
 
@@ -29,7 +29,7 @@ async def test_a_job_that_fails_ends_the_node():
     assert fatal == [failure]
 
 
-async def test_a_job_that_is_done_or_cancelled_does_not():
+async def test_finished_or_cancelled_job_is_not_fatal():
     fatal: list[BaseException] = []
     node = runtime(fatal)
 

@@ -1,4 +1,4 @@
-"""The files `halted` and `skip-N`, also as 0.5.0 and its operators left them."""
+"""The files `halted` and `skip-N`, including those written by release 0.5.0 or renamed by an operator."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from lastgood_server.wal.disk import RealDisk
 GOLDEN = Path(__file__).parents[2] / "golden" / "skip-12"
 
 
-def test_the_golden_file(tmp_path: Path) -> None:
+def test_skip_file_matches_the_golden_file(tmp_path: Path) -> None:
     write_skip(RealDisk(), str(tmp_path), Skip(12, 3, (7,)))
     assert (tmp_path / "skip-12").read_bytes() == GOLDEN.read_bytes()
     assert read_skips(RealDisk(), str(tmp_path)) == {12: Skip(12, 3, (7,))}
 
 
-def test_files_that_were_renamed_by_hand_count_and_unfinished_ones_do_not(tmp_path: Path) -> None:
+def test_manually_renamed_skip_files_are_read_and_unfinished_ones_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "skip-5").write_text("entry 5 can't be applied: KeyError: 'poison'")
     (tmp_path / "skip-12").write_bytes(GOLDEN.read_bytes())
     (tmp_path / "skipped").write_text("entry 12 can't be applied: KeyError: 'poison'")
@@ -28,7 +28,7 @@ def test_files_that_were_renamed_by_hand_count_and_unfinished_ones_do_not(tmp_pa
     assert read_skips(RealDisk(), str(tmp_path)) == {5: Skip(5), 12: Skip(12, 3, (7,))}
 
 
-def test_a_damaged_file_stops_the_start(tmp_path: Path) -> None:
+def test_corrupt_skip_file_prevents_startup(tmp_path: Path) -> None:
     (tmp_path / "skip-12").write_bytes(GOLDEN.read_bytes()[:-5])
     with pytest.raises(FailStop, match="copy it from another node"):
         read_skips(RealDisk(), str(tmp_path))
@@ -43,6 +43,6 @@ def test_a_damaged_file_stops_the_start(tmp_path: Path) -> None:
         ("the journal cannot be made durable", Halt()),
     ],
 )
-def test_what_a_node_has_halted_at(tmp_path: Path, text: str, halt: Halt) -> None:
+def test_halt_file_identifies_the_failed_entry_and_update(tmp_path: Path, text: str, halt: Halt) -> None:
     (tmp_path / "halted").write_text(text)
     assert read_halt(RealDisk(), str(tmp_path)) == halt

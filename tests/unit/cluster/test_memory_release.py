@@ -1,5 +1,4 @@
-"""Free memory goes back to the kernel when the process has grown, and stays alone when it has not. Garbage goes in
-small parts."""
+"""A node returns free memory to the kernel only after it has grown, and collects garbage in small steps."""
 
 from __future__ import annotations
 
@@ -11,21 +10,26 @@ import weakref
 
 import pytest
 
-from lastgood_server.cluster.node_main import GROWTH_BYTES_MAX, collect_young_objects, find_trim, give_back_free_memory
+from lastgood_server.cluster.node_main import (
+    GROWTH_BYTES_MAX,
+    collect_young_objects,
+    find_malloc_trim,
+    release_free_memory,
+)
 
 HOLES = """
 from lastgood_server.cluster.telemetry.metrics import private_bytes
-from lastgood_server.cluster.node_main import find_trim
+from lastgood_server.cluster.node_main import find_malloc_trim
 blocks = [bytearray(20_000) for _ in range(5_000)]
 full = private_bytes()
 del blocks[::2]
 kept = private_bytes()
-find_trim()(0)
+find_malloc_trim()(0)
 print(full - kept, kept - private_bytes())
 """
 
 
-async def test_only_growth_is_worth_a_wait():
+async def test_memory_is_trimmed_only_after_enough_growth():
     start = 100 << 20
     seen = iter([start, start + GROWTH_BYTES_MAX - 1, start - 10, start - 10 + GROWTH_BYTES_MAX, start])
     asked: list[int] = []
@@ -40,16 +44,16 @@ async def test_only_growth_is_worth_a_wait():
         trimmed_at.extend(asked)
 
     with pytest.raises(RuntimeError, match="StopIteration"):  # nothing more to measure
-        await give_back_free_memory(trim, measure, look_s=0)
+        await release_free_memory(trim, measure, interval_s=0)
     assert trimmed_at == [start, start + GROWTH_BYTES_MAX - 1, start - 10, start - 10 + GROWTH_BYTES_MAX]
 
 
-async def test_without_glibc_there_is_nothing_to_do():
-    await give_back_free_memory(None)
+async def test_trim_job_returns_immediately_without_glibc():
+    await release_free_memory(None)
 
 
-@pytest.mark.skipif(find_trim() is None, reason="needs glibc's malloc_trim")
-def test_holes_between_living_blocks_are_given_back():
+@pytest.mark.skipif(find_malloc_trim() is None, reason="needs glibc's malloc_trim")
+def test_trim_releases_gaps_between_allocated_blocks():
     """100 MB of blocks, every other one freed: the process keeps it all until it is trimmed."""
     ran = subprocess.run([sys.executable, "-c", HOLES], capture_output=True, text=True, check=True)
     freed_by_itself, given_back = map(int, ran.stdout.split())
@@ -58,7 +62,7 @@ def test_holes_between_living_blocks_are_given_back():
 
 
 async def test_young_objects_are_collected_although_their_number_does_not_grow() -> None:
-    collecting = asyncio.create_task(collect_young_objects(every_s=0.001))
+    collecting = asyncio.create_task(collect_young_objects(interval_s=0.001))
     gc.disable()  # as if as many were freed as made
     try:
         cycle, freed = asyncio.Event(), asyncio.Event()
