@@ -74,7 +74,9 @@ def test_no_handler_receives_all_node_components():
 
 
 def test_readers_and_writers_do_not_know_which_spaces_are_packed():
-    readers = inside("node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime")
+    readers = inside(
+        "node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime", "cluster.gauges"
+    )
     assert (
         using(
             {"Packed", "Brief", "last_packed", "get_unpacked", "objects"}, readers | inside("node.apply", "node.writes")

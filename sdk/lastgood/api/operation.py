@@ -5,9 +5,9 @@
 
 The client's calls and the node's routes, validation, stream operations and OpenAPI document are all derived from this
 declaration, so they cannot disagree. Decoding rejects unknown fields and wrong types. Binary fields are base64 in JSON
-and `bin` in MessagePack. Default values are not sent, so an older node does not receive new fields unless they are used.
+and `bin` in MessagePack. Default values are not sent, so an older node receives new fields only if they are used.
 
-Programs can import the names in this module from `lastgood.requests`, so they cannot be renamed.
+Programs can import this module's top-level names from `lastgood.requests`, so they cannot be renamed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ TRACEPARENT: Final = "traceparent"
 """A pseudo-operation on the stream, which maps the IDs of requests in the same message to their W3C trace contexts."""
 STREAM_MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 HEADER_BYTES_MAX: Final = 8 * 1024
-# The maximum length of a list in a request. A longer list is rejected from its declared length, before millions of small
+# The maximum length of a list in a request. A longer one is rejected by its declared length, before millions of small
 # objects are decoded on the event loop. For comparison, the largest transaction covers 16,384 pages.
 LISTED_MAX: Final = 65_536
 
@@ -51,19 +51,19 @@ _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[
 HOLDER: Final = "Lastgood-Holder"
 """The handshake header with the ID under which a stream's client process holds updates."""
 CLUSTER: Final = "Lastgood-Cluster"
-"""The header with a cluster's identity, or `?` if it is not known yet. A client sends back the value that it received."""
+"""The header with a cluster's identity, or `?` if it is not known yet. A client echoes the value that it received."""
 NODE: Final = "Lastgood-Node"
 """The response header with the node's ID and the last term in which it may have known a leader. It is sent only if the
 request has the `CLUSTER` header."""
 FLEET: Final = "Lastgood-Fleet"
-"""The handshake header in which a fleet's node sends the index of the key `FLEET_MAP`, or `?` if it is not known yet."""
+"""The handshake header in which a fleet's node sends the index of the key `FLEET_MAP`, or `?` if it is unknown."""
 
 FLEET_KEYS: Final = "fleet/"  # the prefix of the keys that a fleet uses
 FLEET_MAP: Final = "fleet/map"
 APPLIED_KEYS: Final = "applied/route/"
 """The prefix of the keys in which `lastgood apply` records the file that it last applied to each route."""
 FLEET_STEP: Final = "fleet-step-"
-"""An idempotency key of the form `fleet-step-NUMBER-…` marks one cluster's part of a fleet-wide step. Such a request may
+"""An idempotency key of the form `fleet-step-NUMBER-…` marks one cluster's part of a fleet-wide step. The request may
 name a prefix that matches no space in that cluster. If it is a rollback, its undo label is
 `before-rollback-fleet-NUMBER` in every cluster."""
 HOLDER_PATTERN: Final = f"^{_NAME}{END}"

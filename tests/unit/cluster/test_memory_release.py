@@ -10,7 +10,7 @@ import weakref
 
 import pytest
 
-from lastgood_server.cluster.node_main import (
+from lastgood_server.cluster.memory import (
     GROWTH_BYTES_MAX,
     collect_young_objects,
     find_malloc_trim,
@@ -19,7 +19,7 @@ from lastgood_server.cluster.node_main import (
 
 HOLES = """
 from lastgood_server.cluster.telemetry.metrics import private_bytes
-from lastgood_server.cluster.node_main import find_malloc_trim
+from lastgood_server.cluster.memory import find_malloc_trim
 blocks = [bytearray(20_000) for _ in range(5_000)]
 full = private_bytes()
 del blocks[::2]

@@ -13,7 +13,7 @@ from aiohttp import web
 from click.testing import CliRunner
 
 import lastgood
-from lastgood.connection.endpoints import Trust
+from lastgood.connection.trust import Trust
 from lastgood.process.forks import CloseOnForkSocket
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.main import cli

@@ -7,7 +7,8 @@ from typing import Any
 
 from msgspec import UNSET
 
-from lastgood_server.cluster.answer import Answer, Client, ReportWriters
+from lastgood_server.cluster.answer import Answer, Client
+from lastgood_server.cluster.member_requests import ReportWriters
 from lastgood_server.cluster.service.writing.recent_writers import (
     CLIENTS_MAX,
     HTTP_RETENTION_S,

@@ -1,4 +1,4 @@
-"""A client's token: shown to its endpoints, asked for anew, and nowhere to be seen."""
+"""A client's token is sent only to its endpoints, is reloaded for each request, and is never displayed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 from aiohttp import web
 
 import lastgood
-from lastgood.connection.endpoints import Credentials, origin_of
+from lastgood.connection.credentials import Credentials
+from lastgood.connection.endpoints import origin_of
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
@@ -43,7 +44,7 @@ async def places():
         await runner.cleanup()
 
 
-async def test_a_token_goes_to_the_endpoints_and_not_where_they_point(places):
+async def test_token_is_not_sent_to_a_redirect_target(places):
     ports, seen = places
     credentials = Credentials(TOKEN, [f"http://127.0.0.1:{ports[0]}"])
     async with aiohttp.ClientSession(middlewares=(credentials.attach,)) as http:
@@ -51,7 +52,7 @@ async def test_a_token_goes_to_the_endpoints_and_not_where_they_point(places):
     assert seen == [(ports[0], f"Bearer {TOKEN}"), (ports[1], None)]
 
 
-async def test_a_function_is_asked_each_time_and_nothing_shows_the_token(places):
+async def test_token_function_is_called_per_request_and_errors_hide_the_token(places):
     ports, seen = places
     tokens = iter(["one", "two", TOKEN])
     credentials = Credentials(lambda: next(tokens), [f"http://127.0.0.1:{ports[0]}"])
@@ -65,14 +66,14 @@ async def test_a_function_is_asked_each_time_and_nothing_shows_the_token(places)
 
 
 @pytest.mark.parametrize("token", ["", " ", "two words", "line\nbreak", "\x00", "a\u2028b"])
-def test_what_cannot_stand_in_a_header_is_refused_and_not_repeated(token):
+def test_invalid_token_is_rejected_without_being_shown(token):
     with pytest.raises(ValueError, match="the token is empty or contains") as refused:
         lastgood.connect("http://127.0.0.1:1", token=token)
     assert token.strip() == "" or token not in str(refused.value)
 
 
 @pytest.mark.parametrize("way", ["read", "path"])
-async def test_a_token_is_taken_as_its_file_has_it(places, tmp_path, way):
+async def test_byte_order_mark_and_line_ending_are_stripped_from_a_token(places, tmp_path, way):
     ports, seen = places
     file = tmp_path / "token"
     file.write_bytes(f"\ufeff{TOKEN}\r\n".encode())
@@ -83,7 +84,7 @@ async def test_a_token_is_taken_as_its_file_has_it(places, tmp_path, way):
 
 
 @pytest.mark.usefixtures("steady_clock")
-async def test_a_token_that_is_missing_for_a_moment_costs_that_moment(cluster: FakeCluster) -> None:
+async def test_client_recovers_from_a_temporarily_empty_token(cluster: FakeCluster) -> None:
     """Its file is written anew just when the client connects: everything that comes after finds the new one."""
     node, tokens = FakeNode(cluster, 0), ["old"]
     await node.start()
@@ -101,7 +102,7 @@ async def test_a_token_that_is_missing_for_a_moment_costs_that_moment(cluster: F
     await node.stop()
 
 
-def test_nothing_prints_or_pickles_it():
+def test_token_cannot_be_printed_or_pickled():
     store = lastgood.connect("http://127.0.0.1:1", token=TOKEN)
     credentials = store._credentials
     assert TOKEN not in repr(store) + repr(vars(store)) + repr(credentials) + str(credentials)

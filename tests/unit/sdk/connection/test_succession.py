@@ -1,4 +1,4 @@
-"""A client stays with its cluster, follows to the successor that `lastgood recover` has made of it, and never back."""
+"""A client stays with its cluster, or moves permanently to the successor that `lastgood recover` created."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def start() -> AsyncIterator[Start]:
         await node.stop()
 
 
-async def test_to_the_successor_and_never_back(start: Start) -> None:
+async def test_client_moves_to_the_successor_and_never_returns(start: Start) -> None:
     old, new = await start(OLD), await start(NEW)
     async with lastgood.connect([old.url, new.url], timing=QUICK) as store:
         await store.space("room")
@@ -55,7 +55,9 @@ async def test_to_the_successor_and_never_back(start: Start) -> None:
 
 
 @pytest.mark.parametrize(("first", "later"), [(OLD, FOREIGN), (NEW, SILENT), (NEW, OLD)])
-async def test_to_no_other_cluster(start: Start, first: list[str], later: list[str]) -> None:
+async def test_client_rejects_unrelated_and_superseded_clusters(
+    start: Start, first: list[str], later: list[str]
+) -> None:
     """Nor to a node of an older release, once the cluster was recovered."""
     node, other = await start(first), await start(later)
     async with lastgood.connect(node.url, timing=QUICK) as store:
@@ -69,7 +71,7 @@ async def test_to_no_other_cluster(start: Start, first: list[str], later: list[s
     assert other.cluster.spaces["room"].content == b"good"
 
 
-async def test_a_new_member_that_does_not_know_yet_changes_nothing(start: Start) -> None:
+async def test_new_member_without_an_identity_does_not_reset_the_check(start: Start) -> None:
     node, joining, foreign = await start(OLD), await start(["?", "aa"]), await start(FOREIGN)
     async with lastgood.connect([node.url, joining.url, foreign.url], timing=QUICK) as store:
         for one in (node, joining):
@@ -79,7 +81,7 @@ async def test_a_new_member_that_does_not_know_yet_changes_nothing(start: Start)
             await store.space("room")
 
 
-async def test_nodes_of_older_releases_are_of_the_cluster_while_it_is_upgraded(start: Start) -> None:
+async def test_nodes_of_older_releases_are_accepted_during_an_upgrade(start: Start) -> None:
     for first, later in ((OLD, SILENT), (SILENT, OLD)):
         node, other = await start(first), await start(later)
         async with lastgood.connect([node.url, other.url], timing=QUICK) as store:
@@ -88,7 +90,7 @@ async def test_nodes_of_older_releases_are_of_the_cluster_while_it_is_upgraded(s
             assert await (await store.space("room")).read() == b"good"
 
 
-async def test_what_was_sent_to_the_old_cluster_is_not_sent_again(start: Start) -> None:
+async def test_write_sent_to_the_old_cluster_is_not_retried_on_its_successor(start: Start) -> None:
     """The successor may have it already, and knows neither session nor key."""
     old, new = await start(OLD), await start(NEW)
     async with lastgood.connect([old.url, new.url], timing=QUICK) as store:

@@ -1,4 +1,4 @@
-"""Messages that are taken as they come, beside a reader that gets the rest: nothing is lost, changed or overtaken."""
+"""Delivering messages directly, in addition to those that aiohttp reads, never loses, alters or reorders any."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ SIZES = st.sampled_from([0, 1, 125, 126, 300, 65_535, 65_536])
     st.booleans(),
     st.data(),
 )
-def test_all_messages_come_once_and_in_order(
+def test_all_messages_are_delivered_once_and_in_order(
     sent: list[tuple[int, int]], cuts: list[int], from_client: bool, data: st.DataObject
 ) -> None:
     frames, expected = [], []

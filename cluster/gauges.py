@@ -1,0 +1,47 @@
+"""The gauges that are read from a node's parts whenever its metrics are requested."""
+
+from __future__ import annotations
+
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.storage.disk_space import DiskWatch
+from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes, private_bytes
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.wal.journal import RaftJournal
+from lastgood_server.wal.undo_log import UndoLog
+
+
+def sample_node_gauges(
+    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, undo: UndoLog, disks: DiskWatch
+) -> None:
+    """Sets the gauges from existing counters. It may iterate over the spaces in use, but never over their pages."""
+    registry = machine.registry
+    metrics.set("applied_index", max(machine.applied_index, replica.applied_index))
+    metrics.set("commit_index", replica.commit_index)
+    metrics.set("raft_term", replica.term)
+    metrics.set("feature_level", registry.level)
+    metrics.set("raft_is_leader", 1 if replica.role == "leader" else 0)
+    metrics.set("has_leader", 1 if replica.leader is not None else 0)
+    peers = replica.peers()
+    metrics.set("raft_peers_reachable", sum(peer.reachable for peer in peers))
+    metrics.set("raft_voters", sum(peer.voter for peer in peers) + replica.votes)
+    metrics.set("raft_voters_reachable", sum(peer.voter and peer.reachable for peer in peers) + replica.votes)
+    metrics.set("journal_bytes", journal.bytes_kept)
+    metrics.set("journal_first_index", journal.first_index)
+    metrics.counters["journal_syncs"] = replica.syncs
+    metrics.set("undo_bytes", registry.book.bytes)
+    metrics.set("undo_disk_bytes", undo.bytes_on_disk)
+    metrics.set("spaces", len(registry.by_name))
+    metrics.set("snapshots", registry.spaces.snapshots)
+    metrics.set("updates_open", len(registry.updates.open))
+    metrics.set("sessions", len(registry.idempotency.sessions))
+    metrics.set("idempotency_keys", len(registry.idempotency.keys))
+    heaps = registry.heaps.heaps.values()
+    metrics.set("heap_bytes", sum(heap.slots * heap.page_size for heap in heaps))
+    metrics.set("heap_used_bytes", sum(heap.used_slots * heap.page_size for heap in heaps))
+    disk = disks.own
+    metrics.set("disk_free_bytes", disk.free_bytes)
+    metrics.set("disk_free_ratio", disk.free_bytes / disk.total_bytes if disk.total_bytes else 0)
+    metrics.set("disk_needed_bytes", disk.needed_bytes)
+    metrics.set("disk_full", 1 if disk.full else 0)
+    metrics.set("memory_private_bytes", private_bytes())
+    metrics.set("memory_limit_bytes", memory_limit_bytes())

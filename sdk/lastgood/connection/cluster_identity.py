@@ -1,0 +1,80 @@
+"""Checks that every node to which a client connects belongs to the same cluster, or to its successor."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import aiohttp
+
+from lastgood.api.operation import CLUSTER, FLEET
+
+
+class OtherCluster(aiohttp.ClientError):
+    """The node at this endpoint belongs to another cluster."""
+
+
+class Allegiance:
+    """Keeps a client with its original cluster, even if another cluster later runs at the same endpoints.
+
+    The client sends the identity that it knows with every request. A node rejects the request unless it belongs to that
+    cluster or to a successor, which `lastgood recover` creates.
+    """
+
+    __slots__ = ("fleet", "identity")
+
+    def __init__(self) -> None:
+        self.identity = ""
+        """The identity that a node last reported, or `?` if that node did not know it yet. It is empty before the first
+        response, and as long as only nodes of older releases have responded."""
+        self.fleet = ""
+        """The `FLEET` header of the latest WebSocket handshake."""
+
+    async def attach(
+        self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        """An aiohttp middleware that sends and checks the identity. Raises OtherCluster."""
+        sent_identity = self.identity
+        request.headers[CLUSTER] = sent_identity or "?"
+        response = await handler(request)
+        node_identity = response.headers.get(CLUSTER, "")
+        if node_identity == "?" and sent_identity:  # The node is a new member, and has accepted this client.
+            node_identity = sent_identity
+        is_handshake = response.status == 101
+        is_misdirected = response.status == 421
+        # Nodes of older releases report no identity, and a recovered cluster has no such nodes.
+        predates_recovery = is_handshake and not node_identity and _was_recovered(sent_identity)
+        # A concurrent request may have reached a different cluster in the meantime.
+        is_superseded = self.identity not in (sent_identity, node_identity)
+        if is_misdirected or predates_recovery or is_superseded:
+            response.close()
+            raise OtherCluster(
+                f"it belongs to cluster {_describe(node_identity)}, "
+                f"but this client works with {_describe(self.identity)}"
+            )
+        self.identity = node_identity or sent_identity
+        if is_handshake:
+            self.fleet = response.headers.get(FLEET, "")
+        return response
+
+
+_RECOVERY_COUNT_FIELD: Final = 1
+_ORIGINAL_KEY_FIELD: Final = 2
+
+
+def _split_identity(identity: str) -> list[str]:
+    """Returns the cluster's key, recovery count, original key and name. All are empty if the identity is unknown."""
+    return identity.split(" ", 3) if " " in identity else ["", "", "", ""]
+
+
+def _was_recovered(identity: str) -> bool:
+    return _split_identity(identity)[_RECOVERY_COUNT_FIELD] > "0"
+
+
+def original_key(identity: str) -> str:
+    """Returns the key that a cluster shares with its successors, or an empty string if it is unknown."""
+    return _split_identity(identity)[_ORIGINAL_KEY_FIELD]
+
+
+def _describe(identity: str) -> str:
+    key, _, _, name = _split_identity(identity)
+    return f"{name} ({key})" if identity else "of an older release"
