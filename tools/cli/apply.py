@@ -135,7 +135,7 @@ async def _watch(client: Client, path: Path) -> None:
     if task is not None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     try:
-        async with client.connect() as store:
+        async with client.connect() as connected_store:
 
             async def start_release(change: RouteChange) -> None:
                 releases.start(store, change, _print_error)
@@ -148,6 +148,7 @@ async def _watch(client: Client, path: Path) -> None:
                 except NotDesired as error:
                     errors.add(str(error))
                 try:
+                    store = await client.select_cluster(connected_store)
                     idle_routes = {
                         name: route for name, route in files.desired.routes.items() if name not in releases.running
                     }

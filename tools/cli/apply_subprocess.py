@@ -15,6 +15,8 @@ def subprocess_options(client: Client, values_by_name: Mapping[str, Any]) -> lis
     """Formats values as options, and adds those that select the client's cluster. The result ends with `--`."""
     options = {name: value for name, value in values_by_name.items() if value not in (None, False)}
     options |= {"endpoints": ",".join(client.endpoints), "timeout": client.timeout_s}
+    if client.cluster:
+        options["cluster"] = client.cluster
     if client.token_file:
         options["token_file"] = client.token_file
     if client.cacert:
