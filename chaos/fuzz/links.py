@@ -14,6 +14,7 @@ from lastgood_server.cluster.transfer.compression import unpack
 from lastgood_server.cluster.transfer.leaf_entries import decode_leaves
 from lastgood_server.cluster.transfer.manifest import decode_manifest, manifest_digest
 from lastgood_server.cluster.transfer.state_wire import decode_state
+from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
 
 UNPACKED_BYTES: Final = 1 << 20
@@ -81,6 +82,9 @@ class _Ears:
         link.peer = "n2"
 
     def on_cluster_replaced(self, link: PeerSession, cluster_id: str) -> None:
+        """Nothing to do."""
+
+    def on_not_a_member(self, link: PeerSession, configuration: Configuration) -> None:
         """Nothing to do."""
 
     def on_message(self, link: PeerSession, message: dict[str, Any]) -> None:

@@ -217,8 +217,8 @@ def timers_lost(patches: Patches) -> None:
     """Recovery forgets when snapshots are due."""
     rebuild = Registry.rebuild_timers
 
-    def lossy(self: Registry) -> None:
-        rebuild(self)
+    def lossy(self: Registry, *rest: Any) -> None:
+        rebuild(self, *rest)
         self.timers = [timer for timer in self.timers if timer[1] != SNAPSHOT_TTL]
 
     patches.set(Registry, "rebuild_timers", lossy)

@@ -105,8 +105,8 @@ def place_lost(patches: Patches) -> None:
     """Checkpoints leave out a bulk snapshot, and when a space was away."""
     kept = lastgood_server.node.state.freeze.kept_policy
 
-    def lossy(policy: Any, removed: Any, seen: int, taken: Any, gone: Any, away: Any, before: Any) -> Any:
-        return kept(policy, removed, seen, taken[:-1], gone, (), before)
+    def lossy(policy: Any, removed: Any, seen: int, taken: Any, gone: Any, away: Any, *rest: Any) -> Any:
+        return kept(policy, removed, seen, taken[:-1], gone, (), *rest)
 
     patches.set(lastgood_server.node.state.freeze, "kept_policy", lossy)
 
