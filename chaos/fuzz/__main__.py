@@ -1,8 +1,8 @@
-"""Looks for inputs that a decoder does not refuse: `python -m lastgood_server.chaos.fuzz TARGET|all --seconds N`.
+"""Searches for inputs that crash a decoder: `python -m lastgood_server.chaos.fuzz TARGET|all --seconds N`.
 
-With atheris installed (`pip install atheris`) the search is guided by coverage and the corpus grows by inputs that
-reach something new; without it, members of the corpus are changed at random. A finding is written beside the corpus
-as `crash-<sha1>` and named; keep it (under a name that says what is wrong with it) once the decoder is mended.
+If atheris is installed (`pip install atheris`), the search is guided by coverage, and inputs that reach new code are
+added to the corpus. Otherwise, inputs from the corpus are mutated at random. A failing input is saved in the corpus as
+`crash-<sha1>`. After you fix the decoder, rename that file to describe the cause.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ CORPUS = Path(__file__).resolve().parents[2] / "tests" / "fuzz" / "corpus"
 
 
 def corpus_of(name: str) -> list[bytes]:
-    """The kept inputs of a target, in a fixed order."""
-    folder = CORPUS / name
-    return [path.read_bytes() for path in sorted(folder.iterdir())] if folder.is_dir() else []
+    """Returns the stored inputs of a target, sorted by file name."""
+    directory = CORPUS / name
+    return [path.read_bytes() for path in sorted(directory.iterdir())] if directory.is_dir() else []
 
 
 def main() -> None:
@@ -41,57 +41,60 @@ def main() -> None:
     engine = options.engine
     if engine == "auto":
         engine = "atheris" if importlib.util.find_spec("atheris") else "random"
-    found = 0
+    failed_targets = 0
     for name in TARGETS if options.target == "all" else [options.target]:
-        found += _guided(name, options) if engine == "atheris" else _random(name, options)
-    sys.exit(1 if found else 0)
+        failed_targets += _fuzz_with_atheris(name, options) if engine == "atheris" else _fuzz_randomly(name, options)
+    sys.exit(1 if failed_targets else 0)
 
 
-def _random(name: str, options: argparse.Namespace) -> int:
+def _fuzz_randomly(name: str, options: argparse.Namespace) -> int:
+    """Runs a target on random mutations of its corpus. Returns 1 if an input fails, and 0 otherwise."""
     from lastgood_server.chaos.fuzz.targets import TARGETS
 
-    target, corpus, tried = TARGETS[name], corpus_of(name), 0
-    until = time.monotonic() + options.seconds
-    chance = random.Random(options.seed)
-    while time.monotonic() < until:
-        for made in mutations(corpus or [b""], chance, 100):
-            tried += 1
+    target, corpus, input_count = TARGETS[name], corpus_of(name), 0
+    deadline = time.monotonic() + options.seconds
+    rng = random.Random(options.seed)
+    while time.monotonic() < deadline:
+        for mutated_input in mutations(corpus or [b""], rng, 100):
+            input_count += 1
             try:
-                target(made)
+                target(mutated_input)
             except Exception as error:
-                path = CORPUS / name / f"crash-{hashlib.sha1(made).hexdigest()}"
+                path = CORPUS / name / f"crash-{hashlib.sha1(mutated_input).hexdigest()}"
                 path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(made)
+                path.write_bytes(mutated_input)
                 print(f"{name}: {type(error).__name__}: {error}: {path}")
                 return 1
-    print(f"{name}: {tried} inputs, no failures")
+    print(f"{name}: {input_count} inputs, no failures")
     return 0
 
 
-def _guided(name: str, options: argparse.Namespace) -> int:
-    """In a process of its own: the fuzzer ends it."""
-    folder = CORPUS / name
-    folder.mkdir(parents=True, exist_ok=True)
-    call = [
+def _fuzz_with_atheris(name: str, options: argparse.Namespace) -> int:
+    """Runs a target in a subprocess, because atheris exits when it finishes. Returns 1 if it fails, and 0 otherwise."""
+    directory = CORPUS / name
+    directory.mkdir(parents=True, exist_ok=True)
+    command = [
         sys.executable,
         "-m",
         "lastgood_server.chaos.fuzz.guided",
         name,
-        str(folder),
+        str(directory),
         f"-max_total_time={options.seconds}",
     ]
-    call += [
+    command += [
         f"-seed={options.seed}",
         "-max_len=4096",
-        f"-artifact_prefix={folder}/",
+        f"-artifact_prefix={directory}/",
         "-rss_limit_mb=1024",
         "-timeout=5",
     ]
-    done = subprocess.run(call, capture_output=True, text=True)
-    lines = done.stderr.splitlines() + done.stdout.splitlines()
-    tells = [line for line in lines if "DONE" in line or "Error" in line or "Violation" in line or "SUMMARY" in line]
-    print(f"{name}: exit {done.returncode}: {' | '.join(tells[-3:])}", flush=True)
-    return 1 if done.returncode else 0
+    process = subprocess.run(command, capture_output=True, text=True)
+    lines = process.stderr.splitlines() + process.stdout.splitlines()
+    summary_lines = [
+        line for line in lines if "DONE" in line or "Error" in line or "Violation" in line or "SUMMARY" in line
+    ]
+    print(f"{name}: exit {process.returncode}: {' | '.join(summary_lines[-3:])}", flush=True)
+    return 1 if process.returncode else 0
 
 
 if __name__ == "__main__":

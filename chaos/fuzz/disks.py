@@ -1,4 +1,4 @@
-"""Files of a node's folder with any bytes in them: they open, or the damage is named, and nothing else."""
+"""Fuzz targets for the files in a node's data directory. Each file must either open or be reported as corrupt."""
 
 from __future__ import annotations
 
@@ -21,55 +21,63 @@ from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, Purpose, SegmentHead, pack_head, pack_segment_head
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 
-CONFIG: Final = JournalConfig(bytes_max=32768, segment_bytes=8192)
-SEGMENT: Final = "/j/0000000000000001.seg"
+JOURNAL_CONFIG: Final = JournalConfig(bytes_max=32768, segment_bytes=8192)
+SEGMENT_PATH: Final = "/j/0000000000000001.seg"
 SALT: Final = 7
 
 
 def journal_segment(raw: bytes) -> None:
-    _open_journal(raw, sums_hold=False)
+    _open_journal(raw, has_valid_checksums=False)
 
 
-def _open_journal(raw: bytes, *, sums_hold: bool) -> None:
+def _open_journal(raw: bytes, *, has_valid_checksums: bool) -> None:
+    """Opens a journal whose only segment is `raw`, and compares the result with the report of `verify`."""
     disk = SimDisk()
     disk.makedirs("/j")
-    disk.open(SEGMENT, create=True).pwrite(raw, 0)
+    disk.open(SEGMENT_PATH, create=True).pwrite(raw, 0)
     report = inspect_journal(disk, "/j")
     try:
-        journal = RaftJournal.open(disk, "/j", CONFIG)
-    except Corrupt as damage:
-        invariant(damage.path == SEGMENT, "the damage is named", path=damage.path)
-        invariant(sums_hold or bool(report.damages), "`verify` sees it too")
+        journal = RaftJournal.open(disk, "/j", JOURNAL_CONFIG)
+    except Corrupt as error:
+        invariant(error.path == SEGMENT_PATH, "the error must name the corrupt file", path=error.path)
+        invariant(has_valid_checksums or bool(report.damages), "`verify` must report the corruption too")
         return
-    invariant(not report.damages, "what opens is whole")
+    invariant(not report.damages, "a journal that opens must pass `verify`")
     entries = journal.entries(0, 1 << 64)
-    invariant(len(entries) == max(0, journal.last_index - journal.first_index + 1), "every entry can be read")
+    invariant(len(entries) == max(0, journal.last_index - journal.first_index + 1), "every entry must be readable")
 
 
 def journal_segment_sealed(raw: bytes) -> None:
-    """A good header, then records as the input says, with right sums: kind u8, synced u8, bytes u8, payload."""
+    """Builds a segment with a valid header and valid checksums.
+
+    The input is a sequence of records: kind u8, last synced record u8, payload size u8, payload.
+    """
     head = SegmentHead(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
-    file, seq, at = bytearray(pack_segment_head(head)), 1, 0
-    while at + 3 <= len(raw) and len(file) < CONFIG.segment_size - 300:
-        kind, synced, size = raw[at : at + 3]
-        payload = raw[at + 3 : at + 3 + size]
-        file += pack_head(kind, len(payload), seq, min(synced, seq), crc32(payload), SALT) + payload
+    segment, seq, offset = bytearray(pack_segment_head(head)), 1, 0
+    while offset + 3 <= len(raw) and len(segment) < JOURNAL_CONFIG.segment_size - 300:
+        kind, synced_seq, size = raw[offset : offset + 3]
+        payload = raw[offset + 3 : offset + 3 + size]
+        segment += pack_head(kind, len(payload), seq, min(synced_seq, seq), crc32(payload), SALT) + payload
         seq += 1
-        at += 3 + size
-    _open_journal(bytes(file.ljust(CONFIG.segment_size, b"\0")), sums_hold=True)
-    invariant(len(file) >= SEGMENT_HEADER_BYTES, "a header is there")
+        offset += 3 + size
+    _open_journal(bytes(segment.ljust(JOURNAL_CONFIG.segment_size, b"\0")), has_valid_checksums=True)
+    invariant(len(segment) >= SEGMENT_HEADER_BYTES, "the segment must include its header")
 
 
 def progress_file(raw: bytes) -> None:
-    """Odd inputs get a good header and records with right sums."""
+    """Opens the progress file of a snapshot transfer.
+
+    If the first input byte is even, the rest is the file's content. If it is odd, the file gets a valid header and
+    valid checksums, and the rest is a sequence of records: kind u8, payload size u8, payload.
+    """
     content = raw[1:]
     if raw[:1] and raw[0] & 1:
-        content, at, frames = FILE_HEAD.pack(MAGIC, VERSION, 0, SALT), 1, 0
-        while at + 2 <= len(raw):
-            payload = raw[at + 2 : at + 2 + raw[at + 1]]
-            frames += 1
-            content += pack_head(raw[at], len(payload), frames, 0, crc32(payload), SALT) + payload
-            at += 2 + raw[at + 1]
+        content, offset, seq = FILE_HEAD.pack(MAGIC, VERSION, 0, SALT), 1, 0
+        while offset + 2 <= len(raw):
+            payload = raw[offset + 2 : offset + 2 + raw[offset + 1]]
+            seq += 1
+            content += pack_head(raw[offset], len(payload), seq, 0, crc32(payload), SALT) + payload
+            offset += 2 + raw[offset + 1]
     disk = SimDisk()
     disk.makedirs("/t")
     progress = ProgressFile(disk, "/t")
@@ -84,14 +92,17 @@ def progress_file(raw: bytes) -> None:
 
 
 def identity(raw: bytes) -> None:
-    """A second try has the right checksum."""
+    """Loads the input as an identity file, first unchanged and then with a valid checksum."""
     line = raw.partition(b"\n")[0]
     for content in (raw, line + b"\n%08x\n" % crc32(line)):
         disk = SimDisk()
         disk.makedirs("/n")
         disk.open("/n/identity", create=True).pwrite(content, 0)
         try:
-            found = load_or_create(disk, "/n", cluster_id="c", node_id="n1")
+            node_identity = load_or_create(disk, "/n", cluster_id="c", node_id="n1")
         except (Corrupt, WrongFolder):
             continue
-        invariant(found.node_id == "n1" and found.cluster_id == "c", "the folder is ours")
+        invariant(
+            node_identity.node_id == "n1" and node_identity.cluster_id == "c",
+            "an accepted identity must match this node",
+        )

@@ -1,4 +1,4 @@
-"""One target under atheris (coverage-guided). Started by `python -m lastgood_server.chaos.fuzz`."""
+"""Runs one target with the coverage-guided fuzzer atheris. `__main__.py` starts this module as a subprocess."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Fuzz targets for bytes from another member, or from any stranger who reaches the port."""
+"""Fuzz targets for the Raft and snapshot transfer protocols, whose input may come from anyone who can reach
+the port.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,8 @@ from lastgood_server.cluster.transfer.state_wire import decode_state
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
 
-UNPACKED_BYTES: Final = 1 << 20
-MEMORY_FACTOR: Final = 300  # LZ4 makes at most 255 bytes of one
+UNPACKED_BYTES_MAX: Final = 1 << 20
+EXPANSION_FACTOR_MAX: Final = 300  # LZ4 makes at most 255 bytes of one
 
 
 def raft_frame_head(raw: bytes) -> None:
@@ -26,11 +28,14 @@ def raft_frame_head(raw: bytes) -> None:
         kind, payload_bytes, _ = raft.parse_head(raw[:12].ljust(12, b"\0"))
     except raft.BadFrame:
         return
-    invariant(payload_bytes <= raft.FRAME_BYTES_MAX and kind in raft.RaftFrameKind, "a head that counts is bounded")
+    invariant(
+        payload_bytes <= raft.FRAME_BYTES_MAX and kind in raft.RaftFrameKind,
+        "an accepted frame must have a valid kind and size",
+    )
 
 
 def raft_message(raw: bytes) -> None:
-    """A message as it stands in its frames."""
+    """Decodes the input as a message that has been reassembled from its frames."""
     try:
         message = raft.decode_message(raw)
     except raft.BadFrame:
@@ -57,9 +62,16 @@ def raft_message_sealed(raw: bytes) -> None:
 
 def _check_message(message: dict[str, Any], wire_bytes: int) -> None:
     for command, index, term in message.get("entries", ()):
-        invariant(type(command) is bytes and type(index) is int and type(term) is int, "an entry is typed")
-        invariant(index > 0 and term >= 0, "an entry has a place", index=index, term=term)
-        invariant(len(command) <= MEMORY_FACTOR * wire_bytes, "no more than LZ4 can hold", nbytes=len(command))
+        invariant(
+            type(command) is bytes and type(index) is int and type(term) is int,
+            "the fields of an entry must have the correct types",
+        )
+        invariant(index > 0 and term >= 0, "an entry must have a valid index and term", index=index, term=term)
+        invariant(
+            len(command) <= EXPANSION_FACTOR_MAX * wire_bytes,
+            "a command must not exceed the maximum LZ4 expansion",
+            nbytes=len(command),
+        )
 
 
 def raft_hello_sealed(raw: bytes) -> None:
@@ -69,35 +81,35 @@ def raft_hello_sealed(raw: bytes) -> None:
         return
 
 
-class _Ears:
-    """Hears what a link says; a hello makes the link a peer's."""
+class _FakeNetwork:
+    """Receives the events of a `PeerSession` in place of `RaftNetwork`, and accepts every hello."""
 
     def __init__(self) -> None:
-        self.lost = 0
+        self.lost_connections = 0
 
     def on_open(self, link: PeerSession) -> None:
-        """Nothing to do."""
+        pass
 
     def on_hello(self, link: PeerSession, hello: raft.Hello) -> None:
         link.peer = "n2"
 
     def on_cluster_replaced(self, link: PeerSession, cluster_id: str) -> None:
-        """Nothing to do."""
+        pass
 
     def on_not_a_member(self, link: PeerSession, configuration: Configuration) -> None:
-        """Nothing to do."""
+        pass
 
     def on_message(self, link: PeerSession, message: dict[str, Any]) -> None:
-        invariant(link.peer is not None, "no message before a hello")
+        invariant(link.peer is not None, "no message may be delivered before the hello")
 
     def on_bytes_received(self, link: PeerSession, in_message: bool) -> None:
-        invariant(link.peer is not None, "no life before a hello")
+        invariant(link.peer is not None, "no activity may be reported before the hello")
 
     def on_lost(self, link: PeerSession, reason: str) -> None:
-        self.lost += 1
+        self.lost_connections += 1
 
 
-class _Pipe:
+class _FakeTransport:
     """A transport without a socket."""
 
     def __init__(self, link: PeerSession) -> None:
@@ -109,7 +121,7 @@ class _Pipe:
     close = abort
 
     def set_write_buffer_limits(self, **limits: int) -> None:
-        """Nothing to do."""
+        pass
 
     def get_extra_info(self, name: str) -> None:
         return None
@@ -121,41 +133,43 @@ class _Pipe:
         return False
 
     def writelines(self, pieces: object) -> None:
-        """Nothing to do."""
+        pass
 
 
 def raft_link(raw: bytes) -> None:
-    """A connection from its first byte: frames are cut and sealed where the input says so.
+    """Feeds the input to a new Raft connection. If the first byte is odd, a valid hello is sent first.
 
-    A piece is: kind u8, flags u8, payload bytes u8, payload. An odd first byte starts with a good hello.
+    The rest is a sequence of frames: kind u8, flags u8, payload size u8, payload. Each frame gets a valid header,
+    unless the high bit of its kind is set.
     """
-    link = PeerSession(_Ears(), raft.EntryEncoder(), lambda: 0.0, None)  # type: ignore[arg-type]
-    link.connection_made(_Pipe(link))  # type: ignore[arg-type]
+    link = PeerSession(_FakeNetwork(), raft.EntryEncoder(), lambda: 0.0, None)  # type: ignore[arg-type]
+    link.connection_made(_FakeTransport(link))  # type: ignore[arg-type]
     if raw[:1] and raw[0] & 1:
         link.data_received(raft.encode_hello(raft.Hello(1, "c", "n2", "n1", "i", "r", 1, None)))
-    at = 1
-    while at + 3 <= len(raw):
-        kind, flags, size = raw[at], raw[at + 1], raw[at + 2]
-        payload = raw[at + 3 : at + 3 + size]
-        at += 3 + size
+    offset = 1
+    while offset + 3 <= len(raw):
+        kind, flags, size = raw[offset], raw[offset + 1], raw[offset + 2]
+        payload = raw[offset + 3 : offset + 3 + size]
+        offset += 3 + size
         if kind & 0x80:
-            link.data_received(payload)  # bytes as they are
+            link.data_received(payload)  # without a frame header
             continue
         head = raft.HEAD.pack(len(payload), kind, flags & 1, 0, 0)[:8]
         link.data_received(head + zlib.crc32(head).to_bytes(4, "big") + payload)
 
 
 def transfer_header(raw: bytes) -> None:
-    head = raw[:20].ljust(20, b"\0")
-    for sealed in (raw[:24].ljust(24, b"\0"), head + zlib.crc32(head).to_bytes(4, "big")):
+    fields = raw[:20].ljust(20, b"\0")
+    for encoded_header in (raw[:24].ljust(24, b"\0"), fields + zlib.crc32(fields).to_bytes(4, "big")):
         try:
-            header = transfer.decode_header(sealed)
+            header = transfer.decode_header(encoded_header)
         except transfer.Damaged:
             continue
-        invariant(header.body_bytes <= transfer.BODY_BYTES_MAX, "a header that counts is bounded")
+        invariant(header.body_bytes <= transfer.BODY_BYTES_MAX, "an accepted body size must be within the limit")
 
 
 def transfer_control(raw: bytes) -> None:
+    """Decodes a control message. The first input byte selects its kind."""
     kinds = list(transfer.CONTROL)
     if raw:
         try:
@@ -165,7 +179,7 @@ def transfer_control(raw: bytes) -> None:
 
 
 def transfer_columns(raw: bytes) -> None:
-    """Bodies that are columns of numbers, and a part of a manifest."""
+    """Decodes the input as each kind of frame body that consists of numeric columns, and as a manifest part."""
     for decode in (
         transfer.decode_page_asks,
         transfer.decode_leaf_asks,
@@ -181,21 +195,27 @@ def transfer_columns(raw: bytes) -> None:
 
 def transfer_leaves(raw: bytes) -> None:
     try:
-        found = decode_leaves(raw)
+        leaves = decode_leaves(raw)
     except transfer.Damaged:
         return
-    for _, at, entries, wire in found:
-        invariant(len(at) <= 256, "a leaf is small")
-        invariant(len(entries.versions) == 8 * len(entries.present) and len(wire) <= len(raw), "a leaf is whole")
+    for _, positions, entries, encoded_entries in leaves:
+        invariant(len(positions) <= 256, "a leaf must have at most 256 positions")
+        invariant(
+            len(entries.versions) == 8 * len(entries.present) and len(encoded_entries) <= len(raw),
+            "a decoded leaf must be complete",
+        )
 
 
 def transfer_manifest_sealed(raw: bytes) -> None:
-    for whole in (raw, manifest_digest(memoryview(raw)) + raw):
+    for encoded_manifest in (raw, manifest_digest(memoryview(raw)) + raw):
         try:
-            manifest = decode_manifest(whole)
+            manifest = decode_manifest(encoded_manifest)
         except transfer.Damaged:
             continue
-        invariant(len(manifest.leaves) * manifest.leaves.itemsize <= len(whole), "rows are there")
+        invariant(
+            len(manifest.leaves) * manifest.leaves.itemsize <= len(encoded_manifest),
+            "the leaves of a manifest must fit in its input",
+        )
 
 
 def transfer_state(raw: bytes) -> None:
@@ -206,11 +226,12 @@ def transfer_state(raw: bytes) -> None:
 
 
 def transfer_packed(raw: bytes) -> None:
+    """Decompresses pages. The input is: uncompressed size u24, codec u8, compressed data."""
     if len(raw) < 4:
         return
-    raw_bytes = min(int.from_bytes(raw[:3], "big"), UNPACKED_BYTES)
+    declared_bytes = min(int.from_bytes(raw[:3], "big"), UNPACKED_BYTES_MAX)
     try:
-        found = unpack(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), raw_bytes)
+        pages = unpack(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), declared_bytes)
     except transfer.Damaged:
         return
-    invariant(len(found) == raw_bytes, "as long as it was said to be")
+    invariant(len(pages) == declared_bytes, "the output must have the declared size")

@@ -1,4 +1,4 @@
-"""Rows of the checkpoint and records of the undo log, under checksums that hold."""
+"""Fuzz targets for checkpoint rows and undo records that have passed their checksum verification."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.undo.record import Pieces, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
 
-KINDS: Final = (
+FILE_PATH: Final = "p"
+ROW_TYPES: Final = (
     CheckpointHead,
     SpaceRow,
     SnapshotRow,
@@ -43,33 +44,34 @@ def undo_record(raw: bytes) -> None:
         record = decode_record(memoryview(raw))
     except LocalCorruption:
         return
-    for item in record.ranges:
-        invariant(len(item.before) <= len(raw), "a before-image is in its record")
+    for changed_range in record.ranges:
+        invariant(len(changed_range.before) <= len(raw), "a before-image must fit in its record")
 
 
 def checkpoint_row(raw: bytes) -> None:
+    """Decodes a row with a valid checksum. The first input byte selects its type."""
     if not raw:
         return
-    kind = KINDS[raw[0] % len(KINDS)]
-    value = unseal("p", "t", b"k", seal(b"k", raw[1:]))
+    row_type = ROW_TYPES[raw[0] % len(ROW_TYPES)]
+    value = unseal(FILE_PATH, "t", b"k", seal(b"k", raw[1:]))
     try:
-        decode(value, kind, "p")
-    except Corrupt as damage:
-        invariant(damage.path == "p", "damage is named")
+        decode(value, row_type, FILE_PATH)
+    except Corrupt as error:
+        invariant(error.path == FILE_PATH, "the error must name the corrupt file")
 
 
 def checkpoint_leaf(raw: bytes) -> None:
-    unpack_table(raw[: len(raw) // 12 * 12])
+    unpack_table(raw[: len(raw) // 12 * 12])  # A table consists of 12-byte entries.
     try:
-        leaf = unpack_leaf(memoryview(raw), "p")
-    except Corrupt as damage:
-        invariant(damage.path == "p", "damage is named")
+        leaf = unpack_leaf(memoryview(raw), FILE_PATH)
+    except Corrupt as error:
+        invariant(error.path == FILE_PATH, "the error must name the corrupt file")
         return
-    invariant(len(leaf.block) == 4096 and len(leaf.slots) == len(leaf.digests), "a leaf is whole")
+    invariant(len(leaf.block) == 4096 and len(leaf.slots) == len(leaf.digests), "a decoded leaf must be complete")
 
 
 def checkpoint_packed(raw: bytes) -> None:
     try:
-        check_packed(load(raw, "p"), "p")
-    except Corrupt as damage:
-        invariant(damage.path == "p", "damage is named")
+        check_packed(load(raw, FILE_PATH), FILE_PATH)
+    except Corrupt as error:
+        invariant(error.path == FILE_PATH, "the error must name the corrupt file")

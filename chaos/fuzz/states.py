@@ -1,4 +1,4 @@
-"""Commands: bytes of a log entry, decoded and applied. Apply never raises, whatever was committed."""
+"""Fuzz targets that decode and apply log entries. Apply must not raise an exception for any decodable entry."""
 
 from __future__ import annotations
 
@@ -27,71 +27,75 @@ from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 STEPS_MAX: Final = 10_000
 HEAP_OPTIONS: Final = {"address_bytes": 1 << 26, "extent_bytes": 1 << 16}
-SMALL: Final = StateLimits(undo_bytes_total=1 << 20, undo_records_max=64, events_max=64)
+SMALL_LIMITS: Final = StateLimits(undo_bytes_total=1 << 20, undo_records_max=64, events_max=64)
 
 
 def command(raw: bytes) -> None:
-    for whole in (raw, _sealed(raw)):
+    """Checks that a decodable command is unchanged by encoding and decoding it again."""
+    for entry in (raw, _with_header(raw)):
         try:
-            found = decode_command(whole)
+            decoded = decode_command(entry)
         except BadCommand:
             continue
-        again = encode_command(found.operations, stamp_ms=found.stamp_ms, wall_ms=found.wall_ms)
-        twice = decode_command(again)
-        once_more = encode_command(twice.operations, stamp_ms=twice.stamp_ms, wall_ms=twice.wall_ms)
-        invariant(again == once_more, "a command is what it says")  # as bytes: NaN is not equal to itself
+        encoded = encode_command(decoded.operations, stamp_ms=decoded.stamp_ms, wall_ms=decoded.wall_ms)
+        decoded_again = decode_command(encoded)
+        encoded_again = encode_command(
+            decoded_again.operations, stamp_ms=decoded_again.stamp_ms, wall_ms=decoded_again.wall_ms
+        )
+        # The encoded forms are compared, because NaN is not equal to itself.
+        invariant(encoded == encoded_again, "a command must survive a round trip")
 
 
 def command_applied(raw: bytes) -> None:
-    """One input is a row of commands on a machine that has a space, two snapshots and a window already."""
-    machine = _machine()
+    """Applies a sequence of commands to a state machine that already has a space, snapshots and an undo window."""
+    machine = _create_machine()
     index = 0
-    for entry in [*_SETTING, *(_sealed(part) for part in raw.split(b"\xff\x00\xff"))]:
+    for entry in [*_SETUP_ENTRIES, *(_with_header(part) for part in raw.split(b"\xff\x00\xff"))]:
         index += 1
         try:
-            answer = machine.apply(index, 1, entry)
+            result = machine.apply(index, 1, entry)
         except BadCommand:
-            return  # of another version: the node stops before any effect
+            return  # A node halts at a command that it cannot decode, before that command has any effect.
         steps = 0
-        while isinstance(answer, SlicedEntry) and steps < STEPS_MAX:
-            found = answer.step(5)
+        while isinstance(result, SlicedEntry) and steps < STEPS_MAX:
+            step_result = result.step(5)
             steps += 1
-            if found is not None:
-                answer = found
-        invariant(not isinstance(answer, SlicedEntry), "a job ends", steps=steps)
+            if step_result is not None:
+                result = step_result
+        invariant(not isinstance(result, SlicedEntry), "a sliced entry must finish", steps=steps)
         machine.poll()
-    invariant(machine.applied_index == index, "every entry is applied", applied=machine.applied_index, index=index)
+    invariant(machine.applied_index == index, "every entry must be applied", applied=machine.applied_index, index=index)
 
 
-def _machine() -> StateMachine:
+def _create_machine() -> StateMachine:
     disk = SimDisk(seed=1)
-    for folder in ("/n", "/n/undo"):
-        disk.makedirs(folder)
+    for directory in ("/n", "/n/undo"):
+        disk.makedirs(directory)
     clock = iter(range(1 << 62))
     return StateMachine(
         heaps=HeapSet(disk, "/n", **HEAP_OPTIONS),
         undo=UndoLog.open(disk, "/n/undo", UndoConfig(segment_bytes=1 << 18, buffer_bytes=1 << 14)),
         submit=lambda task: task(),
         monotonic_ms=lambda: float(next(clock)),
-        limits=SMALL,
+        limits=SMALL_LIMITS,
     )
 
 
-def _command(*operations: LogOperation) -> bytes:
+def _encode_entry(*operations: LogOperation) -> bytes:
     return encode_command(operations, stamp_ms=1000, wall_ms=2000)
 
 
-_SETTING: Final = (
-    _command(InitCluster("c", {"n1": "i1"})),
-    _command(CreateSpaceOp("a", page_size=4096)),
-    _command(Tx("a", [(0, memoryview(b"before"))], tx_id="t1")),
-    _command(TakeSnapshotsOp(spaces=["a"], label="l")),
-    _command(Tx("a", [(5000, memoryview(b"after" * 9)), (1, memoryview(b"x"))], tx_id="t2")),
+_SETUP_ENTRIES: Final = (
+    _encode_entry(InitCluster("c", {"n1": "i1"})),
+    _encode_entry(CreateSpaceOp("a", page_size=4096)),
+    _encode_entry(Tx("a", [(0, memoryview(b"before"))], tx_id="t1")),
+    _encode_entry(TakeSnapshotsOp(spaces=["a"], label="l")),
+    _encode_entry(Tx("a", [(5000, memoryview(b"after" * 9)), (1, memoryview(b"x"))], tx_id="t2")),
 )
 
 
-def _sealed(raw: bytes) -> bytes:
-    """The header is put right for as many operations as msgpack says there are."""
+def _with_header(raw: bytes) -> bytes:
+    """Prepends a valid command header, whose operation count matches the MessagePack array in `raw`."""
     try:
         count = len(msgspec.msgpack.decode(raw))
     except Exception:

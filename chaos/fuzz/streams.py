@@ -1,4 +1,4 @@
-"""Streams of snapshots, and what lies beside them."""
+"""Fuzz targets for snapshot streams, their resume tokens, and the files of a backup repository."""
 
 from __future__ import annotations
 
@@ -24,44 +24,50 @@ from lastgood_server.tools.streams.page_selection import decode_rows
 from lastgood_server.tools.streams.resume_tokens import BadToken, parse_token
 from lastgood_server.wal.checks import invariant
 
-HEAD = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
+VALID_HEAD = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
 
 
-def _drive(decoder: StreamDecoder, raw: bytes) -> None:
+def _decode_frames(decoder: StreamDecoder, raw: bytes) -> None:
     try:
         for frame, body in split_frames(raw):
-            found = decoder.take(frame, body)
-            if isinstance(found, PageFrame):
+            decoded_frame = decoder.take(frame, body)
+            if isinstance(decoded_frame, PageFrame):
                 head = decoder.head
-                count = sum(count for _, count in found.runs)
-                invariant(head is not None and len(found.data) == count * head.page_size, "a frame is whole")
+                page_count = sum(count for _, count in decoded_frame.runs)
+                invariant(
+                    head is not None and len(decoded_frame.data) == page_count * head.page_size,
+                    "a frame must contain all of its pages",
+                )
     except DamagedStream:
         return
 
 
 def snapshot_stream(raw: bytes) -> None:
-    _drive(StreamDecoder(), raw)
+    _decode_frames(StreamDecoder(), raw)
 
 
 def snapshot_stream_sealed(raw: bytes) -> None:
-    """Kind u8, codec u8, number u16, runs u8, raw bytes u24, body; the digest fits."""
+    """Decodes one frame with a valid digest.
+
+    The input is: kind u8, codec u8, frame number u16, run count u8, uncompressed size u24, body.
+    """
     if len(raw) < 8:
         return
-    kind, codec, number, runs = struct.unpack(">BBHB", raw[:5])
+    kind, codec, frame_number, run_count = struct.unpack(">BBHB", raw[:5])
     kind = (HEAD_FRAME, PAGES_FRAME, END_FRAME)[kind % 3]
-    raw_bytes = int.from_bytes(raw[5:8], "big")
-    before = b"" if kind == HEAD_FRAME else encode_head(HEAD)
-    identity = bytes(16) if kind == HEAD_FRAME else stream_id(HEAD)
-    sealed = seal_frame(kind, PageCodec(codec % 3), number, runs, raw_bytes, identity, raw[8:])
-    _drive(StreamDecoder(), before + b"".join(sealed))
+    uncompressed_bytes = int.from_bytes(raw[5:8], "big")
+    preceding_frame = b"" if kind == HEAD_FRAME else encode_head(VALID_HEAD)
+    identity = bytes(16) if kind == HEAD_FRAME else stream_id(VALID_HEAD)
+    frame_parts = seal_frame(kind, PageCodec(codec % 3), frame_number, run_count, uncompressed_bytes, identity, raw[8:])
+    _decode_frames(StreamDecoder(), preceding_frame + b"".join(frame_parts))
 
 
 def digest_rows(raw: bytes) -> None:
     try:
-        found = decode_rows(raw)
+        rows = decode_rows(raw)
     except ValueError:
         return
-    invariant(all(len(row) == 4096 for row in found.values()), "rows are whole")
+    invariant(all(len(row) == 4096 for row in rows.values()), "every row must be complete")
 
 
 def resume_token(raw: bytes) -> None:
@@ -79,11 +85,11 @@ def backup_table(raw: bytes) -> None:
 
 
 def backup_document(raw: bytes) -> None:
-    """Which kind u8, then the document; the check fits."""
-    kinds: dict[bytes, type[Backup | Intent | Doom]] = {b"\1": Intent, b"\2": Doom}
+    """Decodes a backup document with a valid checksum. The first input byte selects its type."""
+    document_types: dict[bytes, type[Backup | Intent | Doom]] = {b"\1": Intent, b"\2": Doom}
     name = "spaces/a/20260120T010000Z-00000001/backup.json"
     try:
-        found = decode_document(name, seal_document(raw[1:]), kinds.get(raw[:1], Backup))
-        moment_of(found.created if isinstance(found, Backup) else found.begun)
+        document = decode_document(name, seal_document(raw[1:]), document_types.get(raw[:1], Backup))
+        moment_of(document.created if isinstance(document, Backup) else document.begun)
     except DamagedStream:
         return

@@ -1,7 +1,8 @@
-"""Fuzz targets: one function for each decoder. It takes any bytes, and any exception that escapes it is a finding.
+"""Lists the fuzz targets, one for each decoder. A target accepts any bytes, and any exception that it raises is a bug.
 
-A target adds correct checksums, so that the fuzzer reaches the code behind them: an attacker can compute them too. A
-decoder may refuse input only with the exceptions that its docstring names.
+Many targets *seal* their input, which means that they add valid checksums. This lets the fuzzer reach the code behind
+the checksums, which an attacker can compute too. A decoder may reject input only with the exceptions that its docstring
+lists.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from lastgood_server.chaos.fuzz import disks, links, rows, states, streams, text
 Target = Callable[[bytes], object]
 
 TARGETS: Final[dict[str, Target]] = {
-    # between members
+    # protocols between members
     "raft-frame-head": links.raft_frame_head,
     "raft-message": links.raft_message,
     "raft-message-sealed": links.raft_message_sealed,
@@ -46,7 +47,7 @@ TARGETS: Final[dict[str, Target]] = {
     "backup-table": streams.backup_table,
     "backup-document": streams.backup_document,
     "resume-token": streams.resume_token,
-    # clients and people
+    # input from clients and operators
     "http-arguments": texts.http_arguments,
     "http-headers": texts.http_headers,
     "stream-message": texts.stream_message,

@@ -1,4 +1,4 @@
-"""Every kept input, and changes of it from a fixed seed, against the decoder that it was kept for."""
+"""Runs every fuzz target on its stored inputs, and on reproducible mutations of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SLOW = {"command-applied": 60, "journal-segment-sealed": 60, "config": 100, "clu
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_kept_inputs(name):
+def test_stored_inputs_do_not_crash_target(name):
     kept = corpus_of(name)
     assert kept, "a target has a corpus"
     for raw in kept:
@@ -24,7 +24,7 @@ def test_kept_inputs(name):
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_changed_inputs(name):
+def test_mutated_inputs_do_not_crash_target(name):
     for raw in mutations(corpus_of(name), random.Random(20), SLOW.get(name, MUTATIONS)):
         TARGETS[name](raw)
 
@@ -33,8 +33,7 @@ def test_every_corpus_has_a_target():
     assert {path.name for path in CORPUS.iterdir()} == set(TARGETS)
 
 
-def test_canary():
-    """A decoder that trusts a length is found with the same means."""
+def test_mutations_expose_decoder_that_trusts_length_field():
 
     def trusting(raw: bytes) -> None:
         if len(raw) >= 4 and raw[0] == 0:

@@ -1,4 +1,4 @@
-"""No bytes that a node may send can crash the client: every call ends with a value or a LastgoodError."""
+"""No response from a node can crash the SDK: every call ends with a value or a LastgoodError."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Slot:
 
 @settings(max_examples=200)
 @given(st.integers(-1, 700), bodies, st.sampled_from(decoders), st.booleans())
-def test_any_answer_ends_the_call(status: int, body: bytes, decode: object, changing: bool) -> None:
+def test_arbitrary_response_completes_call(status: int, body: bytes, decode: object, changing: bool) -> None:
     calls, slot = PendingCalls(limits=Limits(), rng=random.Random(1)), Slot()
     calls.submit(Call("op", GetData(space="a", offset=0, length=1), decode, slot, 100, 5.0, changing))  # type: ignore[arg-type]
     ((number, _, _),) = calls.take_frame(1, 0.0)
@@ -51,7 +51,7 @@ def test_any_answer_ends_the_call(status: int, body: bytes, decode: object, chan
 
 @settings(max_examples=200)
 @given(st.lists(st.text()))
-def test_any_lines_of_events(lines: list[str]) -> None:
+def test_event_parser_accepts_arbitrary_lines(lines: list[str]) -> None:
     parser = SseParser()
     for line in lines:
         got = parser.feed(line)
@@ -61,7 +61,7 @@ def test_any_lines_of_events(lines: list[str]) -> None:
 @pytest.mark.parametrize(
     "frame", [b"", b"\xc1", b"\x93\x01\x02", b"\x91\x93\x01\xa1\xff\xc0", b"\x91" * 2000, b"\xff" * 9]
 )
-async def test_a_frame_that_is_no_answer_costs_the_connection_only(frame: bytes) -> None:
+async def test_call_succeeds_after_malformed_frames(frame: bytes) -> None:
     broken = 3
 
     async def node(request: web.Request) -> web.WebSocketResponse:
