@@ -12,54 +12,59 @@ from typing import Final
 import lastgood
 from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
-from lastgood_server.chaos.game_day.record import BackupRun, Record, Sighting
+from lastgood_server.chaos.game_day.record import BackupRun, GameRecord, ObservedState
 from lastgood_server.chaos.game_day.traffic import PREFIX
 from lastgood_server.tools.local import LocalCluster
 
 RUNS_KEPT: Final = 3
 
 
-class Backups:
-    def __init__(self, arena: ArenaDrill, operator: Operator, record: Record) -> None:
-        self._arena, self._operator, self._runs = arena, operator, record.backups
-        self._repository = str(arena.cluster.folder / "backups")
-        self._retained: list[str] = []
+class BackupRunner:
+    """Takes backups, restores them, and records the restored states for the final checks."""
+
+    def __init__(self, drill: ArenaDrill, operator: Operator, record: GameRecord) -> None:
+        self._drill, self._operator, self._runs = drill, operator, record.backups
+        self._repository = str(drill.cluster.folder / "backups")
+        self._retained_ids: list[str] = []
 
     async def back_up(self) -> None:
-        began = time.monotonic()
+        """Takes a backup and checks the pruning. Then restores the run that the next backup will prune, if any."""
+        started_at = time.monotonic()
         await self._operator.run("backup", "run", self._repository, "--prefix", PREFIX, "--keep-last", str(RUNS_KEPT))
-        ended = time.monotonic()
+        ended_at = time.monotonic()
         listing = await self._operator.run("backup", "list", self._repository)
-        self._retained = re.findall(r"^\d{8}T\d{6}Z-\w+", listing.partition("\nRUN ")[2], re.MULTILINE)
-        new_ids = [run_id for run_id in self._retained if run_id not in self._runs]
-        self._runs |= {run_id: BackupRun(began, ended) for run_id in new_ids}
-        if not new_ids or len(self._retained) != min(RUNS_KEPT, len(self._runs)):
-            raise EventFailed(f"after {len(self._runs)} backup runs, the repository has {self._retained}")
-        self._arena.say(f"backup run {new_ids[-1]} took {ended - began:.1f} s")
-        if len(self._retained) == RUNS_KEPT:
-            await self._restore(self._retained[0])
+        self._retained_ids = re.findall(r"^\d{8}T\d{6}Z-\w+", listing.partition("\nRUN ")[2], re.MULTILINE)
+        new_ids = [run_id for run_id in self._retained_ids if run_id not in self._runs]
+        self._runs |= {run_id: BackupRun(started_at, ended_at) for run_id in new_ids}
+        if not new_ids or len(self._retained_ids) != min(RUNS_KEPT, len(self._runs)):
+            raise EventFailed(f"after {len(self._runs)} backup runs, the repository has {self._retained_ids}")
+        self._drill.say(f"backup run {new_ids[-1]} took {ended_at - started_at:.1f} s")
+        if len(self._retained_ids) == RUNS_KEPT:
+            await self._restore(self._retained_ids[0])
 
     async def restore_retained(self) -> None:
+        """Verifies the repository, and restores every run that has not been restored yet."""
         await self._operator.run("backup", "verify", self._repository)
-        for run_id in self._retained:
-            if self._runs[run_id].restored is None:
+        for run_id in self._retained_ids:
+            if self._runs[run_id].restored_states is None:
                 await self._restore(run_id)
 
     async def _restore(self, run_id: str) -> None:
-        ended = datetime.strptime(run_id[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
-        empty = LocalCluster.create(self._arena.cluster.folder / "restored", nodes=1)
+        """Restores a run into a temporary one-node cluster, and records the states of its rooms."""
+        ended_at = datetime.strptime(run_id[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
+        target_cluster = LocalCluster.create(self._drill.cluster.folder / "restored", nodes=1)
         try:
-            empty.start()
-            await asyncio.to_thread(empty.wait_ready)
-            arguments = "backup", "restore", self._repository, "--all", "--at", ended.isoformat()
-            status, output = await self._operator.attempt(*arguments, cluster=empty)
+            target_cluster.start()
+            await asyncio.to_thread(target_cluster.wait_ready)
+            arguments = "backup", "restore", self._repository, "--all", "--at", ended_at.isoformat()
+            status, output = await self._operator.attempt(*arguments, cluster=target_cluster)
             if status != 0:
                 raise EventFailed(f"the restore of run {run_id} exited with {status}:\n{output[-2000:]}")
             async with lastgood.connect(
-                empty.endpoints, timeout_s=RECOVERY_S_MAX, unreachable_s=RECOVERY_S_MAX
+                target_cluster.endpoints, timeout_s=RECOVERY_S_MAX, unreachable_s=RECOVERY_S_MAX
             ) as store:
-                states = [Sighting.of(listed.state, 0.0) async for listed in store.states(PREFIX)]
-            self._runs[run_id].restored = states
+                states = [ObservedState.from_state(entry.state, 0.0) async for entry in store.states(PREFIX)]
+            self._runs[run_id].restored_states = states
         finally:
-            empty.kill(empty.ids[0])
-        await asyncio.to_thread(shutil.rmtree, empty.folder)
+            target_cluster.kill(target_cluster.ids[0])
+        await asyncio.to_thread(shutil.rmtree, target_cluster.folder)

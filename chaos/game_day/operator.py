@@ -1,4 +1,4 @@
-"""Runs the operator's commands, and decides whether a fault excuses their failure."""
+"""Runs the operator's commands, and retries those that fail because of an injected outage."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ class EventFailed(RuntimeError):
 
 
 class Operator:
-    """`outage_ended` is when the cluster recovered from the last kill, or infinity while it has not."""
+    """Runs `lastgood` commands against the cluster in subprocesses."""
 
-    def __init__(self, arena: ArenaDrill) -> None:
-        self._arena = arena
-        self.outage_ended = 0.0
+    def __init__(self, drill: ArenaDrill) -> None:
+        self._drill = drill
+        self.outage_ended_at = 0.0  # when the cluster recovered from the last kill, or infinity during an outage
 
     @property
     def urls(self) -> dict[str, str]:
         """The addresses for clients, by node ID. They are not advertised, so the SDK cannot move to the leader."""
-        return cast("SharedFabric", self._arena.fabric).published_urls(self._arena.cluster.nodes)
+        return cast("SharedFabric", self._drill.fabric).published_urls(self._drill.cluster.nodes)
 
     async def attempt(
         self, *arguments: str, token_file: Path | None = None, cluster: LocalCluster | None = None
     ) -> tuple[int, str]:
         """Returns the exit status and the output of a command. The default token has the `admin` role."""
         endpoints = self.urls.values() if cluster is None else cluster.endpoints
-        trust = (cluster or self._arena.cluster).trust()
+        trust = (cluster or self._drill.cluster).trust()
         settings = {
             "LASTGOOD_ENDPOINTS": ",".join(endpoints),
             "LASTGOOD_CACERT": trust.cafile or "",
@@ -49,7 +49,7 @@ class Operator:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("LASTGOOD_")}
         environment |= {name: value for name, value in settings.items() if value}
         process = await asyncio.create_subprocess_exec(
-            *self._arena.cli_command, *arguments, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
+            *self._drill.cli_command, *arguments, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
         )
         try:
             output, _ = await asyncio.wait_for(process.communicate(), COMMAND_S_MAX)
@@ -60,19 +60,21 @@ class Operator:
                 process.kill()
         return await process.wait(), output.decode()
 
-    async def run(self, *arguments: str, token_file: Path | None = None, done_if: str | None = None) -> str:
-        """Repeats a command that failed while nodes were being killed. Any other failure raises EventFailed.
+    async def run(
+        self, *arguments: str, token_file: Path | None = None, already_done_message: str | None = None
+    ) -> str:
+        """Returns a command's output. Retries a failure during an outage, and raises EventFailed for any other.
 
-        `done_if` is part of the error message that means that an earlier attempt has succeeded.
+        `already_done_message` is part of the error message that means that an earlier attempt has succeeded.
         """
         for attempt in range(ATTEMPTS_MAX):
-            began = time.monotonic()
+            started_at = time.monotonic()
             status, output = await self.attempt(*arguments, token_file=token_file)
-            if status == 0 or (attempt and done_if and done_if in output):
+            if status == 0 or (attempt and already_done_message and already_done_message in output):
                 return output
-            if self.outage_ended < began:
+            if self.outage_ended_at < started_at:
                 break
-            self._arena.say(f"`{' '.join(arguments[:2])}` failed during an outage: {output.strip()[-200:]!r}")
-            while self.outage_ended == math.inf:
+            self._drill.say(f"`{' '.join(arguments[:2])}` failed during an outage: {output.strip()[-200:]!r}")
+            while self.outage_ended_at == math.inf:
                 await asyncio.sleep(0.1)
         raise EventFailed(f"`lastgood {' '.join(arguments)}` exited with {status}:\n{output[-1000:]}")

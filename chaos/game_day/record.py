@@ -1,4 +1,7 @@
-"""What the clients and the operator did and saw. It contains nothing that the cluster reports about its history."""
+"""Records what the clients and the operator did and observed, independently of the cluster's own history.
+
+All times are from `time.monotonic`.
+"""
 
 from __future__ import annotations
 
@@ -18,44 +21,46 @@ class Move:
     id: int
     op: Op
     program: str
-    action: str
-    parent: int = 0  # the move that produced the loaded state
-    totals: dict[rules.Field, int] = field(default_factory=dict)  # of the loaded state
-    item: str = ""
-    partner: int = 0  # the other side of a trade
-    at: float = field(default_factory=time.monotonic)
+    action: str  # "open", or an action of `rules.apply`
+    parent_id: int = 0  # the move that produced the loaded state
+    totals: dict[rules.Field, int] = field(default_factory=dict)  # `rules.totals` of the loaded state
+    item: str = ""  # the traded item, if any
+    partner_id: int = 0  # the move on the other side of a trade
+    played_at: float = field(default_factory=time.monotonic)
 
 
 @dataclass(slots=True)
-class Sighting:
-    """A state that a read between `began` and `ended` returned. `lvc` and `author` are set for old versions."""
+class ObservedState:
+    """A summary of the state that a read returned. The read ran from `started_at` to `ended_at`."""
 
     room_id: str
-    move: int
+    move: int  # the ID of the move that saved the state
     digest: bytes
     totals: dict[rules.Field, int]
-    vault: list[str]
-    began: float
-    ended: float
-    source: str = ""
+    vault: list[str]  # the room's tradable items
+    started_at: float
+    ended_at: float
+    source: str = ""  # the node or client that read the state, for error messages
     lvc: int | None = None
-    author: tuple[str, str] | None = None  # program and token
+    author: tuple[str, str] | None = None  # (program, token name), if the author was read too
 
     @classmethod
-    def of(cls, state: rules.State, began: float, source: str = "", lvc: int | None = None) -> Sighting:
+    def from_state(
+        cls, state: rules.State, started_at: float, source: str = "", lvc: int | None = None
+    ) -> ObservedState:
         content = state["id"], state["move"], rules.digest(state), rules.totals(state), state["vault"]
-        return cls(*content, began, time.monotonic(), source, lvc)
+        return cls(*content, started_at, time.monotonic(), source, lvc)
 
 
 @dataclass
 class Room:
-    """A room from its creation to its deletion. `final` is its state when it was deleted, or at the end of the run."""
+    """A room from its creation to its deletion. `final_state` is read before the deletion, or at the end of the run."""
 
     id: str
-    opening: Move
+    opening_move: Move
     size_bytes: int
-    final: Sighting | None = None
-    closing: Op | None = None
+    final_state: ObservedState | None = None
+    closing_op: Op | None = None
 
 
 @dataclass(eq=False)
@@ -64,30 +69,32 @@ class Deploy:
 
     program: str
     field: rules.Field
-    remedy_began: float = math.inf
-    remedy_ended: float = math.inf
+    remedy_started_at: float = math.inf
+    remedy_ended_at: float = math.inf
 
 
 @dataclass
 class BackupRun:
-    """`restored` is set once the run has been restored into an empty cluster."""
+    """One run of `lastgood backup run`. `restored_states` is set once it has been restored into an empty cluster."""
 
-    began: float
-    ended: float
-    restored: list[Sighting] | None = None
+    started_at: float
+    ended_at: float
+    restored_states: list[ObservedState] | None = None
 
 
-class Record:
+class GameRecord:
+    """Collects the moves and observations of a game day, which `replay.py` checks afterwards."""
+
     def __init__(self) -> None:
         self.rooms: dict[str, Room] = {}
         self.moves: dict[int, Move] = {}
         self.deploys: dict[str, Deploy] = {}  # by program
         self.backups: dict[str, BackupRun] = {}  # by ID
-        self.old_versions: list[Sighting] = []
-        self._ids = itertools.count(1)
+        self.old_versions: list[ObservedState] = []
+        self._move_ids = itertools.count(1)
 
     def new_move(self, op: Op, program: str, action: str) -> Move:
-        move = Move(next(self._ids), op, program, action)
+        move = Move(next(self._move_ids), op, program, action)
         self.moves[move.id] = move
         return move
 
@@ -97,8 +104,8 @@ class Record:
         item = next(iter(states[0]["vault"]), "") if len(states) == 2 else ""
         actions = ["give", "take"] if item else ["play" if deploy is None else deploy.field] * len(states)
         moves = [self.new_move(op, program, action) for action in actions]
-        for move, other, state in zip(moves, reversed(moves), states, strict=True):
-            move.parent, move.totals, move.item = state["move"], rules.totals(state), item
-            move.partner = 0 if other is move else other.id
+        for move, other_move, state in zip(moves, reversed(moves), states, strict=True):
+            move.parent_id, move.totals, move.item = state["move"], rules.totals(state), item
+            move.partner_id = 0 if other_move is move else other_move.id
             rules.apply(state, move.id, move.action, item)
         op.args["moves"] = [move.id for move in moves]

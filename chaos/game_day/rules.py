@@ -12,28 +12,31 @@ from lastgood_server.chaos.game_day.game import Game
 
 State = dict[str, Any]
 Field = Literal["hp", "xp"]
-FIELDS: Final[tuple[Field, ...]] = ("hp", "xp")  # those that faulty versions corrupt
+FIELDS: Final[tuple[Field, ...]] = ("hp", "xp")  # the fields that faulty versions corrupt
 ITEMS_PER_ROOM: Final = 4
-REWARD: Final = 10
-OVERPAYMENT: Final = 90
+REWARD: Final = 10  # `xp` per quest
+OVERPAYMENT: Final = 90  # the additional `xp` per quest that a faulty version pays
 
 
-def new_room(room_id: str, move: int, size_bytes: int) -> State:
-    """`room_id` distinguishes the rooms that have had the same name. `move` identifies the save of a state."""
-    state = Game(move, size_bytes).state
+def new_room(room_id: str, move_id: int, size_bytes: int) -> State:
+    """Returns the initial state of a room, whose `vault` holds the items that it can trade.
+
+    `room_id` distinguishes rooms that have had the same name. `move_id` identifies the move that saves this state.
+    """
+    state = Game(move_id, size_bytes).state
     for player in state["players"]:
         player |= {"xp": 0, "quests": 0}
-    return state | {"id": room_id, "move": move, "vault": [f"{room_id}/{item}" for item in range(ITEMS_PER_ROOM)]}
+    return state | {"id": room_id, "move": move_id, "vault": [f"{room_id}/{item}" for item in range(ITEMS_PER_ROOM)]}
 
 
-def apply(state: State, move: int, action: str, item: str = "") -> tuple[int, int]:
+def apply(state: State, move_id: int, action: str, item: str = "") -> tuple[int, int]:
     """Performs a move. Returns the position of the player who completed a quest, and that player's previous `hp`.
 
     The action is `play`, one side of a trade (`give` or `take`), or the field that a faulty version corrupts.
     """
-    rng = random.Random(move)
+    rng = random.Random(move_id)
     Game.resume(state, rng).step()
-    state["move"] = move
+    state["move"] = move_id
     if action == "give":
         state["vault"].remove(item)
     elif action == "take":

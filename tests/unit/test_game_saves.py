@@ -49,7 +49,7 @@ def test_state_is_compact_only_while_everything_changes(encode):
     game, space = Game(1, 20_000), Space()
     space.save(encode(game.state))
     for _ in range(20):
-        payload = encode(game.step(acting=1_000))
+        payload = encode(game.step(active_players=1_000))
         assert space.save(payload) <= len(payload) + 200
     written_bytes = [space.save(encode(game.step())) for _ in range(20)]
     assert sum(written_bytes[2:]) / 18 <= 1_500

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from lastgood_server.chaos.game_day import replay, rules
-from lastgood_server.chaos.game_day.record import BackupRun, Deploy, Record, Room, Sighting
+from lastgood_server.chaos.game_day.record import BackupRun, Deploy, GameRecord, ObservedState, Room
 from lastgood_server.chaos.verdict.history import Op
 
 
@@ -14,7 +14,7 @@ class Game:
     """Two rooms in a store without faults."""
 
     def __init__(self):
-        self.record, self.versions = Record(), {}
+        self.record, self.versions = GameRecord(), {}
         for name in "ab":
             now = time.monotonic()
             op = Op(0, "open", name, {}, now, now, "ok")
@@ -31,12 +31,12 @@ class Game:
             self.versions[name].append(states[name])
         op.returned = time.monotonic()
 
-    def sighting(self, name, lvc):
-        return Sighting.of(self.versions[name][lvc - 1], time.monotonic(), lvc=lvc)
+    def observation(self, name, lvc):
+        return ObservedState.from_state(self.versions[name][lvc - 1], time.monotonic(), lvc=lvc)
 
     def failed_checks(self):
         for name, room in self.record.rooms.items():
-            room.final = self.sighting(name, len(self.versions[name]))
+            room.final_state = self.observation(name, len(self.versions[name]))
         return {check for check, problems in replay.Replay(self.record).problems.items() if problems}
 
 
@@ -46,10 +46,10 @@ class Game:
         ("ab", "ab", "ok", set()),
         ("ab", "ab", "info", set()),
         ("ab", "", "info", set()),
-        ("a", "", "ok", {replay.ONCE}),
-        ("a", "aa", "ok", {replay.ONCE}),
-        ("a", "a", "fail", {replay.ONCE}),
-        ("ab", "a", "info", {replay.TRADES}),
+        ("a", "", "ok", {replay.EXACTLY_ONCE_CHECK}),
+        ("a", "aa", "ok", {replay.EXACTLY_ONCE_CHECK}),
+        ("a", "a", "fail", {replay.EXACTLY_ONCE_CHECK}),
+        ("ab", "a", "info", {replay.TRADES_CHECK}),
     ],
 )
 def test_stored_effects_must_match_reported_outcomes(names, stored_in, outcome, expected):
@@ -65,25 +65,27 @@ def test_inexact_or_missing_remedy_fails(field, error):
     game = Game()
     deploy = game.record.deploys["bad"] = Deploy("bad", field)
     game.play("a", "bad")
-    deploy.remedy_began = time.monotonic()
+    deploy.remedy_started_at = time.monotonic()
     if error is not None:
         good, corrected = game.versions["a"][0], copy.deepcopy(game.versions["a"][1])
         for before, player in zip(good["players"], corrected["players"], strict=True):
             player[field] = before["hp"] if field == "hp" else rules.REWARD * player["quests"]
         corrected["players"][0][field] += error
         game.versions["a"].append(corrected)
-    deploy.remedy_ended = time.monotonic()
-    assert game.failed_checks() - {replay.ONCE} == (set() if error == 0 else {replay.REMEDY[field]})
+    deploy.remedy_ended_at = time.monotonic()
+    assert game.failed_checks() - {replay.EXACTLY_ONCE_CHECK} == (
+        set() if error == 0 else {replay.REMEDY_CHECKS[field]}
+    )
 
 
 @pytest.mark.parametrize(("lvc", "program", "is_right"), [(2, "good", True), (1, "good", False), (2, "other", False)])
 def test_old_version_must_have_correct_content_and_author(lvc, program, is_right):
     game = Game()
     game.play("a")
-    sighting = game.sighting("a", 2)
-    sighting.lvc, sighting.author = lvc, (program, "game")
-    game.record.old_versions.append(sighting)
-    assert game.failed_checks() == (set() if is_right else {replay.HISTORY})
+    observation = game.observation("a", 2)
+    observation.lvc, observation.author = lvc, (program, "game")
+    game.record.old_versions.append(observation)
+    assert game.failed_checks() == (set() if is_right else {replay.HISTORY_CHECK})
 
 
 @pytest.mark.parametrize(
@@ -98,8 +100,10 @@ def test_old_version_must_have_correct_content_and_author(lvc, program, is_right
 )
 def test_backup_must_be_consistent_across_rooms(lvcs, is_consistent):
     game = Game()
-    began = time.monotonic()
+    started_at = time.monotonic()
     for names in ("a", "b", "ab"):
         game.play(names)
-    game.record.backups["run"] = BackupRun(began, time.monotonic(), [game.sighting(*row) for row in lvcs.items()])
-    assert game.failed_checks() == (set() if is_consistent else {replay.BACKUPS})
+    game.record.backups["run"] = BackupRun(
+        started_at, time.monotonic(), [game.observation(*row) for row in lvcs.items()]
+    )
+    assert game.failed_checks() == (set() if is_consistent else {replay.BACKUPS_CHECK})
