@@ -14,7 +14,7 @@ from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.transfer_cuts.cases import CASES, CaseOutcome, run_case
-from lastgood_server.chaos.transfer_cuts.lag import SETTINGS, Lag, TooLate
+from lastgood_server.chaos.transfer_cuts.lag import SETTINGS, Lag, TransferTimeout
 from lastgood_server.tools.local import LocalCluster
 
 LINK_RATE = 32 * MIB  # bytes/s towards the receiver, all links together
@@ -42,19 +42,19 @@ async def _cases(results: Results, cluster: LocalCluster, fabric: Fabric, size_m
                 lag = Lag(arena, store, (await arena.followers())[0], seed=seed)
                 try:
                     outcomes.append(await run_case(case, lag, size_mib * MIB, rate=link_rate))
-                    await lag.roots()
-                except TooLate as error:
+                    await lag.snapshot_roots()
+                except TransferTimeout as error:
                     results.note(f"cut_lastgood_{case.name}: {error}")
-            if case.faults == 0 and outcomes:
+            if case.fault_count == 0 and outcomes:
                 calm_rate = statistics.median(outcome.rate or 0.0 for outcome in outcomes)
             _add(results, f"cut_lastgood_{case.name.replace('-', '_')}", outcomes, calm_rate)
 
 
 def _add(results: Results, name: str, outcomes: list[CaseOutcome], calm_rate: float) -> None:
-    results.add(f"{name}_sent_twice", [outcome.twice / 1e6 for outcome in outcomes], "MB")
-    beside = [(outcome.carried - outcome.total) / 1e6 for outcome in outcomes]
+    results.add(f"{name}_sent_twice", [outcome.resent_bytes / 1e6 for outcome in outcomes], "MB")
+    beside = [(outcome.wire_bytes - outcome.total_bytes) / 1e6 for outcome in outcomes]
     results.add(f"{name}_on_the_wire_beside_the_pages", beside, "MB")
-    if outcomes and not outcomes[0].case.faults:
+    if outcomes and not outcomes[0].case.fault_count:
         results.add(f"{name}_rate", [outcome.rate / 1e6 for outcome in outcomes if outcome.rate], "MB/s")
         return
     first = [outcome.first_byte_s for outcome in outcomes if outcome.first_byte_s is not None]

@@ -1,1 +1,1 @@
-"""Transfers that are cut on their way, and what that costs. Partitions are in `chaos/faults/partitions.py`."""
+"""Interrupts snapshot transfers and measures the cost. Other partitions are in `chaos/faults/partitions.py`."""

@@ -1,6 +1,7 @@
-"""Interruptions of an install, one case at a time, with their cost as the proxies count it.
+"""Test cases that each interrupt a snapshot transfer in one way, and measure the cost of the interruption.
 
-The tests and `lastgood chaos run transfer-partition` check limits. `python -m benchmarks transfer` prints figures.
+The tests and `lastgood chaos run transfer-partition` check the cost against limits. `python -m benchmarks transfer`
+prints the measurements.
 """
 
 from __future__ import annotations
@@ -10,159 +11,180 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from lastgood_server.chaos.transfer_cuts.lag import Lag, arrived, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.lag import Lag, describe_progress, resent_bytes_max
 from lastgood_server.chaos.verdict.findings import Finding
 
-CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
+CUT_S: Final = 2.0  # longer than the timeout after which a receiver reconnects
 FLAP_S: Final = 0.2
-FLAPS: Final = 6
-BACK_S_MAX: Final = 5.0  # from the end of a fault to the next byte
-BACK_SHARE: Final = 0.9  # of the rate before it
+FLAP_COUNT: Final = 6
+RESUME_S_MAX: Final = 5.0  # from the end of a fault to the next byte
+RECOVERED_RATE_FRACTION: Final = 0.9  # the fraction of its earlier rate that a resumed transfer must reach
 TRANSFER_LISTENERS: Final = ("bulk",)
 
 
 @dataclass(frozen=True)
 class Case:
-    """`faults`: how many cuts or kills there are, each of which may cost what was on its way."""
+    """One way to interrupt a snapshot transfer. `run` injects the faults while the transfer is in progress."""
 
     name: str
-    about: str
+    description: str
     run: Callable[[Lag], Awaitable[None]]
-    faults: int = 1
+    fault_count: int = 1  # the number of cuts or kills, each of which may lose the data in flight
 
 
 @dataclass(frozen=True)
 class CaseOutcome:
-    """Of one case. `carried`: bytes on the wire in all; `twice`: as the receiver's row says; `first_byte_s`: from the
-    end of the fault (of a kill: of the receiver until its new process answers, of the sender at once) to the next byte.
-    """
+    """The measurements of one case. Rates are in bytes per second, and None if they could not be measured."""
 
     case: Case
-    row: dict[str, Any]
-    carried: int
+    transfer: dict[str, Any]  # the receiver's final entry in `GET /v1/transfers`
+    wire_bytes: int  # all bytes sent to the receiver on the transfer links, as counted by the proxies
+    # The time from the end of the fault to the next byte. A kill of the receiver ends when its new process responds,
+    # and a kill of the sender ends immediately.
     first_byte_s: float | None
-    rate: float | None
-    rate_before: float | None
-    rate_after: float | None
+    rate: float | None  # over the entire transfer
+    rate_before: float | None  # before the last fault
+    rate_after: float | None  # after the last fault
 
     @property
-    def total(self) -> int:
-        return int(self.row["total_bytes"])
+    def total_bytes(self) -> int:
+        return int(self.transfer["total_bytes"])
 
     @property
-    def twice(self) -> int:
-        return int(self.row["resent_bytes"])
+    def resent_bytes(self) -> int:
+        return int(self.transfer["resent_bytes"])
 
     @property
-    def twice_max(self) -> int:
-        return resent_bytes_max(self.row, self.case.faults)
+    def resent_bytes_limit(self) -> int:
+        return resent_bytes_max(self.transfer, self.case.fault_count)
 
     def findings(self) -> list[Finding]:
-        """Judges an install that was cut once."""
-        first, before, after = (value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after))
+        """Checks a transfer that was interrupted once."""
+        first_byte_s, rate_before, rate_after = (
+            value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after)
+        )
         return [
             Finding(
-                "the transfer ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"
+                "the transfer ends well",
+                self.transfer["state"] == "done",
+                f"{self.transfer['state']}, {self.total_bytes:,} bytes",
             ),
-            Finding("the cut was felt", self.row["resumes"] > 0, f"{self.row['resumes']} resumes"),
-            Finding("little is sent twice", self.twice <= self.twice_max, f"{self.twice:,} bytes"),
-            Finding("it goes on soon", 0 < first <= BACK_S_MAX, f"first byte after {first:.2f} s"),
+            Finding("the cut was felt", self.transfer["resumes"] > 0, f"{self.transfer['resumes']} resumes"),
+            Finding(
+                "little is sent twice", self.resent_bytes <= self.resent_bytes_limit, f"{self.resent_bytes:,} bytes"
+            ),
+            Finding("it goes on soon", 0 < first_byte_s <= RESUME_S_MAX, f"first byte after {first_byte_s:.2f} s"),
             Finding(
                 "the rate comes back",
-                after >= BACK_SHARE * before > 0,
-                f"{before:,.0f} bytes/s before the cut, {after:,.0f} after it",
+                rate_after >= RECOVERED_RATE_FRACTION * rate_before > 0,
+                f"{rate_before:,.0f} bytes/s before the cut, {rate_after:,.0f} after it",
             ),
         ]
 
 
-async def run_case(case: Case, lag: Lag, count: int, *, rate: int) -> CaseOutcome:
-    """Makes the follower lag by `count` bytes, lets the case happen to its install, waits for its end.
+async def run_case(case: Case, follower: Lag, missed_bytes: int, *, rate: int) -> CaseOutcome:
+    """Makes the follower miss `missed_bytes` of writes, injects the case's faults, and waits for the transfer to end.
 
-    Raises TooLate; the links are good again afterwards in any case.
+    Raises TransferTimeout. The links are restored even if the case fails.
     """
     try:
-        await lag.make(count, rate=rate)
-        await case.run(lag)
-        row = await lag.done()
-        lag.arena.say(f"the transfer is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
-        carried = await lag.carried()
-        return CaseOutcome(case, row, carried, lag.first_byte_s(), lag.rate(), lag.rate_before(), lag.rate_after())
+        await follower.fall_behind(missed_bytes, rate=rate)
+        await case.run(follower)
+        transfer = await follower.done()
+        follower.drill.say(
+            f"the transfer is {transfer['state']}: {describe_progress(transfer)}, {transfer['resent_bytes']:,} of them twice"
+        )
+        wire_bytes = await follower.wire_bytes()
+        return CaseOutcome(
+            case,
+            transfer,
+            wire_bytes,
+            follower.first_byte_s(),
+            follower.rate(),
+            follower.rate_before(),
+            follower.rate_after(),
+        )
     finally:
-        await lag.stop()
+        await follower.stop()
 
 
-async def _nothing(lag: Lag) -> None:
-    """To compare with."""
+async def _no_fault(follower: Lag) -> None:
+    """Leaves the transfer undisturbed, as a baseline for the other cases."""
 
 
-def cut(share: float, way: str, seconds: float = CUT_S) -> Callable[[Lag], Awaitable[None]]:
-    """`way`: "in" (what comes to the receiver), "out" (what it asks for), both on the transfer links alone; or "both",
-    and then all links of the receiver."""
+def cut(fraction: float, direction: str, seconds: float = CUT_S) -> Callable[[Lag], Awaitable[None]]:
+    """Returns a fault that cuts links for `seconds`, once `fraction` of the bytes have arrived.
 
-    async def run(lag: Lag) -> None:
-        row = await lag.until(share)
-        lag.arena.say(f"cut for {seconds:g} s ({WAYS[way]}): {arrived(row)}")
-        if way == "both":
-            await lag.arena.isolate(lag.victim)
+    The direction "in" blocks the data that is sent to the receiver, and "out" blocks its requests. These affect only
+    the transfer links. "both" isolates the receiver completely.
+    """
+
+    async def run(follower: Lag) -> None:
+        transfer = await follower.until(fraction)
+        follower.drill.say(f"cut for {seconds:g} s ({DIRECTIONS[direction]}): {describe_progress(transfer)}")
+        if direction == "both":
+            await follower.drill.isolate(follower.victim)
         else:
-            pairs = [(other, lag.victim) if way == "in" else (lag.victim, other) for other in lag.others]
-            await lag.arena.cut_pairs(pairs, listeners=TRANSFER_LISTENERS)
+            pairs = [
+                (other, follower.victim) if direction == "in" else (follower.victim, other) for other in follower.others
+            ]
+            await follower.drill.cut_pairs(pairs, listeners=TRANSFER_LISTENERS)
         await asyncio.sleep(seconds)
-        lag.ended()
-        await lag.heal(row)
+        follower.mark_fault_ended()
+        await follower.heal(transfer)
 
     return run
 
 
-async def _flapping(lag: Lag) -> None:
-    await lag.until(0.2)
-    for _ in range(FLAPS):
-        await lag.arena.isolate(lag.victim)
+async def _flap_links(follower: Lag) -> None:
+    await follower.until(0.2)
+    for _ in range(FLAP_COUNT):
+        await follower.drill.isolate(follower.victim)
         await asyncio.sleep(FLAP_S)
-        lag.ended()
-        await lag.arena.heal()
+        follower.mark_fault_ended()
+        await follower.drill.heal()
         await asyncio.sleep(FLAP_S)
 
 
-async def _receiver_killed(lag: Lag) -> None:
-    await lag.until(0.5)
-    await lag.arena.kill(lag.victim)
-    await lag.arena.restart(lag.victim)
-    await lag.answers(lag.victim)
-    lag.ended()
+async def _kill_receiver(follower: Lag) -> None:
+    await follower.until(0.5)
+    await follower.drill.kill(follower.victim)
+    await follower.drill.restart(follower.victim)
+    await follower.wait_until_live(follower.victim)
+    follower.mark_fault_ended()
 
 
-async def _sender_killed(lag: Lag) -> None:
-    row = await lag.until(0.5)
-    sender = row["peer"] or lag.others[0]
-    await lag.arena.kill(sender)
-    lag.ended()
+async def _kill_sender(follower: Lag) -> None:
+    transfer = await follower.until(0.5)
+    sender = transfer["peer"] or follower.others[0]
+    await follower.drill.kill(sender)
+    follower.mark_fault_ended()
     await asyncio.sleep(CUT_S)
-    await lag.arena.restart(sender)
+    await follower.drill.restart(sender)
 
 
-async def _leader_changed(lag: Lag) -> None:
-    await lag.until(0.5)
-    leader = await lag.arena.leader()
-    heir = next(node_id for node_id in lag.others if node_id != leader)
-    lag.ended()
-    moved = await lag.arena.move_leader(heir)
-    lag.arena.say(f"leadership {'moved' if moved else 'was asked to move'} from {leader} to {heir}")
+async def _change_leader(follower: Lag) -> None:
+    await follower.until(0.5)
+    leader = await follower.drill.leader()
+    successor = next(node_id for node_id in follower.others if node_id != leader)
+    follower.mark_fault_ended()
+    has_moved = await follower.drill.move_leader(successor)
+    follower.drill.say(f"leadership {'moved' if has_moved else 'was asked to move'} from {leader} to {successor}")
 
 
-WAYS: Final = {"in": "one way, what comes", "out": "one way, what is asked for", "both": "both ways, all links"}
+DIRECTIONS: Final = {"in": "one way, what comes", "out": "one way, what is asked for", "both": "both ways, all links"}
 CASES: Final[dict[str, Case]] = {
     case.name: case
     for case in (
-        Case("uncut", "nothing happens", _nothing, faults=0),
+        Case("uncut", "nothing happens", _no_fault, fault_count=0),
         *(
-            Case(f"cut-{way}-{share}", f"cut at {share} %, {about}", cut(share / 100, way))
-            for way, about in WAYS.items()
-            for share in (10, 50, 90)
+            Case(f"cut-{direction}-{fraction}", f"cut at {fraction} %, {description}", cut(fraction / 100, direction))
+            for direction, description in DIRECTIONS.items()
+            for fraction in (10, 50, 90)
         ),
-        Case("flapping", f"cut {FLAPS} times for {FLAP_S:g} s", _flapping, faults=FLAPS),
-        Case("receiver-killed", "the receiver killed half way", _receiver_killed),
-        Case("sender-killed", "the sender killed half way", _sender_killed),
-        Case("leader-changed", "the leader changed half way", _leader_changed),
+        Case("flapping", f"cut {FLAP_COUNT} times for {FLAP_S:g} s", _flap_links, fault_count=FLAP_COUNT),
+        Case("receiver-killed", "the receiver killed half way", _kill_receiver),
+        Case("sender-killed", "the sender killed half way", _kill_sender),
+        Case("leader-changed", "the leader changed half way", _change_leader),
     )
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lastgood_server.chaos.transfer_cuts.cases import BACK_S_MAX, CASES, CaseOutcome
+from lastgood_server.chaos.transfer_cuts.cases import CASES, RESUME_S_MAX, CaseOutcome
 from lastgood_server.chaos.transfer_cuts.lag import MIB
 
 
@@ -22,7 +22,7 @@ def findings(*, state="done", resumes=1, twice=MIB, first=0.2, after=95.0):
         ({"twice": 2 * MIB, "resumes": 2}, set()),
         ({"twice": 9 * MIB, "resumes": 9}, {"little is sent twice"}),
         ({"first": None}, {"it goes on soon"}),
-        ({"first": BACK_S_MAX + 1}, {"it goes on soon"}),
+        ({"first": RESUME_S_MAX + 1}, {"it goes on soon"}),
         ({"after": 80.0}, {"the rate comes back"}),
         ({"after": None}, {"the rate comes back"}),
     ],
