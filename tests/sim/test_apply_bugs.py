@@ -1,4 +1,6 @@
-"""With a bug in apply on one, two or all nodes, `lastgood skip` leads out and no acknowledged write is lost."""
+"""After a bug in apply halts one, two or all nodes, `lastgood skip` recovers the cluster and its acknowledged
+writes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.tiers import slow_after
 @pytest.mark.parametrize("at_deadline", [False, True], ids=["write", "deadline"])
 @pytest.mark.parametrize("faulty", [1, 2, 3])
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))
-def test_there_is_a_way_out(seed: int, faulty: int, at_deadline: bool) -> None:
+def test_skip_or_transfer_recovers_halted_nodes(seed: int, faulty: int, at_deadline: bool) -> None:
     ways = {1: ("copy",), 2: ("copy", "skip without"), 3: ("skip", "skip without")}[faulty]
     assert run_apply_bug(seed, faulty, at_deadline=at_deadline) in ways
 
@@ -46,7 +48,7 @@ def _tells_no_new_node(patches: Patches) -> None:
     ("plant", "faulty", "found"),
     [(_asks_nobody, 2, "has lost the writes"), (_forgets_refusals, 3, "one skip"), (_tells_no_new_node, 3, "new node")],
 )
-def test_the_simulation_finds_a_wrong_way_out(plant: Any, faulty: int, found: str) -> None:
+def test_planted_bug_in_skip_is_detected(plant: Any, faulty: int, found: str) -> None:
     with Patches() as patches:
         plant(patches)
         assert any(found in run_apply_bug(seed, faulty) for seed in range(20))

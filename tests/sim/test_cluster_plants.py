@@ -1,4 +1,4 @@
-"""Planted bugs of every layer are found by whole simulated clusters, the quick ones here (all: `hunt.py`)."""
+"""The simulation detects planted bugs in every layer. These tests cover the quick ones, and `hunt.py` covers all."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from lastgood_server.chaos.sim.cluster.command import SIMULATOR, ClusterJob, run_one
+from lastgood_server.chaos.sim.cluster.command import SIMULATOR_ERROR, ClusterJob, run_job
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from tests.tiers import slow_except
 
@@ -85,20 +85,20 @@ RULES = QUICK | HISTORIES | ARCHIVE
 
 
 @pytest.mark.parametrize("name", sorted(PLANTS))
-def test_every_plant_still_finds_its_place_in_the_product(name: str) -> None:
+def test_plant_patches_existing_attributes(name: str) -> None:
     with ExitStack() as stack:
         PLANTS[name].plant(stack)
 
 
 @pytest.mark.promise(of="detection")
 @pytest.mark.parametrize("name", slow_except(["no-barrier", "next-author"], RULES))
-def test_a_planted_bug_is_found(name: str) -> None:
-    """Any change of the product shifts the seeds. Another one then shows the bug, or this one shows it otherwise."""
+def test_planted_bug_violates_expected_rule(name: str) -> None:
+    """Tries many seeds, because any change to the product can alter which seed exposes the bug, and how."""
     others = []
     for seed in SEEDS:
-        violations = run_one(ClusterJob(seed, PLANTS[name].nodes, name)).violations
+        violations = run_job(ClusterJob(seed, PLANTS[name].nodes, name)).violations
         if violations and violations[0][1].startswith(RULES[name]):
             return
         others += violations[:1]
-        assert all(rule != SIMULATOR for _, rule, _ in others), others[-1]
-    pytest.fail(f"{len(SEEDS)} seeds did not show {name} ({PLANTS[name].text}), but {others}")
+        assert all(rule != SIMULATOR_ERROR for _, rule, _ in others), others[-1]
+    pytest.fail(f"{len(SEEDS)} seeds did not show {name} ({PLANTS[name].description}), but {others}")

@@ -1,4 +1,4 @@
-"""The truth of the whole-cluster simulation judges real state machines: silent on sound ones, loud on planted bugs."""
+"""The simulation's reference model accepts correct state machines, and detects planted bugs in them."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def play(seed: int, entries: int = 150, plant: str | None = None) -> list[tuple[
     return found
 
 
-def test_a_rollback_to_the_present_restores_what_a_timer_of_the_same_entry_made_of_it() -> None:
+def test_model_accepts_interval_snapshot_and_rollback_in_same_entry() -> None:
     """Seed 465 of three nodes: the snapshot that was due came first, and the checker did not know."""
     found: list[tuple[str, str]] = []
     checker, rig = Checker(), Rig()
@@ -196,7 +196,7 @@ def test_a_rollback_to_the_present_restores_what_a_timer_of_the_same_entry_made_
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_sound_machines_hold(seed: int) -> None:
+def test_correct_state_machines_cause_no_violations(seed: int) -> None:
     assert play(seed) == []
 
 
@@ -223,6 +223,6 @@ def test_sound_machines_hold(seed: int) -> None:
         ("not-covered", ("6", "10")),
     ],
 )
-def test_planted_bugs_are_named(plant: str, invariant: str | tuple[str, ...]) -> None:
+def test_model_reports_expected_rule_for_planted_bug(plant: str, invariant: str | tuple[str, ...]) -> None:
     named = next((found[0][0] for seed in range(12) if (found := play(seed, plant=plant))), None)
     assert named is not None and named.startswith(invariant)

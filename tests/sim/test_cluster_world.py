@@ -1,4 +1,4 @@
-"""The world of whole nodes: one seed is one run, and what must be a violation is one."""
+"""Tests the simulated world's determinism and its detection of failures, and deadlines and authors within it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def hashes(*seeds: int) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_one_seed_is_one_run_whatever_ran_before() -> None:
+def test_run_is_independent_of_earlier_runs_in_process() -> None:
     together, alone = hashes(7, 8), hashes(8)
     assert together["8"] == alone["8"] != together["7"]
 
@@ -67,7 +67,7 @@ def ask(world: World, name: str, op: str, **args: object):  # type: ignore[no-un
     return found[0]
 
 
-def test_a_deadline_counts_a_power_cut_once_and_no_clock_of_a_running_cluster(heard: Heard) -> None:
+def test_deadline_counts_downtime_once_and_ignores_clock_skew_while_running(heard: Heard) -> None:
     with World(Scenario(), 5, heard) as world:
         ahead_s = dict.fromkeys(world.nodes, 0)
         for name, node in world.nodes.items():
@@ -111,7 +111,7 @@ def test_a_deadline_counts_a_power_cut_once_and_no_clock_of_a_running_cluster(he
         assert (still_open(), world.violations) == ([], [])
 
 
-def test_a_node_that_ends_itself_is_a_violation_unless_its_disk_failed(world: World, heard: Heard) -> None:
+def test_halt_is_a_violation_unless_disk_failed(world: World, heard: Heard) -> None:
     broken = next(node for node in world.nodes.values() if not node.leads)
     broken.break_sync()
     assert ask(world, world.leader.name, "putSpace", space="s").status == 201  # type: ignore[union-attr]
@@ -123,7 +123,7 @@ def test_a_node_that_ends_itself_is_a_violation_unless_its_disk_failed(world: Wo
     assert [invariant for _, invariant, _ in world.violations] == ["10 halt"]
 
 
-def test_an_exception_that_nobody_takes_is_a_violation(world: World) -> None:
+def test_unhandled_exception_is_a_violation(world: World) -> None:
     node = world.nodes["n1"]
     assert node.life is not None and node.life.loop is not None
     node.life.after(0.0, node.life.loop.call_soon, lambda: 1 // 0)
@@ -131,7 +131,7 @@ def test_an_exception_that_nobody_takes_is_a_violation(world: World) -> None:
     assert [invariant for _, invariant, _ in world.violations] == ["unhandled"]
 
 
-def test_each_node_tells_who_made_a_change(world: World) -> None:
+def test_every_node_reports_author_of_change(world: World) -> None:
     """Whichever node was asked for it; here the program is the operation, and the address the node."""
     follower = next(name for name, node in world.nodes.items() if not node.leads)
     ask(world, follower, "putSpace", space="s")

@@ -1,17 +1,17 @@
-"""Copies in a simulated cluster end when their fault does, and nothing stays pinned."""
+"""A stalled snapshot transfer reports its cause, pins no resources, and finishes when the fault ends."""
 
 from __future__ import annotations
 
 import pytest
 
-from lastgood_server.chaos.sim.cluster.copies import FAULTS, RULE, run_copy
+from lastgood_server.chaos.sim.cluster.copies import FAULTS, RULE, run_stalled_transfer
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.pins import CheckpointPins
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_copy_makes_progress_or_says_why_not_and_holds_nothing(fault: str) -> None:
-    assert run_copy(1, fault) == []
+def test_stalled_transfer_reports_reason_and_releases_pins(fault: str) -> None:
+    assert run_stalled_transfer(1, fault) == []
 
 
 @pytest.mark.slow
@@ -19,8 +19,10 @@ def test_a_copy_makes_progress_or_says_why_not_and_holds_nothing(fault: str) -> 
     ("fault", "owner", "method", "missed"),
     [("lost_receiver", CheckpointPins, "sweep", "no state"), ("overtaking_log", Fetcher, "_check_needed", "given up")],
 )
-def test_the_check_sees_a_broken_rule(monkeypatch, fault: str, owner: type, method: str, missed: str) -> None:
-    monkeypatch.setattr("lastgood_server.chaos.sim.cluster.copies.LIMIT_S", 4.0)
+def test_leaked_pin_or_needless_transfer_is_detected(
+    monkeypatch, fault: str, owner: type, method: str, missed: str
+) -> None:
+    monkeypatch.setattr("lastgood_server.chaos.sim.cluster.copies.STEP_TIMEOUT_S", 4.0)
     monkeypatch.setattr(owner, method, lambda *_: None)
-    ((_, rule, text),) = run_copy(1, fault)
+    ((_, rule, text),) = run_stalled_transfer(1, fault)
     assert rule == RULE and missed in text

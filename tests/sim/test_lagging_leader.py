@@ -45,7 +45,7 @@ def write(space: str, content: bytes) -> tuple[str, dict]:
 
 
 @pytest.mark.parametrize("node_count", [pytest.param(1, id="starting node"), pytest.param(3, id="new leader")])
-def test_nothing_is_decided_on_a_state_that_lags(node_count: int) -> None:
+def test_requests_are_not_planned_against_stale_state(node_count: int) -> None:
     scenario = Scenario(
         node_count=node_count, sync_s=(0.02,), clock_drift=0, checkpoint_interval_ms=600_000, checkpoint_bytes=1 << 30,
         journal_bytes_max=4 << 20, segment_bytes=1 << 20,

@@ -1,8 +1,11 @@
-"""A bug in apply on one, two or all nodes, while clients write and nodes crash. A supervisor starts nodes again, and an
-operator does what `lastgood skip` says.
+"""Simulates a bug in apply on one, two or all nodes, while clients write and nodes crash.
 
-No acknowledged write may be lost, unless the operator has confirmed the skip of its entry without a member. No refused
-write may be there, none twice, one skip must be enough, and a node that is added later must serve.
+A supervisor restarts the nodes, and an operator follows the instructions of `lastgood skip`. The run checks that:
+
+- No acknowledged write is lost, unless the operator has confirmed the skip of its entry without some member.
+- No refused write takes effect, and no write takes effect twice.
+- One skip is enough.
+- A node that is added later can serve requests.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any, Final
 from lastgood_server.chaos.sim.cluster.config import SettingsFile, peer
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.scenario import CUTS_LOG, KEEPS_LOG, Scenario
+from lastgood_server.chaos.sim.cluster.scenario import COMPACTS_LOG, KEEPS_LOG, Scenario
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.answer import Answer
@@ -25,43 +28,50 @@ from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.wal.disk import install_file
 
-POISON: Final = "poison"
-CLIENTS: Final = 3
+POISON_SPACE: Final = "poison"
+CLIENT_COUNT: Final = 3
 STEP_S: Final = 0.1
-ANSWER_S: Final = 2.0
-LIMIT_S: Final = 90.0
-NEW: Final = "n9"
+RESPONSE_TIMEOUT_S: Final = 2.0
+RUN_TIMEOUT_S: Final = 90.0
+NEW_NODE: Final = "n9"
 
 
-def run_apply_bug(seed: int, faulty: int, *, nodes: int = 3, at_deadline: bool = False, loud: bool = False) -> str:
-    """Runs one seed with the bug on so many nodes: in a write, or in the rollback `at_deadline`. Returns what went
-    wrong after `violation: `, else the operator's way out: `skip`, `skip without`, or `copy`."""
-    rng = random.Random(f"apply/{seed}/{faulty}")
-    sizes = rng.choice([KEEPS_LOG, CUTS_LOG])
+def run_apply_bug(
+    seed: int, faulty_count: int, *, nodes: int = 3, at_deadline: bool = False, loud: bool = False
+) -> str:
+    """Runs one seed with a bug on `faulty_count` nodes.
+
+    The bug is in a write, or with `at_deadline`, in the rollback of an expired update. Returns `violation: ` and a
+    description if a check fails. Otherwise, it returns how the operator resolved the halt: `skip`, `skip without` (the
+    confirmation of some members), or `copy` (a snapshot transfer from a healthy node).
+    """
+    rng = random.Random(f"apply/{seed}/{faulty_count}")
+    sizes = rng.choice([KEEPS_LOG, COMPACTS_LOG])
     scenario = replace(Scenario(node_count=nodes, key_ttl_ms=600_000, heartbeat_ms=100, timer_s=0.02), **sizes)
     with World(scenario, seed, loud=loud) as world, Patches() as patches:
-        day = world.watch = BadDay(world, rng, at_deadline)
-        day.plant(patches, {NEW, *rng.sample(world.names, faulty)})
-        for _ in day.steps():
+        run = world.watch = ApplyBugRun(world, rng, at_deadline)
+        run.plant(patches, {NEW_NODE, *rng.sample(world.names, faulty_count)})
+        for _ in run.steps():
             world.run(STEP_S)
-            if world.time_s > LIMIT_S:
-                world.bad("no way out", f"halted at {day.entries}; last answer: {day.last}")
+            if world.time_s > RUN_TIMEOUT_S:
+                world.bad("no way out", f"halted at {run.halt_indexes}; last answer: {run.last_response}")
             if world.violations:
                 break
-        return f"violation: {world.violations[0]}" if world.violations else day.way
+        return f"violation: {world.violations[0]}" if world.violations else run.resolution
 
 
-class BadDay(Watch):
-    """Clients, supervisor, operator and checker of one run. Each write sets a byte of its own."""
+class ApplyBugRun(Watch):
+    """Acts as the clients, supervisor, operator and checker of one run. Each write sets a different byte."""
 
     def __init__(self, world: World, rng: random.Random, at_deadline: bool) -> None:
         self._world, self._rng, self._at_deadline = world, rng, at_deadline
-        self.entries: set[int] = set()  # at which nodes have halted
-        self.way = ""
-        self.last: object = None
-        self._outcomes: dict[tuple[str, int], int | None] = {}  # (space, offset) -> entry; None if it was refused
-        self._sent = 0
-        self._writing = True
+        self.halt_indexes: set[int] = set()  # the log indexes at which nodes have halted
+        self.resolution = ""
+        self.last_response: object = None
+        # Maps the (space, offset) of each finished write to its log index, or to None if it was refused.
+        self._write_indexes: dict[tuple[str, int], int | None] = {}
+        self._write_count = 0
+        self._is_writing = True
 
     # ---------------------------------------------------------------- the bug and the supervisor
     def plant(self, patches: Patches, faulty: set[str]) -> None:
@@ -69,12 +79,12 @@ class BadDay(Watch):
 
         def fail() -> None:
             if self._world.timeline.running in faulty:
-                raise KeyError(POISON)
+                raise KeyError(POISON_SPACE)
 
         def small(applier: Applier, operations: list[Any], outcomes: list[Any]) -> Any:
             first, done = len(outcomes), applying(applier, operations, outcomes)
             new = zip(operations[first:], outcomes[first:], strict=False)
-            if any(one.space == POISON and type(outcome).__name__ == "TxDone" for one, outcome in new):
+            if any(one.space == POISON_SPACE and type(outcome).__name__ == "TxDone" for one, outcome in new):
                 fail()
             return done
 
@@ -89,136 +99,150 @@ class BadDay(Watch):
             applying = patches.set(Applier, "_small", small)
 
     def opened(self, node: SimNode) -> None:
-        node.excused = True  # `halted` judges
+        node.excused = True  # A halt is not automatically a violation; `halted` decides that.
 
     def halted(self, node: SimNode, error: BaseException) -> None:
-        found = UNAPPLIABLE.search(str(error))
-        if found is None or f"KeyError: '{POISON}'" not in str(error):
+        index_match = UNAPPLIABLE.search(str(error))
+        if index_match is None or f"KeyError: '{POISON_SPACE}'" not in str(error):
             self._world.bad("10 halt", f"{node.name}: {error!r}")
             return
-        self.entries.add(int(found[1]))
-        if len(self.entries) > 1:
-            self._world.bad("one skip is enough", f"nodes have halted at {sorted(self.entries)}")
-        if node.name == NEW and self.way != "copy":
+        self.halt_indexes.add(int(index_match[1]))
+        if len(self.halt_indexes) > 1:
+            self._world.bad("one skip is enough", f"nodes have halted at {sorted(self.halt_indexes)}")
+        if node.name == NEW_NODE and self.resolution != "copy":
             self._world.bad("a new node serves", str(error))
-        if self._rng.random() < 0.9:  # the file is not synced
+        if self._rng.random() < 0.9:  # A real node does not sync the halt file, so it is sometimes lost.
             node.disk.on_effect = node.disk.before_sync = None
             install_file(node.disk, f"/data/{HALTED}", str(error).encode())
 
-    def down(self, node: SimNode, why: str) -> None:
+    def down(self, node: SimNode, reason: str) -> None:
         self._world.after(self._rng.choice([0.1, 0.5, 2.0]), node.start)
 
     # ---------------------------------------------------------------- clients
-    def _write(self, space: str, *, again: bool) -> None:
-        """Begins a write, and with `again` the next one when it is decided."""
-        if self._writing:
-            self._sent += 1
-            self._attempt(space, self._sent, again)
+    def _start_write(self, space: str, *, continuously: bool) -> None:
+        """Starts a write. With `continuously`, another one follows whenever the outcome of a write is known."""
+        if self._is_writing:
+            self._write_count += 1
+            self._send_write(space, self._write_count, continuously)
 
-    def _attempt(self, space: str, offset: int, again: bool) -> None:
-        def answered(answer: Any) -> None:
-            if answer is None or answer.status in (429, 503, 504):
-                self._world.after(STEP_S, self._attempt, space, offset, again)
+    def _send_write(self, space: str, offset: int, continuously: bool) -> None:
+        def on_response(response: Any) -> None:
+            if response is None or response.status in (429, 503, 504):
+                self._world.after(STEP_S, self._send_write, space, offset, continuously)
                 return
-            if answer.status != 200 and answer.body["code"] != "skipped":
-                self._world.bad("a clear error", str(answer.body))
-            self._outcomes[space, offset] = int(answer.body["tx_id"].split("-")[0]) if answer.status == 200 else None
-            if again:
-                self._world.after(self._rng.random() * 0.2, partial(self._write, space, again=True))
+            if response.status != 200 and response.body["code"] != "skipped":
+                self._world.bad("a clear error", str(response.body))
+            self._write_indexes[space, offset] = (
+                int(response.body["tx_id"].split("-")[0]) if response.status == 200 else None
+            )
+            if continuously:
+                self._world.after(self._rng.random() * 0.2, partial(self._start_write, space, continuously=True))
 
         args = {"space": space, "offset": offset, "data": b"\1", "idempotency_key": f"write-{offset}"}
-        self._world.ask(self._rng.choice(self._world.names), "putData", args, ANSWER_S, answered)
+        self._world.ask(self._rng.choice(self._world.names), "putData", args, RESPONSE_TIMEOUT_S, on_response)
 
-    def _ask(self, name: str | None, op: str, **args: Any) -> Iterator[None]:
-        """Asks that node, or any. Leaves the answer in `last`."""
-        answers: list[Answer | None] = []
-        self._world.ask(name or self._rng.choice(self._world.names), op, args, ANSWER_S, answers.append)
-        while not answers:
+    def _request(self, name: str | None, op: str, **args: Any) -> Iterator[None]:
+        """Sends a request to the named node or to a random one, and stores the response in `last_response`."""
+        responses: list[Answer | None] = []
+        self._world.ask(name or self._rng.choice(self._world.names), op, args, RESPONSE_TIMEOUT_S, responses.append)
+        while not responses:
             yield
-        self.last = answers[0]
+        self.last_response = responses[0]
 
-    def _surely(self, op: str, **args: Any) -> Iterator[None]:
-        yield from self._ask(None, op, **args)
-        while getattr(self.last, "status", 0) not in (200, 201):
-            yield from self._ask(None, op, **args)
+    def _retry_until_success(self, op: str, **args: Any) -> Iterator[None]:
+        yield from self._request(None, op, **args)
+        while getattr(self.last_response, "status", 0) not in (200, 201):
+            yield from self._request(None, op, **args)
 
     # ---------------------------------------------------------------- the run
     def steps(self) -> Iterator[None]:
-        """Time goes on at each yield."""
+        """Performs the run. The caller advances the virtual time at each yield."""
         world, rng = self._world, self._rng
         world.start()
-        for space in ("room", POISON):
-            yield from self._surely("putSpace", space=space)
-        for _ in range(CLIENTS):
-            self._write("room", again=True)
+        for space in ("room", POISON_SPACE):
+            yield from self._retry_until_success("putSpace", space=space)
+        for _ in range(CLIENT_COUNT):
+            self._start_write("room", continuously=True)
         if self._at_deadline:
-            yield from self._surely("openUpdate", space=POISON, label="v2", deadline_s=1, idempotency_key="v2")
+            yield from self._retry_until_success(
+                "openUpdate", space=POISON_SPACE, label="v2", deadline_s=1, idempotency_key="v2"
+            )
         else:
-            world.after(rng.random(), partial(self._write, POISON, again=False))
-        while not self.entries:
+            world.after(rng.random(), partial(self._start_write, POISON_SPACE, continuously=False))
+        while not self.halt_indexes:
             yield
-        absent = world.nodes[rng.choice(world.names)] if len(world.names) > 2 and rng.random() < 0.4 else None
-        if absent is not None:
-            absent.switch_off()
-        yield from self._way_out(absent)
-        if absent is not None:
-            absent.switch_on()
-        world.add_node(NEW, SettingsFile([*world.names, NEW], join=True)).start()
-        place = peer(NEW)
-        yield from self._surely("addMember", id=NEW, raft=place.raft, bulk=place.bulk, http=place.http)
-        self._writing = False
-        while len(self._outcomes) < self._sent:
-            yield from self._copy_if_halted()
+        offline_node = world.nodes[rng.choice(world.names)] if len(world.names) > 2 and rng.random() < 0.4 else None
+        if offline_node is not None:
+            offline_node.switch_off()
+        yield from self._resolve_halt(offline_node)
+        if offline_node is not None:
+            offline_node.switch_on()
+        world.add_node(NEW_NODE, SettingsFile([*world.names, NEW_NODE], join=True)).start()
+        addresses = peer(NEW_NODE)
+        yield from self._retry_until_success(
+            "addMember", id=NEW_NODE, raft=addresses.raft, bulk=addresses.bulk, http=addresses.http
+        )
+        self._is_writing = False
+        while len(self._write_indexes) < self._write_count:
+            yield from self._transfer_if_halted()
         for name in world.names:
-            yield from self._check(name)
+            yield from self._check_writes(name)
 
-    def _way_out(self, absent: SimNode | None) -> Iterator[None]:
-        """Repeats the command until it succeeds. Nodes crash meanwhile, also in the middle of it."""
-        world, rng, entry = self._world, self._rng, min(self.entries)
-        without: list[str] = []
-        copy = False
-        while not self.way:
-            asked = rng.choice(world.names)
+    def _resolve_halt(self, offline_node: SimNode | None) -> Iterator[None]:
+        """Retries `lastgood skip` until it succeeds. Nodes may crash at any time, even during the request."""
+        world, rng, halt_index = self._world, self._rng, min(self.halt_indexes)
+        excluded_members: list[str] = []
+        should_transfer = False
+        while not self.resolution:
+            node_name = rng.choice(world.names)
             if rng.random() < 0.1:
-                victim = world.nodes[rng.choice([asked, asked, *world.names])]
+                victim = world.nodes[rng.choice([node_name, node_name, *world.names])]
                 victim.crash(power=rng.random() < 0.5, after_effects=rng.randint(1, 8))
-            yield from self._ask(asked, "skipEntry", entry=entry, copy=copy, without=without)
-            body: Any = getattr(self.last, "body", {})
+            yield from self._request(
+                node_name, "skipEntry", entry=halt_index, copy=should_transfer, without=excluded_members
+            )
+            body: Any = getattr(self.last_response, "body", {})
             if body.get("action") in ("skip", "skipped_before"):
-                self.way = "skip without" if without else "skip"
+                self.resolution = "skip without" if excluded_members else "skip"
                 if [update["label"] for update in body["not_rolled_back"]] not in (["v2"] * self._at_deadline, [""]):
                     world.bad("the update is named", str(body))
             elif body.get("action") in ("copy", "none"):
-                self.way = "copy"
-            copy = "applied" in body or (copy and "silent" in body)
-            without = [*without, *body.get("replayed", ())]  # they have lost the file, or crashed before the entry
-            if absent is not None and body.get("silent") == [absent.name]:
+                self.resolution = "copy"
+            should_transfer = "applied" in body or (should_transfer and "silent" in body)
+            # The "replayed" members have lost the halt file, or crashed before they reached the entry.
+            excluded_members = [*excluded_members, *body.get("replayed", ())]
+            if offline_node is not None and body.get("silent") == [offline_node.name]:
                 if rng.random() < 0.5:
-                    without = [*without, absent.name]
+                    excluded_members = [*excluded_members, offline_node.name]
                 else:
-                    absent.switch_on()
-                    absent = None
+                    offline_node.switch_on()
+                    offline_node = None
 
-    def _copy_if_halted(self) -> Iterator[None]:
-        """After a copy the entry stays in the log, so a faulty node that meets it later needs a copy too."""
+    def _transfer_if_halted(self) -> Iterator[None]:
+        """Requests another snapshot transfer if needed, because the entry stays in the log and can halt more nodes."""
         yield
-        if self.way == "copy":
-            yield from self._ask(None, "skipEntry", entry=min(self.entries), copy=True)
+        if self.resolution == "copy":
+            yield from self._request(None, "skipEntry", entry=min(self.halt_indexes), copy=True)
 
-    def _check(self, name: str) -> Iterator[None]:
-        for space in ("room", POISON):
-            yield from self._ask(name, "getData", space=space)
-            while getattr(self.last, "status", 0) != 200:
-                yield from self._copy_if_halted()
-                yield from self._ask(name, "getData", space=space)
-            read: Any = getattr(self.last, "body", None)
-            there = {offset for offset, byte in enumerate(read.data) if byte}
-            outcomes = {offset: entry for (of, offset), entry in self._outcomes.items() if of == space}
-            acknowledged = {offset for offset, entry in outcomes.items() if entry is not None}
-            given_up = self.entries if self.way == "skip without" else set()
-            if lost := {offset for offset in acknowledged - there if outcomes[offset] not in given_up}:
-                self._world.bad("1 acknowledged", f"{name} has lost the writes {sorted(lost)} of {space}")
-            rolled_back = space == POISON and self._at_deadline and self.way == "copy"
-            if there - acknowledged or read.lvc != len(there) + rolled_back:
-                text = f"{name}: {space} has {len(there)} writes at version {read.lvc}; refused: {there - acknowledged}"
+    def _check_writes(self, name: str) -> Iterator[None]:
+        """Checks that a node has applied each acknowledged write exactly once, and no other write."""
+        for space in ("room", POISON_SPACE):
+            yield from self._request(name, "getData", space=space)
+            while getattr(self.last_response, "status", 0) != 200:
+                yield from self._transfer_if_halted()
+                yield from self._request(name, "getData", space=space)
+            read: Any = getattr(self.last_response, "body", None)
+            stored_offsets = {offset for offset, byte in enumerate(read.data) if byte}
+            index_by_offset = {
+                offset: index for (write_space, offset), index in self._write_indexes.items() if write_space == space
+            }
+            acked_offsets = {offset for offset, index in index_by_offset.items() if index is not None}
+            abandoned_indexes = self.halt_indexes if self.resolution == "skip without" else set()
+            if lost_offsets := {
+                offset for offset in acked_offsets - stored_offsets if index_by_offset[offset] not in abandoned_indexes
+            }:
+                self._world.bad("1 acknowledged", f"{name} has lost the writes {sorted(lost_offsets)} of {space}")
+            was_rolled_back = space == POISON_SPACE and self._at_deadline and self.resolution == "copy"
+            if stored_offsets - acked_offsets or read.lvc != len(stored_offsets) + was_rolled_back:
+                text = f"{name}: {space} has {len(stored_offsets)} writes at version {read.lvc}; refused: {stored_offsets - acked_offsets}"
                 self._world.bad("8 refused", text)

@@ -1,4 +1,4 @@
-"""Runs seeds of whole clusters and prints one line a size; the command behind `make sim`.
+"""Simulates a range of seeds and prints one summary line per cluster size. `make sim` runs this command.
 
 python -m lastgood_server.chaos.sim.cluster --seeds 0:500 --nodes 3 [--jobs 2] [--plant NAME]
 python -m lastgood_server.chaos.sim.cluster --trace 17 --nodes 3
@@ -25,7 +25,7 @@ from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
 from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODES, FOUNDERS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
-SHOWN: Final = (
+SUMMARY_COUNTERS: Final = (
     "acks",
     "writes",
     "reads",
@@ -39,22 +39,21 @@ SHOWN: Final = (
     "archived",
     "trades",
 )
-SHOWN_BAD_MAX: Final = 5
-SIMULATOR: Final = "simulator"  # the rule that a fault of the simulator itself breaks
-SEEDS_A_PROCESS: Final = 100
+DETAILED_FAILURES_MAX: Final = 5
+SIMULATOR_ERROR: Final = "simulator"  # the rule under which an exception in the simulator itself is reported
+SEEDS_PER_PROCESS: Final = 100
 
 
 class ClusterJob(NamedTuple):
-    """One seed to run. `fleet`: on two clusters of so many nodes each. `history`: about changes of members.
-    `archive`: about old moments."""
+    """The parameters of one simulation run."""
 
     seed: int
     nodes: int
-    plant: str | None = None
-    fleet: bool = False
-    history: bool = False
-    archive: bool = False
-    trades: bool = False
+    plant: str | None = None  # the name of a bug to inject
+    fleet: bool = False  # Simulate two clusters of `nodes` nodes each.
+    history: bool = False  # Concentrate on membership changes.
+    archive: bool = False  # Concentrate on reads of old versions.
+    trades: bool = False  # Concentrate on atomic saves.
 
     @property
     def command(self) -> str:
@@ -65,8 +64,8 @@ class ClusterJob(NamedTuple):
         return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
 
 
-def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
-    """One seed. A fault of the simulator counts as a violation: it must never look like a pass."""
+def run_job(job: ClusterJob, *, loud: bool = False) -> Verdict:
+    """Runs one seed. An exception in the simulator counts as a violation, so that it never looks like a pass."""
     layer = None if job.plant is None else PLANTS[job.plant].layer
     try:
         if job.fleet or layer == "fleet":
@@ -78,61 +77,61 @@ def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
     except Exception as error:
         if loud:
             raise
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        text = f"{error!r} ({where.filename.rsplit('/', 1)[-1]}:{where.lineno})"
-        return Verdict(job.seed, [(0.0, SIMULATOR, text)], {}, 0.0, "")
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        text = f"{error!r} ({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
+        return Verdict(job.seed, [(0.0, SIMULATOR_ERROR, text)], {}, 0.0, "")
 
 
-def run_all(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJob, Verdict]]:
-    """One after the other, or in `processes` processes; in order."""
+def run_jobs(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJob, Verdict]]:
+    """Runs the jobs in this process or in a pool, and yields their verdicts in the order of `jobs`."""
     gc.collect()
     gc.freeze()  # the collector need not scan imported objects after each run
-    if processes <= 1 and len(jobs) <= SEEDS_A_PROCESS:  # each seed leaves garbage that slows the next ones
+    if processes <= 1 and len(jobs) <= SEEDS_PER_PROCESS:  # each seed leaves garbage that slows the next ones
         for job in jobs:
-            yield job, run_one(job)
+            yield job, run_job(job)
         return
     with multiprocessing.get_context("spawn").Pool(
-        max(1, processes), gc.freeze, maxtasksperchild=SEEDS_A_PROCESS
+        max(1, processes), gc.freeze, maxtasksperchild=SEEDS_PER_PROCESS
     ) as pool:
-        yield from zip(jobs, pool.imap(run_one, jobs), strict=True)
+        yield from zip(jobs, pool.imap(run_job, jobs), strict=True)
 
 
 def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
-    """Runs a range of seeds and prints its line; True when none broke a rule. A planted bug ends at its first find."""
-    began_s, began_cpu_s = time.monotonic(), time.process_time()
+    """Runs the jobs, prints a summary, and returns whether all passed. Stops as soon as a planted bug is detected."""
+    start_s, start_cpu_s = time.monotonic(), time.process_time()
     counts: Counter[str] = Counter()
-    kinds: Counter[str] = Counter()
-    bad: list[int] = []
-    done = 0
-    for job, verdict in run_all(jobs, processes):
-        done += 1
+    failures_by_rule: Counter[str] = Counter()
+    failed_seeds: list[int] = []
+    run_count = 0
+    for job, verdict in run_jobs(jobs, processes):
+        run_count += 1
         counts.update(verdict.counts)
         if verdict.violations:
-            bad.append(job.seed)
-            kinds.update({invariant for _, invariant, _ in verdict.violations})
-            if len(bad) <= SHOWN_BAD_MAX:
+            failed_seeds.append(job.seed)
+            failures_by_rule.update({invariant for _, invariant, _ in verdict.violations})
+            if len(failed_seeds) <= DETAILED_FAILURES_MAX:
                 for at_s, invariant, text in verdict.violations[:3]:
                     print(f"  seed {job.seed}: {invariant} at {at_s} s: {text[:600]}")
                 print(f"  again: {job.command}", flush=True)
             if job.plant is not None:
                 break
-    took_s, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
-    shown = " ".join(f"{name.replace(' ', '_')}={counts[name]}" for name in SHOWN)
-    found = "".join(f" [{kind}]={count}" for kind, count in kinds.items())
-    cpu = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 and len(jobs) <= SEEDS_A_PROCESS else ""
+    elapsed_s, cpu_s = time.monotonic() - start_s, time.process_time() - start_cpu_s
+    counts_text = " ".join(f"{name.replace(' ', '_')}={counts[name]}" for name in SUMMARY_COUNTERS)
+    rules_text = "".join(f" [{rule}]={count}" for rule, count in failures_by_rule.items())
+    cpu_text = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 and len(jobs) <= SEEDS_PER_PROCESS else ""
     nodes = ",".join(map(str, sorted({job.nodes for job in jobs})))
     print(
-        f"whole cluster nodes={nodes} seeds={done} violations={len(bad)}{found} {shown} seconds={took_s:.1f}{cpu}",
+        f"whole cluster nodes={nodes} seeds={run_count} violations={len(failed_seeds)}{rules_text} {counts_text} seconds={elapsed_s:.1f}{cpu_text}",
         flush=True,
     )
-    if bad:
-        print(f"  violating seeds: {' '.join(map(str, bad[:50]))}", flush=True)
-    return not bad
+    if failed_seeds:
+        print(f"  violating seeds: {' '.join(map(str, failed_seeds[:50]))}", flush=True)
+    return not failed_seeds
 
 
-def show(job: ClusterJob) -> bool:
-    """One seed with all that happened. True when it broke no rule."""
-    verdict = run_one(job, loud=True)
+def trace_job(job: ClusterJob) -> bool:
+    """Runs one seed and prints its full trace. Returns whether it passed."""
+    verdict = run_job(job, loud=True)
     for at_s, invariant, text in verdict.violations:
         print(f"violation at {at_s} s: {invariant}: {text}")
     print(
@@ -143,7 +142,7 @@ def show(job: ClusterJob) -> bool:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """The command line. Exit 1 when any run broke a rule."""
+    """Runs the command. The exit status is 1 if any run has violated an invariant."""
     parser = argparse.ArgumentParser(
         prog="python -m lastgood_server.chaos.sim.cluster",
         description=__doc__,
@@ -170,7 +169,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     arguments = parser.parse_args(argv)
 
-    def job(seed: int, nodes: int | None) -> ClusterJob:
+    def create_job(seed: int, nodes: int | None) -> ClusterJob:
         usual = FOUNDERS[seed % len(FOUNDERS)] if arguments.history else 1 if arguments.fleet else 3
         usual = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)] if arguments.archive else usual
         return ClusterJob(
@@ -183,8 +182,11 @@ def main(argv: list[str] | None = None) -> int:
             arguments.trades,
         )
 
-    wanted = arguments.nodes or [None]
+    node_counts = arguments.nodes or [None]
     if arguments.trace is not None:
-        return 0 if show(job(arguments.trace, wanted[0])) else 1
-    held = [run_seeds([job(seed, nodes) for seed in arguments.seeds], processes=arguments.jobs) for nodes in wanted]
-    return 0 if all(held) else 1
+        return 0 if trace_job(create_job(arguments.trace, node_counts[0])) else 1
+    pass_results = [
+        run_seeds([create_job(seed, nodes) for seed in arguments.seeds], processes=arguments.jobs)
+        for nodes in node_counts
+    ]
+    return 0 if all(pass_results) else 1

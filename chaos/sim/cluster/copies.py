@@ -1,7 +1,8 @@
-"""Checks the rule of copies (invariant 7): a copy makes progress, or it says why not and holds nothing.
+"""Checks invariant 7: a snapshot transfer either makes progress, or reports why it cannot and pins no resources.
 
-A follower falls behind the journal and comes back under one fault that keeps its copy from ending. While the fault
-lasts, the copy has to name it, and the others may keep nothing for it. When the fault ends, the copy has to end too.
+A follower falls behind the leader's journal, and restarts under a fault that stalls its transfer. During the fault, the
+transfer must report the cause, and the other nodes must not retain anything for it. After the fault, the transfer must
+finish.
 """
 
 from __future__ import annotations
@@ -27,27 +28,27 @@ from lastgood_server.node.pages.heap import HASHED
 
 RULE: Final = "7 copies"
 FAULTS: Final = ("tight_disk", "blocked_port", "overtaking_log", "bad_page", "lost_receiver")
-PATIENCE_S: Final = 2.0  # in place of the product's times without progress, which no run would reach
-LIMIT_S: Final = 15.0  # for each thing that has to happen
-LOOK_S: Final = 0.05
+STALL_TIMEOUT_S: Final = 2.0  # replaces the product's stall timeouts, which are longer than a run
+STEP_TIMEOUT_S: Final = 15.0
+POLL_S: Final = 0.05
 
 
-class Broken(Exception):
-    """Ends a run whose violation is recorded."""
+class RunAborted(Exception):
+    """Ends a run after its violation has been recorded."""
 
 
-def run_copy(seed: int, fault: str, *, loud: bool = False) -> list[tuple[float, str, str]]:
-    """Runs one copy under one of FAULTS. Returns the violations, of all invariants."""
+def run_stalled_transfer(seed: int, fault: str, *, loud: bool = False) -> list[tuple[float, str, str]]:
+    """Runs one snapshot transfer under one of the `FAULTS`, and returns the violations of any invariant."""
     checker = Checker()
     scenario = replace(Scenario(), **SHORT)
     with World(scenario, seed, checker, loud=loud) as world, Patches() as patches:
         checker.world = world
-        patches.set(pins, "STALL_S", PATIENCE_S)
-        patches.set(kept_journal, "PATIENCE_S", PATIENCE_S)
+        patches.set(pins, "STALL_S", STALL_TIMEOUT_S)
+        patches.set(kept_journal, "PATIENCE_S", STALL_TIMEOUT_S)
         checker.transfers.observe(patches)
         try:
-            CopyRun(world, checker, patches).go(fault)
-        except Broken:
+            StalledTransferRun(world, checker, patches).run(fault)
+        except RunAborted:
             pass
     return world.violations
 
@@ -58,129 +59,152 @@ def _runtime(node: SimNode) -> NodeRuntime:
     return node.runtime
 
 
-class CopyRun:
-    """One run. Each of FAULTS is a method, which starts the follower and returns when the fault has ended."""
+class StalledTransferRun:
+    """Runs one stalled transfer. Each name in `FAULTS` is a method that starts the receiver under that fault."""
 
     def __init__(self, world: World, checker: Checker, patches: Patches) -> None:
         self._world, self._checker, self._patches = world, checker, patches
         self._workload = Workload(world, checker, random.Random(f"copies/{world.seed}"))
         world.start()
-        self._until("the cluster opens", lambda: not unsettled(world, checker))
-        self._follower, self._other = (node for node in world.nodes.values() if not node.leads)
+        self._wait_until("the cluster opens", lambda: not unsettled(world, checker))
+        self._receiver, self._healthy_follower = (node for node in world.nodes.values() if not node.leads)
         self._leader = next(node for node in world.nodes.values() if node.leads)
 
-    def go(self, fault: str) -> None:
-        follower = self._follower
+    def run(self, fault: str) -> None:
+        receiver = self._receiver
         self._workload.start()
         self._world.run(0.3)
-        behind = follower.journal.last_index
-        follower.crash()
+        last_index_at_crash = receiver.journal.last_index
+        receiver.crash()
         if fault == "overtaking_log":
-            self._other.journal.keep_from(0)
-        self._until("the journal is cut", lambda: self._leader.journal.first_index > behind + 20)
+            self._healthy_follower.journal.keep_from(0)
+        self._wait_until("the journal is cut", lambda: self._leader.journal.first_index > last_index_at_crash + 20)
         getattr(self, fault)()
         self._workload.stopped = True
-        self._until("the copy ends", lambda: not self._workload.running and not unsettled(self._world, self._checker))
-        self._other.journal.keep_from(None)
-        self._require_nothing_held()
-        if _runtime(follower).transfers.fetcher._store.exists:
-            self._checker.bad(RULE, f"{follower.name} keeps the progress file of a copy that has ended")
+        self._wait_until(
+            "the copy ends", lambda: not self._workload.running and not unsettled(self._world, self._checker)
+        )
+        self._healthy_follower.journal.keep_from(None)
+        self._require_nothing_pinned()
+        if _runtime(receiver).transfers.fetcher._store.exists:
+            self._checker.bad(RULE, f"{receiver.name} keeps the progress file of a copy that has ended")
         judge_nodes(self._world, self._checker, "after the copy")
 
     # ---------------------------------------------------------------- faults
 
     def tight_disk(self) -> None:
-        self._start_and(lambda: self._follower.fill_disk(4096))
+        """The receiver temporarily has too little disk space for the transfer."""
+        self._start_receiver_then(lambda: self._receiver.fill_disk(4096))
         self._require_reason("no room")
-        self._require_nothing_held()
-        self._follower.free_disk()
+        self._require_nothing_pinned()
+        self._receiver.free_disk()
 
     def blocked_port(self) -> None:
+        """The transfer ports are temporarily unreachable."""
         with Patches() as patches:
-            self._block(patches)
-            self._follower.start()
+            self._block_transfer_ports(patches)
+            self._receiver.start()
             self._require_reason("its bulk port can't be reached")
-            self._require_nothing_held()
+            self._require_nothing_pinned()
 
     def overtaking_log(self) -> None:
-        """The ports stay blocked, and a node with a longer journal takes over."""
-        self._block(self._patches)
-        self._follower.start()
+        """The ports stay blocked, but a node with a longer journal becomes leader, so no transfer is needed."""
+        self._block_transfer_ports(self._patches)
+        self._receiver.start()
         self._require_reason("its bulk port can't be reached")
-        self._world.ask(self._leader.name, "moveLeader", {"id": self._other.name}, LIMIT_S, lambda answer: None)
-        self._until("the other node leads", lambda: self._other.leads)
+        self._world.ask(
+            self._leader.name, "moveLeader", {"id": self._healthy_follower.name}, STEP_TIMEOUT_S, lambda response: None
+        )
+        self._wait_until("the other node leads", lambda: self._healthy_follower.leads)
         self._require_reason("given up")
 
     def bad_page(self) -> None:
-        """A page that the follower lacks is damaged on both other nodes. Nobody writes to it any more."""
+        """A page that the receiver needs is corrupt on both other nodes, and is never overwritten."""
         self._workload.stopped = True
-        self._until("the clients end", lambda: not self._workload.running)
-        self._ask("putSpace", {"space": "junk"})
+        self._wait_until("the clients end", lambda: not self._workload.running)
+        self._request("putSpace", {"space": "junk"})
         write = {"offset": offset_of(0), "data": encode(self._workload.value())}
-        self._ask("postTx", {"space": "junk", "writes": [write], "tx_id": "junk"})
+        self._request("postTx", {"space": "junk", "writes": [write], "tx_id": "junk"})
         self._checker.rotten.update(self._world.names)
-        self._rot(self._leader)
-        self._rot(self._other)
-        self._follower.start()
+        self._corrupt_page(self._leader)
+        self._corrupt_page(self._healthy_follower)
+        self._receiver.start()
         self._require_reason("no member has 1 of its pages")
-        repairer = _runtime(self._follower).repairs.repairer
-        self._until(
+        repairer = _runtime(self._receiver).repairs.repairer
+        self._wait_until(
             "the page is named", lambda: any("space 'junk'" in page.location for page in repairer.corrupt_pages)
         )
 
     def lost_receiver(self) -> None:
-        """The follower dies in the middle of its copy, and stays away."""
-        self._checker.transfers.lie_in_wait(1, lambda receiver, sender: self._follower.crash(after_effects=0))
-        self._follower.start()
-        self._until("the follower dies", lambda: not self._follower.up)
-        self._require_nothing_held()
-        self._follower.start()
+        """The receiver crashes during its transfer, and stays offline until the others have released their pins."""
+        self._checker.transfers.lie_in_wait(1, lambda receiver, sender: self._receiver.crash(after_effects=0))
+        self._receiver.start()
+        self._wait_until("the follower dies", lambda: not self._receiver.up)
+        self._require_nothing_pinned()
+        self._receiver.start()
 
-    def _start_and(self, act: Callable[[], None]) -> None:
-        self._follower.start()
-        self._until("the follower runs", lambda: self._follower.runtime is not None, look_s=0.0001)
-        act()
+    def _start_receiver_then(self, inject_fault: Callable[[], None]) -> None:
+        self._receiver.start()
+        self._wait_until("the follower runs", lambda: self._receiver.runtime is not None, poll_s=0.0001)
+        inject_fault()
 
-    def _rot(self, node: SimNode) -> None:
-        self._until("the write is applied", lambda: node.machine.applied_index >= self._leader.machine.applied_index)
+    def _corrupt_page(self, node: SimNode) -> None:
+        """Flips a bit in the space `junk`, after the digest of the page has been computed."""
+        self._wait_until(
+            "the write is applied", lambda: node.machine.applied_index >= self._leader.machine.applied_index
+        )
         space = node.machine.registry.by_name["junk"]
         heap, slot = space.heap, space.table.leaves[0].slot_of[offset_of(0) // space.page_size]
-        self._until("the page has its digest", lambda: bool(heap.flags[slot] & HASHED))
+        self._wait_until("the page has its digest", lambda: bool(heap.flags[slot] & HASHED))
         heap.view[(slot + 1) * space.page_size - 1] ^= 1
 
-    def _block(self, patches: Patches) -> None:
-        """Attempts to connect to a bulk port get no answer."""
+    def _block_transfer_ports(self, patches: Patches) -> None:
+        """Silently drops all attempts to connect to a transfer port."""
         network = self._world.network
         connect = network.connect
-        patches.set(network, "connect", lambda life, to, made: to[1] == TRANSFER_PORT or connect(life, to, made))
+        patches.set(
+            network,
+            "connect",
+            lambda life, address, on_result: address[1] == TRANSFER_PORT or connect(life, address, on_result),
+        )
 
-    def _ask(self, op: str, args: dict[str, Any]) -> None:
-        answers: list[Any] = []
-        self._world.ask(self._leader.name, op, args, LIMIT_S, answers.append)
-        self._until(f"{op} succeeds", lambda: any(answer and answer.status < 300 for answer in answers))
+    def _request(self, op: str, args: dict[str, Any]) -> None:
+        responses: list[Any] = []
+        self._world.ask(self._leader.name, op, args, STEP_TIMEOUT_S, responses.append)
+        self._wait_until(f"{op} succeeds", lambda: any(response and response.status < 300 for response in responses))
 
-    # ---------------------------------------------------------------- the rule
+    # ---------------------------------------------------------------- checks
 
-    def _require_reason(self, words: str) -> None:
-        def says() -> bool:
-            runtime = self._follower.runtime
-            return runtime is not None and any(words in (row.reason or "") for row in runtime.transfers.registry.rows())
+    def _require_reason(self, expected_text: str) -> None:
+        def is_reported() -> bool:
+            runtime = self._receiver.runtime
+            return runtime is not None and any(
+                expected_text in (row.reason or "") for row in runtime.transfers.registry.rows()
+            )
 
-        self._until(f"the copy says {words!r}", says)
+        self._wait_until(f"the copy says {expected_text!r}", is_reported)
 
-    def _require_nothing_held(self) -> None:
-        def holds(node: SimNode) -> bool:
+    def _require_nothing_pinned(self) -> None:
+        def has_pins(node: SimNode) -> bool:
             transfers = _runtime(node).transfers
-            state = transfers._source._served.checkpoint()
-            return state is not None or bool(node.storage.stored.undo.held_segments) or transfers._kept_from is not None
+            checkpoint = transfers._source._served.checkpoint()
+            return (
+                checkpoint is not None
+                or bool(node.storage.stored.undo.held_segments)
+                or transfers._kept_from is not None
+            )
 
-        self._until("no state and no journal is kept", lambda: not holds(self._leader) and not holds(self._other))
+        self._wait_until(
+            "no state and no journal is kept",
+            lambda: not has_pins(self._leader) and not has_pins(self._healthy_follower),
+        )
 
-    def _until(self, what: str, holds: Callable[[], bool], look_s: float = LOOK_S) -> None:
-        world, stop_s = self._world, self._world.time_s + LIMIT_S
-        while not world.violations and not holds():
+    def _wait_until(self, description: str, condition: Callable[[], bool], poll_s: float = POLL_S) -> None:
+        """Advances the time until `condition` is true. Raises RunAborted after a timeout or any other violation."""
+        world, stop_s = self._world, self._world.time_s + STEP_TIMEOUT_S
+        while not world.violations and not condition():
             if world.time_s >= stop_s:
-                self._checker.bad(RULE, f"not within {LIMIT_S:.0f} s: {what}")
-            world.run(look_s)
+                self._checker.bad(RULE, f"not within {STEP_TIMEOUT_S:.0f} s: {description}")
+            world.run(poll_s)
         if world.violations:
-            raise Broken
+            raise RunAborted

@@ -1,6 +1,7 @@
-"""The safety checks of the consensus adapter, each with a patch that removes it. The simulation must then find a bug.
+"""Patches that each remove one safety check of the consensus adapter, so that tests can show that it is necessary.
 
-The product has no switch for them. A patch lasts until the `Patches` are undone.
+Each function is named after the check that it removes. The product has no switches for these checks, and a removal
+lasts until the `Patches` are undone. S1 and S2 refer to the PySyncObj defects that are listed in docs/raft.md.
 """
 
 from __future__ import annotations
@@ -24,197 +25,203 @@ from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
 
 Removal: TypeAlias = Callable[[Patches], None]
-EVERYTHING: Final = 1 << 60  # an index that no log reaches
+UNREACHABLE_INDEX: Final = 1 << 60
 
 
-# ---------------------------------------------------------------------- promises
+# ---------------------------------------------------------------------- durability
 def barrier(patches: Patches) -> None:
-    """Votes and acknowledgements leave only when what they promise is on the disk."""
+    """Sends votes and acknowledgements before they are durable."""
     queue = Wire._queue
-    patches.set(Wire, "_queue", lambda self, peer, needs_lsn, message: queue(self, peer, 0, message))
-    rewind_detector(patches)  # promises are broken now without any damage, which is not what it is for
+    patches.set(Wire, "_queue", lambda self, peer, required_lsn, message: queue(self, peer, 0, message))
+    # A power cut now loses acknowledged records, which the detector would treat as a disk fault.
+    rewind_detector(patches)
 
 
 def self_durable(patches: Patches) -> None:
-    """The leader counts itself only when its own disk has the entry."""
+    """Lets the leader count itself towards the quorum before the entry is durable on its own disk."""
     on_success = ReplicationFlow._on_success
 
-    def counted(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
-        with Patches() as briefly:
-            briefly.set(self._core.journal, "durable_index", EVERYTHING)
-            on_success(self, peer, cid, message)
+    def assume_durable(self: ReplicationFlow, peer: Any, connection_id: int, message: Any) -> None:
+        with Patches() as temporary_patches:
+            temporary_patches.set(self._core.journal, "durable_index", UNREACHABLE_INDEX)
+            on_success(self, peer, connection_id, message)
 
-    patches.set(ReplicationFlow, "_on_success", counted)
+    patches.set(ReplicationFlow, "_on_success", assume_durable)
     patches.set(CoreState, "visible_commit", lambda self: self.engine.commit)
     rewind_detector(patches)
 
 
 def votes(patches: Patches) -> None:
-    """Term and vote are journalled."""
+    """Keeps the term and the vote only in memory."""
 
-    def forgotten(self: JournalAdapter, term: int, vote: str | None) -> None:
+    def set_in_memory_only(self: JournalAdapter, term: int, vote: str | None) -> None:
         self.term, self._vote = term, vote
 
-    patches.set(JournalAdapter, "setCurrentTerm", forgotten)
+    patches.set(JournalAdapter, "setCurrentTerm", set_in_memory_only)
     rewind_detector(patches)
 
 
 def rewind_detector(patches: Patches) -> None:
-    """A node whose journal has less than others remember neither votes nor acknowledges."""
+    """Lets a node vote and acknowledge even if its journal has lost records that other nodes remember."""
     patches.set(RewindDetector, "on_witness", lambda self, peer, message: None)
 
 
 # ---------------------------------------------------------------------- the log
 def lazy_truncate(patches: Patches) -> None:
-    """Truncated is only where terms really conflict. The engine cuts whatever follows prevLogIdx (S2)."""
+    """Lets the engine truncate everything after prevLogIdx, even if no terms conflict (S2)."""
     deliver = ConsensusCore.deliver_append
 
-    def as_sent(self: ConsensusCore, peer: Any, message: Any, about: AppendContext, *rest: Any) -> None:
-        if message["type"] == "append_entries" and not about.acknowledges_nothing:
-            self._pass_to_engine(peer, message, about)
+    def deliver_unchanged(self: ConsensusCore, peer: Any, message: Any, context: AppendContext, *rest: Any) -> None:
+        if message["type"] == "append_entries" and not context.acknowledges_nothing:
+            self._pass_to_engine(peer, message, context)
         else:
-            deliver(self, peer, message, about, *rest)
+            deliver(self, peer, message, context, *rest)
 
-    patches.set(ConsensusCore, "deliver_append", as_sent)
+    patches.set(ConsensusCore, "deliver_append", deliver_unchanged)
 
 
 def install_gate(patches: Patches) -> None:
-    """A snapshot reaches the engine only when all of it is durable. The engine believes its first chunk (S1)."""
+    """Passes a snapshot to the engine before it is durable. The engine then trusts its first chunk (S1)."""
     on_install = Installer.on_install
 
-    def ungated(self: Installer, peer: Any, message: Any) -> None:
+    def notify_engine_early(self: Installer, peer: Any, message: Any) -> None:
         chunk = {"type": "append_entries", "serialized": None}
         self._core.engine.receive(peer.node, chunk | {key: message[key] for key in ("term", "commit_index")})
         on_install(self, peer, message)
 
-    patches.set(Installer, "on_install", ungated)
+    patches.set(Installer, "on_install", notify_engine_early)
 
 
 # ---------------------------------------------------------------------- validation of messages
 def terms(patches: Patches) -> None:
-    """An acknowledgement of another term is dropped."""
+    """Counts acknowledgements from other terms."""
     on_ack, on_success, on_new_term = ReplicationFlow.on_ack, ReplicationFlow._on_success, ReplicationFlow._on_new_term
 
-    def of_any_term(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
-        on_ack(self, peer, cid, message | {"term": self._core.journal.term})
+    def accept_any_term(self: ReplicationFlow, peer: Any, connection_id: int, message: Any) -> None:
+        on_ack(self, peer, connection_id, message | {"term": self._core.journal.term})
 
-    def within_the_log(self: ReplicationFlow, peer: Any, cid: int, message: Any) -> None:
+    def ignore_acks_beyond_log(self: ReplicationFlow, peer: Any, connection_id: int, message: Any) -> None:
         core = self._core
         if message["next_node_idx"] - 1 <= core.journal.last_index or not core.engine.is_leader:
-            on_success(self, peer, cid, message)
+            on_success(self, peer, connection_id, message)
 
-    def remembering(self: ReplicationFlow) -> None:
+    def keep_deferred_acks(self: ReplicationFlow) -> None:
         deferred = self._deferred
         on_new_term(self)
         self._deferred = deferred
 
-    patches.set(ReplicationFlow, "on_ack", of_any_term)
-    patches.set(ReplicationFlow, "_on_success", within_the_log)
-    patches.set(ReplicationFlow, "_on_new_term", remembering)
+    patches.set(ReplicationFlow, "on_ack", accept_any_term)
+    patches.set(ReplicationFlow, "_on_success", ignore_acks_beyond_log)
+    patches.set(ReplicationFlow, "_on_new_term", keep_deferred_acks)
 
 
 def epochs(patches: Patches) -> None:
-    """A message of an older connection is dropped."""
+    """Accepts messages from connections that have been replaced."""
     on_message, on_ack = ConsensusCore.on_message, ReplicationFlow.on_ack
 
-    def of_any_connection(self: ConsensusCore, peer_id: str, cid: int, message: Any) -> None:
-        on_message(self, peer_id, self.peer(peer_id).connection_id, message)  # type: ignore[arg-type]  # None: there is none now
+    def accept_any_connection(self: ConsensusCore, peer_id: str, connection_id: int, message: Any) -> None:
+        # The current connection ID is None while the peer is disconnected.
+        on_message(self, peer_id, self.peer(peer_id).connection_id, message)  # type: ignore[arg-type]
 
-    patches.set(ConsensusCore, "on_message", of_any_connection)
+    patches.set(ConsensusCore, "on_message", accept_any_connection)
     patches.set(
-        ReplicationFlow, "on_ack", lambda self, peer, cid, message: on_ack(self, peer, peer.connection_id, message)
+        ReplicationFlow,
+        "on_ack",
+        lambda self, peer, connection_id, message: on_ack(self, peer, peer.connection_id, message),
     )
     patches.set(ReplicationFlow, "forget", lambda self, peer_id: None)
 
 
 def incarnations(patches: Patches) -> None:
-    """Votes and acknowledgements of another data folder under the same id are dropped."""
+    """Counts the votes and acknowledgements of a node that has a member's ID but a different data directory."""
     follows = Membership.follows
 
-    def whatever_disk(self: Membership, peer: Any, incarnation: str | None = None) -> bool:
+    def follows_any_incarnation(self: Membership, peer: Any, incarnation: str | None = None) -> bool:
         member = self.configuration.find(peer.id) if self.configuration is not None else None
         return follows(self, peer, incarnation if member is None else member.incarnation)
 
-    patches.set(Membership, "follows", whatever_disk)
+    patches.set(Membership, "follows", follows_any_incarnation)
     patches.set(Membership, "is_member", lambda self, peer: True)
     patches.set(Membership, "_explain_lost_disk", lambda self: self.rewound)
 
 
 def read_round(patches: Patches) -> None:
-    """A linearizable read waits until a majority has answered a ping."""
+    """Serves linearizable reads without confirming the leadership with a quorum."""
     patches.set(ReadIndex, "_ping", ReadIndex._close_round)
 
 
 def prevote(patches: Patches) -> None:
-    """A member asks whether it could win before it stands."""
+    """Lets a member start an election without first asking whether it could win."""
     may_campaign = PreVote.may_campaign
 
-    def unasked(self: PreVote) -> bool:
+    def assume_all_granted(self: PreVote) -> bool:
         self._granted = set(self._membership.voters)
         return may_campaign(self)
 
-    patches.set(PreVote, "may_campaign", unasked)
+    patches.set(PreVote, "may_campaign", assume_all_granted)
 
 
 # ---------------------------------------------------------------------- members
 def learners(patches: Patches) -> None:
-    """Learners count in no majority."""
-    enforce = Membership._activate_configuration
+    """Counts learners towards the quorum."""
+    activate = Membership._activate_configuration
 
-    def all_count(self: Membership) -> None:
-        with Patches() as briefly:
-            briefly.set(Configuration, "voters", property(lambda found: frozenset(found.incarnations)))
-            enforce(self)
+    def activate_with_all_voting(self: Membership) -> None:
+        with Patches() as temporary_patches:
+            temporary_patches.set(
+                Configuration, "voters", property(lambda configuration: frozenset(configuration.incarnations))
+            )
+            activate(self)
 
-    patches.set(Membership, "_activate_configuration", all_count)
+    patches.set(Membership, "_activate_configuration", activate_with_all_voting)
 
 
 def change_gate(patches: Patches) -> None:
-    """A change is appended only when the one before it, and an entry of the term, are committed."""
-    why_not_now = Changes._leader_refusal
+    """Appends a membership change before the previous change and an entry of the current term are committed."""
+    leader_refusal = Changes._leader_refusal
 
-    def hasty(self: Changes) -> Any:
-        with Patches() as briefly:
-            briefly.set(self._core, "has_committed_in_its_term", lambda: True)
-            return why_not_now(self)
+    def assume_committed_in_term(self: Changes) -> Any:
+        with Patches() as temporary_patches:
+            temporary_patches.set(self._core, "has_committed_in_its_term", lambda: True)
+            return leader_refusal(self)
 
-    patches.set(Changes, "_leader_refusal", hasty)
+    patches.set(Changes, "_leader_refusal", assume_committed_in_term)
     patches.set(Changes, "_is_settled", lambda self: not self._proposing)
 
 
-def config_at_once(patches: Patches) -> None:
-    """A configuration is in force as soon as it is appended, not when it is applied."""
-    note, on_applied = Membership._inspect_entry, Membership.on_applied
+def configuration_on_append(patches: Patches) -> None:
+    """Activates a configuration only when it is applied, instead of as soon as it is appended."""
+    inspect_entry, on_applied = Membership._inspect_entry, Membership.on_applied
     on_truncate, on_reset = Membership.on_truncate, Membership.on_reset
 
-    def late(self: Membership) -> list[tuple[int, bytes]]:
-        found: list[tuple[int, bytes]] = self.__dict__.setdefault("late", [])
-        return found
+    def deferred_entries(self: Membership) -> list[tuple[int, bytes]]:
+        entries: list[tuple[int, bytes]] = self.__dict__.setdefault("late", [])
+        return entries
 
-    def noted(self: Membership, index: int, command: bytes) -> bool:
+    def defer_configuration(self: Membership, index: int, command: bytes) -> bool:
         if self.configuration is None or configuration_of(command) is None:
-            return note(self, index, command)
-        late(self).append((index, command))
+            return inspect_entry(self, index, command)
+        deferred_entries(self).append((index, command))
         return False
 
-    def applied(self: Membership, index: int) -> None:
-        while late(self) and late(self)[0][0] <= index:
-            note(self, *late(self).pop(0))
+    def activate_applied(self: Membership, index: int) -> None:
+        while deferred_entries(self) and deferred_entries(self)[0][0] <= index:
+            inspect_entry(self, *deferred_entries(self).pop(0))
             self._activate_configuration()
         on_applied(self, index)
 
-    def truncated(self: Membership, index: int) -> None:
-        late(self)[:] = [entry for entry in late(self) if entry[0] < index]
+    def drop_truncated(self: Membership, index: int) -> None:
+        deferred_entries(self)[:] = [entry for entry in deferred_entries(self) if entry[0] < index]
         on_truncate(self, index)
 
-    def reset(self: Membership, index: int) -> None:
-        late(self).clear()
+    def drop_all(self: Membership, index: int) -> None:
+        deferred_entries(self).clear()
         on_reset(self, index)
 
     for name, patch in (
-        ("_inspect_entry", noted),
-        ("on_applied", applied),
-        ("on_truncate", truncated),
-        ("on_reset", reset),
+        ("_inspect_entry", defer_configuration),
+        ("on_applied", activate_applied),
+        ("on_truncate", drop_truncated),
+        ("on_reset", drop_all),
     ):
         patches.set(Membership, name, patch)

@@ -1,4 +1,4 @@
-"""How many seeds it takes to find each planted bug, as a table.
+"""Prints a table of the number of seeds that it takes to detect each planted bug.
 
 python -m lastgood_server.chaos.sim.cluster.hunt [--starts 0 500 1000] [--seeds-max 100] [--jobs 2] [NAME ...]
 """
@@ -11,43 +11,49 @@ import sys
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from lastgood_server.chaos.sim.cluster.command import SIMULATOR, ClusterJob, run_one
+from lastgood_server.chaos.sim.cluster.command import SIMULATOR_ERROR, ClusterJob, run_job
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.seeds import pin_hashes
 
-HEAD: Final = """\
+TABLE_HEADER: Final = """\
 | plant | layer | from {} | least, median, most | found as |
 | --- | --- | --- | --- | --- |"""
 
 
-class Hunt(NamedTuple):
+class PlantSearch(NamedTuple):
+    """A range of seeds in which to look for one planted bug."""
+
     plant: str
-    start: int
+    first_seed: int
     seeds_max: int
 
 
-def hunt(given: Hunt) -> tuple[int | None, str]:
-    """How many seeds it took, None when none of them showed it, and which rule was broken first."""
-    for count in range(1, given.seeds_max + 1):
-        verdict = run_one(ClusterJob(given.start + count - 1, PLANTS[given.plant].nodes, given.plant))
+def search_for_plant(search: PlantSearch) -> tuple[int | None, str]:
+    """Returns the number of seeds that it took to detect the bug, or None, and the first rule that was violated."""
+    for count in range(1, search.seeds_max + 1):
+        verdict = run_job(ClusterJob(search.first_seed + count - 1, PLANTS[search.plant].nodes, search.plant))
         if verdict.violations:
             rule, text = verdict.violations[0][1:]
-            # A plant that no longer fits the product finds nothing, and must not look as if it did.
-            return (None, f"broken: {text}") if rule == SIMULATOR else (count, rule)
+            # A plant that no longer matches the product can crash the simulator, which is not a detection.
+            return (None, f"broken: {text}") if rule == SIMULATOR_ERROR else (count, rule)
     return None, ""
 
 
-def row(name: str, found: list[tuple[int | None, str]], seeds_max: int) -> str:
-    """One line of the table."""
-    needed = [count for count, _ in found if count is not None]
-    shown = ", ".join(f"none of {seeds_max}" if count is None else str(count) for count, _ in found)
-    spread = f"{min(needed)}, {median_low(needed)}, {max(needed)}" if len(needed) == len(found) else "–"
-    rules = ", ".join(dict.fromkeys(rule for _, rule in found if rule))
-    return f"| `{name}` | {PLANTS[name].layer} | {shown} | {spread} | {rules} |"
+def format_row(name: str, detections: list[tuple[int | None, str]], seeds_max: int) -> str:
+    """Formats the table row of one plant. `detections` has one result for each first seed."""
+    seed_counts = [count for count, _ in detections if count is not None]
+    counts_text = ", ".join(f"none of {seeds_max}" if count is None else str(count) for count, _ in detections)
+    spread = (
+        f"{min(seed_counts)}, {median_low(seed_counts)}, {max(seed_counts)}"
+        if len(seed_counts) == len(detections)
+        else "–"
+    )
+    rules = ", ".join(dict.fromkeys(rule for _, rule in detections if rule))
+    return f"| `{name}` | {PLANTS[name].layer} | {counts_text} | {spread} | {rules} |"
 
 
 def main() -> int:
-    """Exit 1 when any planted bug was not found from each start."""
+    """Runs the command. The exit status is 1 unless every bug is detected from every first seed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help="default: all")
     parser.add_argument(
@@ -55,19 +61,22 @@ def main() -> int:
     )
     parser.add_argument("--seeds-max", type=int, default=100, help="tried from each start (default: %(default)s)")
     parser.add_argument("--jobs", type=int, default=2, help="processes (default: %(default)s)")
-    given = parser.parse_args()
-    if unknown := sorted(set(given.names) - set(PLANTS)):
-        parser.error(f"no such plant: {', '.join(unknown)}; there are {', '.join(PLANTS)}")
-    names, starts = given.names or list(PLANTS), given.starts
-    print(HEAD.format(", ".join(map(str, starts))), flush=True)
-    missed = 0
-    with multiprocessing.get_context("spawn").Pool(given.jobs, maxtasksperchild=20) as pool:
-        finds = pool.imap(hunt, [Hunt(name, start, given.seeds_max) for name in names for start in starts])
+    options = parser.parse_args()
+    if unknown_names := sorted(set(options.names) - set(PLANTS)):
+        parser.error(f"no such plant: {', '.join(unknown_names)}; there are {', '.join(PLANTS)}")
+    names, starts = options.names or list(PLANTS), options.starts
+    print(TABLE_HEADER.format(", ".join(map(str, starts))), flush=True)
+    missed_plants = 0
+    with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=20) as pool:
+        all_detections = pool.imap(
+            search_for_plant,
+            [PlantSearch(name, first_seed, options.seeds_max) for name in names for first_seed in starts],
+        )
         for name in names:
-            found = [next(finds) for _ in starts]
-            missed += any(count is None for count, _ in found)
-            print(row(name, found, given.seeds_max), flush=True)
-    return 1 if missed else 0
+            detections = [next(all_detections) for _ in starts]
+            missed_plants += any(count is None for count, _ in detections)
+            print(format_row(name, detections, options.seeds_max), flush=True)
+    return 1 if missed_plants else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""One life of a simulated process, from its start to its end. Its callbacks do nothing afterwards.
+"""Models the lifetime of a simulated process, which is running, paused or dead.
 
-All work of a process passes through `Life.run`, which defers it during a pause and drops it after death. Effects (disk,
-network) are counted, so that a process can be killed between any two of them.
+All work of a process passes through `Life.run`, which defers it while the process is paused and drops it once the
+process is dead. A dead process never runs again; a restart creates a new `Life`. Disk and network operations, called
+*effects*, are counted so that a process can be killed between any two of them.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ from typing import Any
 from lastgood_server.chaos.sim.cluster.clock import NodeClock, Timeline
 from lastgood_server.chaos.sim.disk import PowerCut
 
-Act = Callable[..., Any]
+Callback = Callable[..., Any]
 
 
 class Killed(PowerCut):
-    """The process is gone. A BaseException: no handler of the code under test goes on after it."""
+    """Unwinds the stack of a dead process. It is a BaseException, so that the code under test does not handle it."""
 
 
 class Life:
-    """`die` is called when the last allowed effect is done; it must end the life."""
+    """One simulated process, from its start to its death. `die` must end it when `effects_left` is exhausted."""
 
     def __init__(self, name: str, timeline: Timeline, clock: NodeClock, die: Callable[[], None]) -> None:
         self.name = name
@@ -30,13 +31,13 @@ class Life:
         self.clock = clock
         self.dead = False
         self.paused = False
-        self.effects_left: int | None = None
+        self.effects_left: int | None = None  # the number of effects until a scheduled crash, if there is one
         self.loop: asyncio.AbstractEventLoop | None = None
         self._die = die
-        self._waiting: deque[tuple[Act, tuple[Any, ...]]] = deque()
+        self._deferred_calls: deque[tuple[Callback, tuple[Any, ...]]] = deque()
 
     def effect(self) -> None:
-        """Before each effect. Raises Killed instead when the process dies there."""
+        """Counts an effect that is about to happen. Raises Killed if the process dies first."""
         if self.dead:
             raise Killed(self.name)
         if self.effects_left is not None:
@@ -47,25 +48,25 @@ class Life:
                 raise Killed(self.name)
 
     def check(self) -> None:
-        """Raises Killed when the process is gone."""
+        """Raises Killed if the process is dead."""
         if self.dead:
             raise Killed(self.name)
 
-    def after(self, delay_s: float, act: Act, *args: Any) -> None:
-        """`act` in the process, in `delay_s` of virtual time."""
-        self.timeline.after(delay_s, self.run, act, *args)
+    def after(self, delay_s: float, callback: Callback, *args: Any) -> None:
+        """Schedules a callback to run in this process after `delay_s` of virtual time."""
+        self.timeline.after(delay_s, self.run, callback, *args)
 
-    def run(self, act: Act, *args: Any) -> None:
-        """`act` in the process, now; when it goes on if it is paused; never if it is dead."""
+    def run(self, callback: Callback, *args: Any) -> None:
+        """Runs a callback in this process. It is deferred if the process is paused, and dropped if it is dead."""
         if self.dead:
             return
         if self.paused:
-            self._waiting.append((act, args))
+            self._deferred_calls.append((callback, args))
             return
         timeline = self.timeline
         timeline.running = self.name
         try:
-            act(*args)
+            callback(*args)
         except PowerCut:
             if not self.dead:
                 raise
@@ -75,10 +76,10 @@ class Life:
     def resume(self) -> None:
         """Ends a pause, and runs the deferred work in order."""
         self.paused = False
-        waiting, self._waiting = self._waiting, deque()
-        for act, args in waiting:
-            self.timeline.after(0.0, self.run, act, *args)
+        deferred_calls, self._deferred_calls = self._deferred_calls, deque()
+        for callback, args in deferred_calls:
+            self.timeline.after(0.0, self.run, callback, *args)
 
     def end(self) -> None:
         self.dead = True
-        self._waiting.clear()
+        self._deferred_calls.clear()

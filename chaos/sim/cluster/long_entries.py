@@ -1,4 +1,4 @@
-"""Entries that take long to apply, as a rollback of a large space does. The simulation's data are too small for it."""
+"""Simulates entries that are slow to apply, like the rollback of a space that is larger than any simulated one."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 
-SLICE_S: Final = 0.02  # for which a step keeps the loop busy
+SLICE_S: Final = 0.02  # how long each step blocks the event loop
 
 
 class LongEntry:
     """A job that spends `seconds` of the node's time, and then applies the entry."""
 
     def __init__(self, loop: NodeLoop, seconds: float, apply: Callable[[], Any]) -> None:
-        self._loop, self._left_s, self._apply = loop, seconds, apply
-        self._job: Any = None  # if the entry is a job of its own
+        self._loop, self._remaining_s, self._apply = loop, seconds, apply
+        self._job: Any = None  # set if the real apply also runs in several steps
 
     @property
     def waiting(self) -> bool:
         return bool(getattr(self._job, "waiting", False))
 
     def step(self, budget_ms: float) -> Any:
-        if self._left_s > 0:
-            self._left_s -= SLICE_S
+        if self._remaining_s > 0:
+            self._remaining_s -= SLICE_S
             self._loop.stall(SLICE_S)
             return None
         if self._job is None:
@@ -36,14 +36,14 @@ class LongEntry:
 
 
 class LongEntries:
-    """Makes the next entry of one process long, once `next_s` is set."""
+    """Wraps a state machine's apply. Setting `next_s` makes the next entry take that many seconds."""
 
     def __init__(self, machine: Any, loop: NodeLoop) -> None:
         self.next_s = 0.0
         self._loop, self._apply = loop, machine.apply
-        machine.apply = self._begin
+        machine.apply = self._apply_with_delay
 
-    def _begin(self, index: int, term: int, raw: bytes) -> Any:
+    def _apply_with_delay(self, index: int, term: int, raw: bytes) -> Any:
         seconds, self.next_s = self.next_s, 0.0
         if not seconds:
             return self._apply(index, term, raw)

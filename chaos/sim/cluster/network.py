@@ -1,10 +1,16 @@
-"""The network between simulated processes: connections as TCP gives them, and all that goes wrong with those.
+"""Simulates TCP connections between processes, including their faults.
 
-Within one direction of a connection bytes arrive in order, once, or not at all; between connections nothing is ordered.
-What happens: delay, bytes that wait behind a cut and arrive when it heals, loss (bytes come late, everything behind
-them too), resets that each end learns of in its own time, so that bytes of an old connection arrive after the new one
-is up, peers whose machine went off and which simply fall silent. Three things run on it: the members' connections
-(asyncio protocols), transfers (blocking sockets, `sockets.py`), requests that are passed on (`streams.py`).
+In each direction of a connection, bytes arrive in order and at most once. There is no ordering between connections. The
+following faults can occur:
+
+- A delay increases the latency of a link.
+- A cut holds back the bytes of a link until it is healed.
+- Packet loss delays a chunk and everything behind it, as a retransmission does.
+- A reset reaches the two ends at different times, so bytes of an old connection can arrive after a new one is open.
+- A machine that loses power falls silent without closing its connections.
+
+The network carries Raft connections (`asyncio_transport.py`), snapshot transfers (`sockets.py`) and forwarded requests
+(`streams.py`).
 """
 
 from __future__ import annotations
@@ -21,130 +27,133 @@ from lastgood_server.chaos.sim.cluster.clock import Timeline
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 
-RETRANSMIT_S: Final = (0.2, 0.4)  # a lost piece comes so much later
-BACK_S: Final = (0.0, 0.15)  # after a cut has healed
-RESET_LATE_S: Final = (0.3, 0.5)
+RETRANSMIT_S: Final = (0.2, 0.4)  # the range of the additional delay of a lost chunk
+RESUME_DELAY_S: Final = (0.0, 0.15)  # the range of the time until traffic resumes after a cut
+LATE_RESET_DELAY_S: Final = (0.3, 0.5)
 
-FIN: Final = bytearray()  # this very object, in a direction's queue: the writer has closed
-Address = tuple[str, int]
+FIN: Final = bytearray()  # marks the end of a stream, and is compared by identity
+Address = tuple[str, int]  # (node name, port)
 
 
 class End:
-    """One end of a connection, as a kernel has it. `on_change` is called in the process when something arrived."""
+    """One end of a connection, like a socket in the kernel. Its process is notified of input through `on_change`."""
 
     def __init__(self, network: SimNetwork, life: Life, peer: str) -> None:
         self.network, self.life, self.peer = network, life, peer
-        self.other: End = self
+        self.remote_end: End = self
         self.inbox: deque[bytes | bytearray] = deque()
-        self.finished = False  # the other side closed after its last byte
-        self.broken: OSError | None = None
+        self.finished = False  # whether the end of the stream has arrived
+        self.broken: OSError | None = None  # set once the connection has been reset
         self.closed = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_drain: Callable[[], None] | None = None
-        self._way: deque[tuple[float, bytes | bytearray]] = deque()  # in flight from here: (arrival time, bytes)
-        self._last_s = 0.0
-        self._pumping = False
-        self.way_bytes = 0
+        self._in_flight: deque[tuple[float, bytes | bytearray]] = deque()  # outgoing (arrival time, chunk)
+        self._last_arrival_s = 0.0
+        self._is_delivery_scheduled = False
+        self.in_flight_bytes = 0
 
     def send(self, data: bytes) -> None:
-        """Raises OSError on a dead connection."""
+        """Queues data for the remote end. Raises OSError if the connection was reset or closed."""
         self.life.effect()
         if self.broken is not None:
             raise self.broken
         if self.closed:
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
-        self._put(data)
+        self._enqueue(data)
 
-    def _put(self, data: bytes | bytearray) -> None:
-        arrives_s = max(self._last_s, self.network.timeline.now + self.network.hop(self.life.name, self.peer))
-        self._last_s = arrives_s
-        self._way.append((arrives_s, data))
-        self.way_bytes += len(data)
-        self.pump_later()
+    def _enqueue(self, data: bytes | bytearray) -> None:
+        arrival_s = max(
+            self._last_arrival_s, self.network.timeline.now + self.network.draw_latency_s(self.life.name, self.peer)
+        )
+        self._last_arrival_s = arrival_s
+        self._in_flight.append((arrival_s, data))
+        self.in_flight_bytes += len(data)
+        self.schedule_delivery()
 
-    def pump_later(self) -> None:
-        if self._way and not self._pumping and self.network.passes(self.life.name, self.peer):
-            self._pumping = True
+    def schedule_delivery(self) -> None:
+        if self._in_flight and not self._is_delivery_scheduled and self.network.is_reachable(self.life.name, self.peer):
+            self._is_delivery_scheduled = True
             timeline = self.network.timeline
-            timeline.after(max(0.0, self._way[0][0] - timeline.now), self._pump)
+            timeline.after(max(0.0, self._in_flight[0][0] - timeline.now), self._deliver)
 
-    def _pump(self) -> None:
-        self._pumping = False
-        way, other, now = self._way, self.other, self.network.timeline.now
-        if not self.network.passes(self.life.name, self.peer):
+    def _deliver(self) -> None:
+        """Delivers every chunk whose arrival time has come. A dead or closed receiver responds with a reset."""
+        self._is_delivery_scheduled = False
+        in_flight, remote_end, now = self._in_flight, self.remote_end, self.network.timeline.now
+        if not self.network.is_reachable(self.life.name, self.peer):
             return
-        while way and way[0][0] <= now:
-            _, data = way.popleft()
-            self.way_bytes -= len(data)
-            if other.life.dead or other.closed:
+        while in_flight and in_flight[0][0] <= now:
+            _, data = in_flight.popleft()
+            self.in_flight_bytes -= len(data)
+            if remote_end.life.dead or remote_end.closed:
                 if data is not FIN:
-                    self.network.tell_reset(other, self)
+                    self.network.send_reset(remote_end, self)
             elif data is FIN:
-                other.finished = True
-                other.life.run(other._changed)
+                remote_end.finished = True
+                remote_end.life.run(remote_end._notify)
             else:
-                other.inbox.append(data)
-                other.life.run(other._changed)
+                remote_end.inbox.append(data)
+                remote_end.life.run(remote_end._notify)
         if self.on_drain is not None and not self.life.dead:
             self.life.run(self.on_drain)
-        self.pump_later()
+        self.schedule_delivery()
 
-    def _changed(self) -> None:
+    def _notify(self) -> None:
         if not self.closed:
             self.on_change()
 
     def close(self) -> None:
-        """Closes in order: the sent bytes arrive, then the end of the stream."""
+        """Closes the connection gracefully: the remote end receives all sent bytes, and then the end of the stream."""
         if not self.closed:
             self.closed = True
             if self.broken is None and not self.life.dead:
-                self._put(FIN)
-            self.network.forget(self)
+                self._enqueue(FIN)
+            self.network.forget_later(self)
 
     def abort(self) -> None:
         """Sends a reset. Bytes in flight may still arrive before it."""
         if not self.closed:
             self.closed = True
-            self.network.tell_reset(self, self.other)
-            self.network.forget(self)
+            self.network.send_reset(self, self.remote_end)
+            self.network.forget_later(self)
 
-    def hear_reset(self) -> None:
-        """In the process of this end."""
+    def receive_reset(self) -> None:
+        """Marks the connection as reset and discards unread input. It must run in the process of this end."""
         if self.broken is None and not self.closed:
             self.broken = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
             self.inbox.clear()
-            self._changed()
+            self._notify()
 
-    def lose_what_is_on_its_way(self, rng: random.Random) -> None:
-        """The machine of this end went off: only a first part of what was sent ever left it."""
-        for _ in range(rng.randint(0, len(self._way))):
-            self.way_bytes -= len(self._way.pop()[1])
+    def drop_unsent_data(self, rng: random.Random) -> None:
+        """Drops a random number of the newest chunks, which had not left the machine when it lost power."""
+        for _ in range(rng.randint(0, len(self._in_flight))):
+            self.in_flight_bytes -= len(self._in_flight.pop()[1])
 
 
 class SimNetwork:
-    """Listeners and connections of all nodes, and faults between them. Nodes are named; an address is (node, port)."""
+    """Manages the listeners and connections of all nodes, and the faults of the links between them."""
 
     def __init__(self, timeline: Timeline, rng: random.Random, hop_s: tuple[float, float]) -> None:
         self.timeline = timeline
         self.rng = rng
-        self.hop_s = hop_s
+        self.hop_s = hop_s  # the range of the normal one-way latency
         self.off: set[str] = set()  # machines without power
         self._listeners: dict[Address, tuple[Life, Callable[[End], None]]] = {}
-        self._ends: dict[End, None] = {}
+        self._ends: dict[End, None] = {}  # an ordered set, which keeps runs deterministic
         self._cuts: set[tuple[str, str]] = set()
         self._delays: dict[tuple[str, str], tuple[float, float]] = {}
-        self._losses: dict[tuple[str, str], float] = {}
+        self._loss_probabilities: dict[tuple[str, str], float] = {}
 
-    # ---------------------------------------------------------------- weather
-    def passes(self, source: str, target: str) -> bool:
+    # ---------------------------------------------------------------- faults
+    def is_reachable(self, source: str, target: str) -> bool:
         return not ((self._cuts and (source, target) in self._cuts) or target in self.off)
 
-    def hop(self, source: str, target: str) -> float:
-        """Seconds that the next piece takes."""
+    def draw_latency_s(self, source: str, target: str) -> float:
+        """Returns a random latency for the next chunk, including any retransmissions."""
         low_s, high_s = self._delays.get((source, target), self.hop_s) if self._delays else self.hop_s
         seconds = low_s + (high_s - low_s) * self.rng.random()
-        lost = self._losses.get((source, target)) if self._losses else None
-        while lost is not None and self.rng.random() < lost:
+        loss_probability = self._loss_probabilities.get((source, target)) if self._loss_probabilities else None
+        while loss_probability is not None and self.rng.random() < loss_probability:
             seconds += self.rng.uniform(*RETRANSMIT_S)
         return seconds
 
@@ -153,111 +162,120 @@ class SimNetwork:
         self._cuts.add((source, target))
 
     def mend(self, source: str, target: str) -> None:
+        """Ends the cut from source to target, if there is one."""
         if (source, target) in self._cuts:
             self._cuts.discard((source, target))
-            self._go_on(lambda end: end.life.name == source and end.peer == target)
+            self._resume_delivery(lambda end: end.life.name == source and end.peer == target)
 
     def heal(self) -> None:
-        """No cuts, delays and losses any more."""
+        """Removes all cuts, delays and packet loss."""
         self._cuts.clear()
         self._delays.clear()
-        self._losses.clear()
-        self._go_on(lambda end: True)
+        self._loss_probabilities.clear()
+        self._resume_delivery(lambda end: True)
 
     def delay(self, source: str, target: str, seconds: tuple[float, float]) -> None:
         self._delays[source, target] = seconds
 
-    def lose(self, source: str, target: str, share: float) -> None:
-        """That share of the pieces has to be sent again."""
-        self._losses[source, target] = min(share, 0.9)
+    def lose(self, source: str, target: str, probability: float) -> None:
+        """Sets the probability that a chunk from source to target is lost and must be retransmitted."""
+        self._loss_probabilities[source, target] = min(probability, 0.9)
 
     def reset(self, a: str, b: str) -> None:
-        """All connections between a and b die; each end learns of it in its own time."""
+        """Resets all connections between nodes `a` and `b`. The two ends notice this at different times."""
         for end in list(self._ends):
             if end.life.name == a and end.peer == b and not end.closed:
-                first, second = (end, end.other) if self.rng.random() < 0.5 else (end.other, end)
-                first.life.after(self.rng.uniform(0.0, 0.05), first.hear_reset)
-                late_s = RESET_LATE_S if self.rng.random() < 0.6 else (0.0, 0.2)
-                second.life.after(self.rng.uniform(*late_s), second.hear_reset)
+                first, second = (end, end.remote_end) if self.rng.random() < 0.5 else (end.remote_end, end)
+                first.life.after(self.rng.uniform(0.0, 0.05), first.receive_reset)
+                delay_range_s = LATE_RESET_DELAY_S if self.rng.random() < 0.6 else (0.0, 0.2)
+                second.life.after(self.rng.uniform(*delay_range_s), second.receive_reset)
 
-    def _go_on(self, wanted: Callable[[End], bool]) -> None:
+    def _resume_delivery(self, is_affected: Callable[[End], bool]) -> None:
         for end in list(self._ends):
-            if wanted(end):
-                self.timeline.after(self.rng.uniform(*BACK_S), end.pump_later)
+            if is_affected(end):
+                self.timeline.after(self.rng.uniform(*RESUME_DELAY_S), end.schedule_delivery)
 
-    def tell_reset(self, source: End, target: End) -> None:
-        """A reset on its way; one that a cut holds up is sent again, as long as anybody is there to send it."""
+    def send_reset(self, source: End, target: End) -> None:
+        """Sends a reset, which is lost if the link is cut. More data for the closed end triggers another one."""
         if target.closed or target.broken is not None or target.life.dead:
             return
-        if self.passes(source.life.name, target.life.name):
-            self.timeline.after(self.hop(source.life.name, target.life.name), target.life.run, target.hear_reset)
+        if self.is_reachable(source.life.name, target.life.name):
+            self.timeline.after(
+                self.draw_latency_s(source.life.name, target.life.name), target.life.run, target.receive_reset
+            )
 
     # ---------------------------------------------------------------- connections
     def listen(self, life: Life, port: int, accept: Callable[[End], None]) -> None:
         address = (life.name, port)
-        known = self._listeners.get(address)
-        if known is not None and not known[0].dead:
+        listener = self._listeners.get(address)
+        if listener is not None and not listener[0].dead:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         self._listeners[address] = (life, accept)
 
     def unlisten(self, life: Life, port: int) -> None:
-        known = self._listeners.get((life.name, port))
-        if known is not None and known[0] is life:
+        listener = self._listeners.get((life.name, port))
+        if listener is not None and listener[0] is life:
             del self._listeners[life.name, port]
 
-    def connect(self, life: Life, address: Address, made: Callable[[End | OSError], None]) -> None:
-        """Calls `made` in the process with the new end, or why there is none; never while the way is cut."""
-        life.effect()
-        self.timeline.after(self.hop(life.name, address[0]), self._arrive, life, address, made)
+    def connect(self, life: Life, address: Address, on_result: Callable[[End | OSError], None]) -> None:
+        """Connects to an address, and calls `on_result` in the process with the new end or an error.
 
-    def _arrive(self, life: Life, address: Address, made: Callable[[End | OSError], None]) -> None:
+        The attempt is retried for as long as the link is cut.
+        """
+        life.effect()
+        self.timeline.after(
+            self.draw_latency_s(life.name, address[0]), self._on_connect_arrival, life, address, on_result
+        )
+
+    def _on_connect_arrival(self, life: Life, address: Address, on_result: Callable[[End | OSError], None]) -> None:
         if life.dead:
             return
-        if not (self.passes(life.name, address[0]) and self.passes(address[0], life.name)):
-            self.timeline.after(self.rng.uniform(*RETRANSMIT_S), self._arrive, life, address, made)
+        if not (self.is_reachable(life.name, address[0]) and self.is_reachable(address[0], life.name)):
+            self.timeline.after(self.rng.uniform(*RETRANSMIT_S), self._on_connect_arrival, life, address, on_result)
             return
-        known = self._listeners.get(address)
-        back_s = self.hop(address[0], life.name)
-        if known is None or known[0].dead:
-            refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-            self.timeline.after(back_s, life.run, made, refused)
+        listener = self._listeners.get(address)
+        return_latency_s = self.draw_latency_s(address[0], life.name)
+        if listener is None or listener[0].dead:
+            error = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+            self.timeline.after(return_latency_s, life.run, on_result, error)
             return
-        peer_life, accept = known
-        mine, theirs = End(self, life, address[0]), End(self, peer_life, life.name)
-        mine.other, theirs.other = theirs, mine
-        self._ends[mine] = self._ends[theirs] = None
-        peer_life.run(accept, theirs)
-        self.timeline.after(back_s, life.run, made, mine)
+        peer_life, accept = listener
+        client_end, server_end = End(self, life, address[0]), End(self, peer_life, life.name)
+        client_end.remote_end, server_end.remote_end = server_end, client_end
+        self._ends[client_end] = self._ends[server_end] = None
+        peer_life.run(accept, server_end)
+        self.timeline.after(return_latency_s, life.run, on_result, client_end)
 
-    def forget(self, end: End) -> None:
-        """An end that is closed; it is looked at no more once nothing is on its way from it."""
-        self.timeline.after(5.0, self._drop, end)
+    def forget_later(self, end: End) -> None:
+        """Stops tracking a closed end, after its data in flight has had time to arrive."""
+        self.timeline.after(5.0, self._forget, end)
 
-    def _drop(self, end: End) -> None:
+    def _forget(self, end: End) -> None:
         self._ends.pop(end, None)
 
     def gone(self, life: Life, *, power: bool) -> None:
         """Handles a dead process. Its machine closes its connections, unless it has lost power."""
         for end in [end for end in self._ends if end.life is life]:
             if power:
-                end.lose_what_is_on_its_way(self.rng)
+                end.drop_unsent_data(self.rng)
             elif not end.closed:
-                end._put(FIN)
+                end._enqueue(FIN)
             end.closed = True
-            self.forget(end)
+            self.forget_later(end)
 
     def power_back(self, name: str) -> None:
         """Turns a machine on again. Traffic that waited for it arrives, and is refused."""
         self.off.discard(name)
-        self._go_on(lambda end: end.peer == name)
+        self._resume_delivery(lambda end: end.peer == name)
 
     def clear(self) -> None:
-        """Forgets everything: the run is over."""
+        """Discards all connections and listeners at the end of a run."""
         self._ends.clear()
         self._listeners.clear()
 
-    # ---------------------------------------------------------------- asyncio's side
+    # ---------------------------------------------------------------- asyncio support
     def serve(self, loop: NodeLoop, factory: Callable[[], asyncio.Protocol], address: Address) -> SimServer:
+        """Implements the event loop's `create_server`."""
         server = SimServer(self, loop.life, address[1])
 
         def accept(end: End) -> None:
@@ -267,27 +285,28 @@ class SimNetwork:
         return server
 
     async def dial(self, loop: NodeLoop, factory: Callable[[], asyncio.Protocol], address: Address) -> Any:
+        """Implements the event loop's `create_connection`."""
         future: asyncio.Future[End] = loop.create_future()
 
-        def made(found: End | OSError) -> None:
+        def on_result(end_or_error: End | OSError) -> None:
             if future.done():
-                if isinstance(found, End):
-                    found.abort()
-            elif isinstance(found, End):
-                future.set_result(found)
+                if isinstance(end_or_error, End):
+                    end_or_error.abort()
+            elif isinstance(end_or_error, End):
+                future.set_result(end_or_error)
             else:
-                future.set_exception(found)
+                future.set_exception(end_or_error)
 
-        self.connect(loop.life, address, made)
+        self.connect(loop.life, address, on_result)
         end = await future
         protocol = factory()
         transport = SimTransport(loop, end, protocol)
-        await asyncio.sleep(0)  # so that it hears of its connection before anybody uses it
+        await asyncio.sleep(0)  # lets `connection_made` run before the caller uses the protocol
         return transport, protocol
 
 
 class SimServer:
-    """As much of asyncio.Server as is used."""
+    """Implements the part of `asyncio.Server` that the product uses."""
 
     def __init__(self, network: SimNetwork, life: Life, port: int) -> None:
         self._network, self._life, self._port = network, life, port
@@ -304,30 +323,30 @@ class SimServer:
 
 
 class SimTransport(asyncio.Transport):
-    """An End under an asyncio protocol."""
+    """Connects an asyncio protocol to one end of a simulated connection."""
 
     def __init__(self, loop: NodeLoop, end: End, protocol: asyncio.Protocol) -> None:
         super().__init__()
         self._loop, self._end, self._protocol = loop, end, protocol
-        self._high, self._low = 64 * 1024, 16 * 1024
+        self._high_water_bytes, self._low_water_bytes = 64 * 1024, 16 * 1024
         self._paused = False
         self._closing = False
-        end.on_change = self._readable
-        end.on_drain = self._drained
-        self._reading = False
-        loop.call_soon(self._begin)
+        end.on_change = self._schedule_read
+        end.on_drain = self._on_drain
+        self._is_read_scheduled = False
+        loop.call_soon(self._start_protocol)
 
-    def _begin(self) -> None:
+    def _start_protocol(self) -> None:
         self._protocol.connection_made(self)
-        self._readable()
+        self._schedule_read()
 
-    def _readable(self) -> None:
-        if not self._reading and not self._closing:
-            self._reading = True
+    def _schedule_read(self) -> None:
+        if not self._is_read_scheduled and not self._closing:
+            self._is_read_scheduled = True
             self._loop.call_soon(self._read)
 
     def _read(self) -> None:
-        self._reading = False
+        self._is_read_scheduled = False
         end = self._end
         if self._closing:
             return
@@ -338,11 +357,11 @@ class SimTransport(asyncio.Transport):
         if self._closing:
             return
         if end.broken is not None:
-            self._end_with(end.broken)
+            self._close_with(end.broken)
         elif end.finished:
-            self._end_with(None)
+            self._close_with(None)
 
-    def _end_with(self, error: Exception | None) -> None:
+    def _close_with(self, error: Exception | None) -> None:
         self._closing = True
         self._end.close()
         self._loop.call_soon(self._protocol.connection_lost, error)
@@ -353,26 +372,26 @@ class SimTransport(asyncio.Transport):
         try:
             self._end.send(bytes(data))
         except OSError as error:
-            self._end_with(error)
+            self._close_with(error)
             return
-        if not self._paused and self._end.way_bytes > self._high:
+        if not self._paused and self._end.in_flight_bytes > self._high_water_bytes:
             self._paused = True
             self._protocol.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
 
-    def _drained(self) -> None:
-        if self._paused and self._end.way_bytes <= self._low:
+    def _on_drain(self) -> None:
+        if self._paused and self._end.in_flight_bytes <= self._low_water_bytes:
             self._paused = False
             self._loop.call_soon(self._protocol.resume_writing)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high = high if high is not None else self._high
-        self._low = low if low is not None else self._high // 4
+        self._high_water_bytes = high if high is not None else self._high_water_bytes
+        self._low_water_bytes = low if low is not None else self._high_water_bytes // 4
 
     def get_write_buffer_size(self) -> int:
-        return max(0, self._end.way_bytes - self._high)
+        return max(0, self._end.in_flight_bytes - self._high_water_bytes)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return default
@@ -382,7 +401,7 @@ class SimTransport(asyncio.Transport):
 
     def close(self) -> None:
         if not self._closing:
-            self._end_with(None)
+            self._close_with(None)
 
     def abort(self) -> None:
         if not self._closing:

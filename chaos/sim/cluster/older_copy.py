@@ -1,8 +1,8 @@
-"""All nodes lose power, and one boots from an older copy of its disk. Either all acknowledged writes survive, or a node
-reports that the others lack them.
+"""Simulates a power cut after which one node boots from an older copy of its disk.
 
-The loss can't be prevented: the two nodes that boot first are a majority, and neither has the last writes. Only the
-third node's journal shows that they were committed.
+Either all acknowledged writes must survive, or a node must report that the others lack them. The loss cannot always be
+prevented: the two nodes that boot first form a quorum, and neither has the last writes. Only the third node's journal
+shows that they were committed.
 """
 
 from __future__ import annotations
@@ -16,60 +16,66 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 
 SPACE = "s"
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 BOOT_S = 10.0
-THERE, TOLD = "the write is there", "a node says that writes are lost"
+WRITE_SURVIVED, LOSS_REPORTED = "the write is there", "a node says that writes are lost"
 
 
 def run_older_copy(seed: int) -> str:
-    """Returns THERE, TOLD, or the violation."""
+    """Runs one seed. Returns `WRITE_SURVIVED`, `LOSS_REPORTED`, or a description of the violation."""
     rng = random.Random(f"older/{seed}")
     with World(Scenario(), seed) as world:
         world.start()
-        while getattr(_ask(world, world.nodes["n1"], "putSpace", space=SPACE), "status", 0) != 201:
+        while getattr(request_and_wait(world, world.nodes["n1"], "putSpace", space=SPACE), "status", 0) != 201:
             world.run(0.1)
         _write(world, world.names, b"\0")
-        set_back, behind, whole = (world.nodes[name] for name in rng.sample(world.names, 3))
-        _stop(world, set_back)
-        copy = set_back.disk.copy()
-        set_back.start()
+        restored_node, lagging_node, intact_node = (world.nodes[name] for name in rng.sample(world.names, 3))
+        _stop(world, restored_node)
+        old_disk = restored_node.disk.copy()
+        restored_node.start()
         for _ in range(rng.randint(1, 5)):
             _write(world, world.names, b"\1")
-        _stop(world, behind)
-        last = 1 + rng.randint(2, 8)  # no node can know of the very last one: its commit is on no disk yet
-        for value in range(2, last + 1):
-            _write(world, [whole.name, set_back.name], bytes([value]))
+        _stop(world, lagging_node)
+        # At least two writes are needed, because the commit of the last one is not yet recorded on any disk.
+        last_value = 1 + rng.randint(2, 8)
+        for value in range(2, last_value + 1):
+            _write(world, [intact_node.name, restored_node.name], bytes([value]))
         world.run(rng.choice([0.0, 0.01, 0.5]))
-        whole.crash(power=True)
-        set_back.lose_disk(copy)
-        for node in (set_back, behind):
+        intact_node.crash(power=True)
+        restored_node.lose_disk(old_disk)
+        for node in (restored_node, lagging_node):
             world.after(BOOT_S + rng.random(), node.start)
-        if rng.random() < 0.3:  # so late that the others' journals begin after what only it has
+        # Sometimes the intact node returns only after the others have compacted the indexes of the lost entries.
+        if rng.random() < 0.3:
             world.run(BOOT_S + 2.0)
             for page in range(1, 61):
-                _write(world, [set_back.name, behind.name], bytes([page]) * 1500, offset=4096 * page)
+                _write(world, [restored_node.name, lagging_node.name], bytes([page]) * 1500, offset=4096 * page)
             world.run(2.0)
             if rng.random() < 0.5:
-                _stop(world, behind)
-                behind.start()
-            whole.start()
+                _stop(world, lagging_node)
+                lagging_node.start()
+            intact_node.start()
         else:
-            world.after(BOOT_S + rng.choice([0.1, 1.0, 4.0]), whole.start)
+            world.after(BOOT_S + rng.choice([0.1, 1.0, 4.0]), intact_node.start)
         world.run(BOOT_S + 10.0)
         if world.violations:
             return str(world.violations[0])
         if any(node.replica.lost_disk is not None for node in world.nodes.values()):
-            return TOLD
-        found = _ask(world, behind, "getData", space=SPACE, offset=0, length=1)
-        kept = None if found is None or found.status != 200 else bytes(found.body.data)[0]
-        return THERE if kept == last else f"{last} was acknowledged, {kept} is there, and nobody says anything"
+            return LOSS_REPORTED
+        response = request_and_wait(world, lagging_node, "getData", space=SPACE, offset=0, length=1)
+        stored_value = None if response is None or response.status != 200 else bytes(response.body.data)[0]
+        return (
+            WRITE_SURVIVED
+            if stored_value == last_value
+            else f"{last_value} was acknowledged, {stored_value} is there, and nobody says anything"
+        )
 
 
 def _write(world: World, names: list[str], data: bytes, offset: int = 0) -> None:
-    """Returns when it is acknowledged. Asks one after the other."""
+    """Sends a write to the named nodes in turn, until one acknowledges it."""
     for name in cycle(names):
-        answer = _ask(world, world.nodes[name], "putData", space=SPACE, offset=offset, data=data)
-        if answer is not None and answer.status == 200:
+        response = request_and_wait(world, world.nodes[name], "putData", space=SPACE, offset=offset, data=data)
+        if response is not None and response.status == 200:
             return
         world.run(0.1)
 
@@ -80,11 +86,11 @@ def _stop(world: World, node: SimNode) -> None:
         world.run(0.1)
 
 
-def _ask(world: World, node: SimNode, op: str, **args: Any) -> Any:
-    """The answer; None when the connection broke or nothing came."""
-    found: list[Any] = []
-    node.call(op, args, found.append)
-    stop_s = world.time_s + ANSWER_S
-    while not found and world.time_s < stop_s and not world.violations:
+def request_and_wait(world: World, node: SimNode, op: str, **args: Any) -> Any:
+    """Sends a request and advances the time until the response arrives. Returns None after a disconnect or timeout."""
+    responses: list[Any] = []
+    node.call(op, args, responses.append)
+    stop_s = world.time_s + RESPONSE_TIMEOUT_S
+    while not responses and world.time_s < stop_s and not world.violations:
         world.run(0.02)
-    return found[0] if found else None
+    return responses[0] if responses else None

@@ -1,4 +1,4 @@
-"""Attributes of the product, set for a while: for planted bugs and damaged frames, never in tests of the product."""
+"""Temporarily replaces attributes of the product, to plant bugs, inject faults and scale down sizes."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ _MISSING: Final = object()
 
 
 class Patches:
-    """Context manager that undoes its patches at its end, newest first."""
+    """A context manager that undoes its patches on exit, newest first."""
 
     def __init__(self) -> None:
-        self._undo: list[tuple[Any, str, Any]] = []
+        self._originals: list[tuple[Any, str, Any]] = []
 
     def set(self, owner: Any, name: str, value: Any) -> Any:
-        """Sets `owner.name`, which must exist, and returns what was there."""
-        before = getattr(owner, name)
-        own = owner.__dict__.get(name, _MISSING)
-        self._undo.append((owner, name, own))
+        """Replaces `owner.name`, which must exist, and returns its previous value."""
+        previous_value = getattr(owner, name)
+        own_value = owner.__dict__.get(name, _MISSING)  # missing if the attribute is inherited
+        self._originals.append((owner, name, own_value))
         setattr(owner, name, value)
-        return before
+        return previous_value
 
     def __enter__(self) -> Patches:
         return self
@@ -28,9 +28,9 @@ class Patches:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        while self._undo:
-            owner, name, own = self._undo.pop()
-            if own is _MISSING:
+        while self._originals:
+            owner, name, own_value = self._originals.pop()
+            if own_value is _MISSING:
                 delattr(owner, name)
             else:
-                setattr(owner, name, own)
+                setattr(owner, name, own_value)

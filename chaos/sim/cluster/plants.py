@@ -1,14 +1,14 @@
-"""Bugs planted on purpose, from every layer: each must be found, or the simulation proves nothing.
+"""Lists the planted bugs of all layers. Each must be detected, or a passing simulation would prove nothing.
 
-A plant is a patch of the product that lasts for one run; the product knows nothing of it. `hunt.py` prints which seeds
-find it, and as what.
+A plant is a patch that lasts for one run and needs no support from the product. `hunt.py` prints how many seeds it
+takes to detect each plant, and which rule it violates.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - they declare their plants
+from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - importing these registers their plants
     guards,
     plants_archive,
     plants_consensus,
@@ -22,54 +22,61 @@ from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - they declare the
     trades,
 )
 from lastgood_server.chaos.sim.cluster.planting import (
-    BUSY,
-    CHANGING,
-    COUPS,
+    BUSY_CLIENTS,
     CRASHES,
-    DECLARED,
-    JOINS,
-    LEADERS,
-    LOST,
+    DECLARED_PLANTS,
+    ELECTION_FAULTS,
+    JOIN_FAULTS,
+    LEADER_FAULTS,
+    LOST_DISKS,
+    MEMBER_CHANGES,
     SHORT,
-    STRANDED,
+    STRANDED_LEADERS,
     Plant,
 )
 
 PLANTS: Final[dict[str, Plant]] = {
-    **DECLARED,
-    # Guards of consensus that are taken away
-    "vote-forgotten": Plant("term and vote are not journalled", "consensus", guards.votes, COUPS),
+    **DECLARED_PLANTS,
+    # Removed safety checks of the consensus adapter
+    "vote-forgotten": Plant("term and vote are not journalled", "consensus", guards.votes, ELECTION_FAULTS),
     "truncate-on-match": Plant(
-        "an append that matches truncates what follows it", "consensus", guards.lazy_truncate, LEADERS
+        "an append that matches truncates what follows it", "consensus", guards.lazy_truncate, LEADER_FAULTS
     ),
-    "stale-read": Plant("reads are answered without a round to the others", "consensus", guards.read_round, LEADERS),
+    "stale-read": Plant(
+        "reads are answered without a round to the others", "consensus", guards.read_round, LEADER_FAULTS
+    ),
     "open-gate": Plant(
-        "a snapshot is believed before it is here", "consensus", guards.install_gate, STRANDED, sizes=SHORT
+        "a snapshot is believed before it is here", "consensus", guards.install_gate, STRANDED_LEADERS, sizes=SHORT
     ),
     "own-share": Plant(
         "the leader counts itself before its own disk has the entry", "consensus", guards.self_durable, CRASHES
     ),
     "new-disk-votes": Plant(
-        "a node with an empty disk takes part under its old name", "consensus", guards.incarnations, LOST
+        "a node with an empty disk takes part under its old name", "consensus", guards.incarnations, LOST_DISKS
     ),
     "learner-counts": Plant(
-        "a learner counts in majorities", "consensus", guards.learners, JOINS, nodes=4, sizes={**BUSY, **CHANGING}
+        "a learner counts in majorities",
+        "consensus",
+        guards.learners,
+        JOIN_FAULTS,
+        nodes=4,
+        sizes={**BUSY_CLIENTS, **MEMBER_CHANGES},
     ),
     "late-configuration": Plant(
         "a configuration is in force when it is applied, not when it is appended",
         "consensus",
-        guards.config_at_once,
-        JOINS,
-        sizes={**BUSY, **CHANGING},
+        guards.configuration_on_append,
+        JOIN_FAULTS,
+        sizes={**BUSY_CLIENTS, **MEMBER_CHANGES},
     ),
     "hasty-change": Plant(
         "a change is appended before the one before it, or an entry of the term, is committed",
         "consensus",
         guards.change_gate,
-        JOINS,
-        sizes=CHANGING,
+        JOIN_FAULTS,
+        sizes=MEMBER_CHANGES,
     ),
-    # Steps over all clusters of a fleet
+    # Operations that span all clusters of a fleet
     "no-vote": Plant(
         "an update is confirmed before the other clusters promised to wait", "fleet", plants_fleet.no_vote, nodes=1
     ),

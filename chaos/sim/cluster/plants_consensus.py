@@ -1,4 +1,4 @@
-"""Planted bugs in consensus: nodes promise, count, believe or forward something too early."""
+"""Planted bugs in consensus and request forwarding. Each docstring describes the faulty behaviour."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import lastgood_server.cluster.service.writing.pipeline
 from lastgood_server.chaos.sim.cluster import guards
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
-    BUSY,
+    BUSY_CLIENTS,
     CRASHES,
-    DEPOSED,
-    LEADERS,
-    PATIENT,
+    LEADER_FAULTS,
+    LEADER_MOVES,
+    LONG_CLIENT_TIMEOUTS,
     planted,
 )
 from lastgood_server.chaos.sim.disk import SimFile
@@ -26,62 +26,68 @@ from lastgood_server.cluster.service.writing.pipeline import NOT_LEADER
 
 @planted("consensus", CRASHES)
 def no_barrier(patches: Patches) -> None:
-    """Votes and acknowledgements leave before they are durable."""
+    """Votes and acknowledgements are sent before they are durable."""
     guards.barrier(patches)
     guards.self_durable(patches)
 
 
 @planted("consensus", CRASHES)
 def no_fsync(patches: Patches) -> None:
-    """The disk says yes and forgets at a power cut."""
+    """The disk reports a successful sync, but loses the data in a power cut."""
     patches.set(SimFile, "fdatasync", lambda self: self._check())
 
 
-@planted("consensus", DEPOSED)
+@planted("consensus", LEADER_MOVES)
 def old_terms(patches: Patches) -> None:
-    """Acknowledgements of older terms and connections count."""
+    """Acknowledgements from earlier terms and connections count towards the quorum."""
     guards.terms(patches)
     guards.epochs(patches)
 
 
-@planted("consensus", LEADERS)
+@planted("consensus", LEADER_FAULTS)
 def no_clamp(patches: Patches) -> None:
-    """The leader's commit index is taken for entries that were not compared."""
+    """A follower accepts the leader's commit index for entries that it has not compared with the leader's."""
     deliver = ConsensusCore.deliver_append
 
-    def believing(
-        self: ConsensusCore, peer: Any, message: Any, about: Any, entries: Any, commit_cap: int, prev: int | None = None
+    def deliver_without_limit(
+        self: ConsensusCore,
+        peer: Any,
+        message: Any,
+        context: Any,
+        entries: Any,
+        commit_index_max: int,
+        prev_index: int | None = None,
     ) -> None:
-        deliver(self, peer, message, about, entries, 1 << 60, prev)
+        deliver(self, peer, message, context, entries, guards.UNREACHABLE_INDEX, prev_index)
 
-    patches.set(ConsensusCore, "deliver_append", believing)
+    patches.set(ConsensusCore, "deliver_append", deliver_without_limit)
 
 
-@planted("service", {"deaf": 1.0, "mend": 0.3}, sizes={**PATIENT, "think_s": 0.02})
+@planted("service", {"deaf": 1.0, "mend": 0.3}, sizes={**LONG_CLIENT_TIMEOUTS, "think_s": 0.02})
 def unknown_refused(patches: Patches) -> None:
-    """A write whose leader was lost is said to have been refused."""
+    """A write whose outcome is unknown after the loss of its leader is reported as refused."""
     refusal = lastgood_server.cluster.service.writing.pipeline._refusal
 
-    def sure(proposal: Any) -> Any:
+    def refuse_unknown(proposal: Any) -> Any:
         return NOT_LEADER if isinstance(proposal, Unknown) else refusal(proposal)
 
-    patches.set(lastgood_server.cluster.service.writing.pipeline, "_refusal", sure)
+    patches.set(lastgood_server.cluster.service.writing.pipeline, "_refusal", refuse_unknown)
 
 
-@planted("service", LEADERS, sizes=BUSY)
+@planted("service", LEADER_FAULTS, sizes=BUSY_CLIENTS)
 def sent_again(patches: Patches) -> None:
-    """A passed-on write of unknown outcome is sent again without a key."""
+    """A forwarded write with an unknown outcome is retried without an idempotency key."""
     change = NodeService._run_on_leader
 
-    def stubborn(
+    def change_with_retry(
         self: NodeService, op: str, handler: Any, args: Any, reply: Callable[[Answer], None], forwarded: bool
     ) -> None:
-        def maybe_again(answer: Answer) -> None:
-            if answer.status == 504:
+        def retry_if_unknown(response: Answer) -> None:
+            if response.status == 504:
                 change(self, op, handler, args, reply, forwarded)
             else:
-                reply(answer)
+                reply(response)
 
-        change(self, op, handler, args, maybe_again, forwarded)
+        change(self, op, handler, args, retry_if_unknown, forwarded)
 
-    patches.set(NodeService, "_run_on_leader", stubborn)
+    patches.set(NodeService, "_run_on_leader", change_with_retry)

@@ -1,4 +1,7 @@
-"""Planted bugs that need a history of members, a long entry or a slow disk."""
+"""Planted bugs that appear only with membership changes, slow entries or slow disks.
+
+Each docstring describes the faulty behaviour.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import planted
-from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, KEEPS_LOG, PATIENT
+from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, KEEPS_LOG, LONG_ELECTION_TIMEOUTS
 from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import Engine
 from lastgood_server.cluster.consensus.frames import Hello
@@ -21,51 +24,54 @@ from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
-CALM: Final = {"mend": 1.0}
-UNCHANGED: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # only the trial matters
-SLOW_COPY: Final[dict[str, Any]] = {**KEEPS_LOG, **FEW_WRITES, "message_bytes": 200}
+NO_FAULTS: Final = {"mend": 1.0}
+TRIAL_ONLY: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # almost no load before the trial
+SLOW_CATCH_UP: Final[dict[str, Any]] = {**KEEPS_LOG, **FEW_WRITES, "message_bytes": 200}
 
 
-def _plans(**weights: float) -> dict[str, Any]:
+def _operator_plans(**weights: float) -> dict[str, Any]:
+    """Returns scenario overrides that limit the operator to these plans of `members.py`, and disable the trials."""
     return {"plans": weights, "trials": ()}
 
 
-@planted("history", CALM, nodes=1, sizes={**_plans(add=1.0, renew=2.0), **SLOW_COPY})
+@planted("history", NO_FAULTS, nodes=1, sizes={**_operator_plans(add=1.0, renew=2.0), **SLOW_CATCH_UP})
 def stands_by_name(patches: Patches) -> None:
-    """A replaced member stands for election in an old configuration, which names the data folder that it had then."""
+    """A replaced member starts an election under an old configuration, which lists its previous data directory."""
 
-    def by_name(self: Membership) -> bool:
+    def may_lead_by_id(self: Membership) -> bool:
         if self.lost_disk_reason is not None or self.non_member_reason is not None:
             return False
         return self.founds if self.configuration is None else self._core.settings.node_id in self.voters
 
-    patches.set(Membership, "may_lead", property(by_name))
+    patches.set(Membership, "may_lead", property(may_lead_by_id))
 
 
-@planted("history", CALM, nodes=1, sizes={**_plans(add=1.0), "load_s": 2.0, "trials": ("old_files",)})
+@planted("history", NO_FAULTS, nodes=1, sizes={**_operator_plans(add=1.0), "load_s": 2.0, "trials": ("old_files",)})
 def founds_again(patches: Patches) -> None:
-    """A first node with an empty disk refuses the members that know it by another one, and founds a second cluster."""
+    """An initial node with an empty disk rejects the members that knew its old disk, and founds a second cluster."""
     admits = Membership.admits
 
-    def only_with_this_disk(self: Membership, peer: str, incarnation: str, told: Configuration | None) -> bool:
+    def admits_only_same_incarnation(
+        self: Membership, peer: str, incarnation: str, peer_configuration: Configuration | None
+    ) -> bool:
         settings = self._core.settings
-        own = None if told is None else told.find(settings.node_id)
-        stranger = own is not None and own.incarnation not in ("", settings.incarnation)
-        return peer in self.contacts() if stranger else admits(self, peer, incarnation, told)
+        own_member = None if peer_configuration is None else peer_configuration.find(settings.node_id)
+        has_other_incarnation = own_member is not None and own_member.incarnation not in ("", settings.incarnation)
+        return peer in self.contacts() if has_other_incarnation else admits(self, peer, incarnation, peer_configuration)
 
-    patches.set(Membership, "admits", only_with_this_disk)
+    patches.set(Membership, "admits", admits_only_same_incarnation)
 
 
-@planted("history", CALM, nodes=1, sizes=_plans(add=1.0, renew=2.0))
+@planted("history", NO_FAULTS, nodes=1, sizes=_operator_plans(add=1.0, renew=2.0))
 def join_ignored(patches: Patches) -> None:
-    """An empty node that hears no member founds a cluster, although its file has `join = true`."""
+    """An empty node that reaches no member founds a cluster, although it is configured with `join = true`."""
     settings = ReplicaConfig.settings
     patches.set(ReplicaConfig, "settings", lambda config: replace(settings(config), join=False))
 
 
-@planted("history", CALM, nodes=1, sizes=_plans(early=1.0))
+@planted("history", NO_FAULTS, nodes=1, sizes=_operator_plans(early=1.0))
 def empty_nodes_elect(patches: Patches) -> None:
-    """Empty nodes that are a majority of their files elect each other, and members follow them."""
+    """Empty nodes that form a majority of their configured peers elect a leader, and existing members follow it."""
     patches.set(Membership, "has_enough_prevotes", Membership.is_majority)
     patches.set(Membership, "is_member", lambda self, peer: True)
 
@@ -73,65 +79,67 @@ def empty_nodes_elect(patches: Patches) -> None:
 @planted("history", {"long_read": 1.0}, sizes={"operator": 0.0, "window_bytes": 1, "trials": ()})
 def deposed_appends(patches: Patches) -> None:
     """A read that has waited behind a long entry makes a deposed leader send appends."""
-    release = ReadIndex._complete_applied
+    complete_applied = ReadIndex._complete_applied
 
-    def as_leader(self: ReadIndex) -> None:
-        with Patches() as briefly:
-            briefly.set(Engine, "is_leader", property(lambda engine: True))
-            release(self)
+    def complete_as_leader(self: ReadIndex) -> None:
+        with Patches() as temporary_patches:
+            temporary_patches.set(Engine, "is_leader", property(lambda engine: True))
+            complete_applied(self)
 
-    patches.set(ReadIndex, "_complete_applied", as_leader)
+    patches.set(ReadIndex, "_complete_applied", complete_as_leader)
     patches.set(Wire, "require_leader", lambda self: None)
 
 
-@planted("history", CALM, sizes=_plans(absent=1.0))
+@planted("history", NO_FAULTS, sizes=_operator_plans(absent=1.0))
 def greater_name_dials(patches: Patches) -> None:
-    """Only the member with the greater name may dial, also if it has never heard of the other."""
-    why_not = RaftNetwork._refusal_reason
+    """Only the member with the greater ID may open a connection, even if it does not know the other member."""
+    refusal_reason = RaftNetwork._refusal_reason
 
-    def one_way(self: RaftNetwork, link: PeerSession, hello: Hello) -> str | None:
+    def refuse_smaller_ids(self: RaftNetwork, link: PeerSession, hello: Hello) -> str | None:
         if link.dialled_peer is None and hello.node_id < self._config.node_id:
             return "the greater name dials"
-        return why_not(self, link, hello)
+        return refusal_reason(self, link, hello)
 
-    patches.set(RaftNetwork, "_refusal_reason", one_way)
+    patches.set(RaftNetwork, "_refusal_reason", refuse_smaller_ids)
 
 
-@planted("history", CALM, nodes=5, sizes=_plans(absent=1.0))
+@planted("history", NO_FAULTS, nodes=5, sizes=_operator_plans(absent=1.0))
 def no_vote_for_new_disk(patches: Patches) -> None:
-    """A member that has missed the replacement of another gives it no vote."""
+    """A member that has missed the replacement of another member refuses to vote for it."""
     is_member = Membership.is_member
 
-    def by_own_log(self: Membership, peer: Progress) -> bool:
-        known = None if self.configuration is None else self.configuration.find(peer.id)
-        replaced = known is not None and known.incarnation not in ("", peer.incarnation)
-        return is_member(self, peer) and not (replaced and self._core.engine.leader is None)
+    def is_member_in_own_log(self: Membership, peer: Progress) -> bool:
+        member = None if self.configuration is None else self.configuration.find(peer.id)
+        was_replaced = member is not None and member.incarnation not in ("", peer.incarnation)
+        return is_member(self, peer) and not (was_replaced and self._core.engine.leader is None)
 
-    patches.set(Membership, "is_member", by_own_log)
+    patches.set(Membership, "is_member", is_member_in_own_log)
 
 
-@planted("history", CALM, sizes={**UNCHANGED, "trials": ("slow_leader",)})
+@planted("history", NO_FAULTS, sizes={**TRIAL_ONLY, "trials": ("slow_leader",)})
 def hasty_move(patches: Patches) -> None:
-    """The time for a move of the leadership runs while the leader still waits for its own disk."""
+    """The timeout of a leadership transfer includes the time that the leader waits for its own disk."""
     move = Replica.move_leadership
 
-    async def in_time(self: Replica, timeout_s: float = 1.0, **more: Any) -> bool:
+    async def move_with_overall_timeout(self: Replica, timeout_s: float = 1.0, **kwargs: Any) -> bool:
         try:
-            return await asyncio.wait_for(move(self, timeout_s, **more), timeout_s)
+            return await asyncio.wait_for(move(self, timeout_s, **kwargs), timeout_s)
         except TimeoutError:
             return self.role != "leader"
 
-    patches.set(Replica, "move_leadership", in_time)
+    patches.set(Replica, "move_leadership", move_with_overall_timeout)
 
 
-@planted("history", CALM, sizes={**UNCHANGED, **PATIENT})
+@planted("history", NO_FAULTS, sizes={**TRIAL_ONLY, **LONG_ELECTION_TIMEOUTS})
 def fixed_dead_time(patches: Patches) -> None:
-    """A silent connection is closed after a fixed time, however long the election time is."""
-    watch = PeerSession.check_liveness
-    patches.set(PeerSession, "check_liveness", lambda self, now, silence_timeout_s: watch(self, now, SILENCE_TIMEOUT_S))
+    """A silent connection is closed after a fixed time, regardless of the election timeout."""
+    check_liveness = PeerSession.check_liveness
+    patches.set(
+        PeerSession, "check_liveness", lambda self, now, silence_timeout_s: check_liveness(self, now, SILENCE_TIMEOUT_S)
+    )
 
 
-@planted("history", CALM, sizes={**UNCHANGED, "trials": ("slow_election",)})
+@planted("history", NO_FAULTS, sizes={**TRIAL_ONLY, "trials": ("slow_election",)})
 def overtaken_votes(patches: Patches) -> None:
     """The next election begins while the votes of the last one wait for slow disks."""
     patches.set(PreVote, "on_vote_queued", lambda self, lsn: None)

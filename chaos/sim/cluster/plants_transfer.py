@@ -1,4 +1,7 @@
-"""Planted bugs in transfers that only waste work: received data is forgotten, requested twice, or counted too early."""
+"""Planted bugs in snapshot transfers that waste work or misreport progress, but corrupt no data.
+
+Each docstring describes the faulty behaviour.
+"""
 
 from __future__ import annotations
 
@@ -21,45 +24,45 @@ from lastgood_server.cluster.transfer.store import TransferStore
 
 @planted("transfer", INSTALLS, sizes=SHORT)
 def progress_forgotten(patches: Patches) -> None:
-    """After a kill, pages past the durable mark are asked for again."""
+    """After a kill, the pages that were written since the last sync are requested again."""
     patches.set(SlotPool, "find_written", lambda self: np.empty(0, np.int64))
 
 
 @planted("transfer", INSTALLS, sizes=SHORT)
 def leftovers_dropped(patches: Patches) -> None:
     """Pages that a killed process had received are dropped."""
-    begin = TransferStore.open
+    open_store = TransferStore.open
 
-    def impatient(self: TransferStore) -> bool:
-        if begin(self):
+    def open_and_discard(self: TransferStore) -> bool:
+        if open_store(self):
             self.discard()
-            begin(self)
+            open_store(self)
         return False
 
-    patches.set(TransferStore, "open", impatient)
+    patches.set(TransferStore, "open", open_and_discard)
 
 
 @planted("transfer", LAGGARDS, sizes=SHORT)
 def asked_twice(patches: Patches) -> None:
-    """One request of a plan is made twice."""
-    planned = Receiver.planned
+    """The first request of each round is sent twice."""
+    on_planned = Receiver.planned
 
-    def doubled(self: Receiver, round_: int, asks: tuple[FetchRequest, ...]) -> None:
-        planned(self, round_, asks + asks[:1])
+    def duplicate_first_request(self: Receiver, round_no: int, requests: tuple[FetchRequest, ...]) -> None:
+        on_planned(self, round_no, requests + requests[:1])
 
-    patches.set(Receiver, "planned", doubled)
+    patches.set(Receiver, "planned", duplicate_first_request)
 
 
 @planted("transfer", {"lag": 2.0, "bad_page": 4.0}, sizes={**SHORT, "space_count": 1, "padding_bytes": 8192})
 def unverified_counted(patches: Patches) -> None:
-    """Pages that are not what they should be count as done."""
-    take = TransferStore.take_pages
+    """Pages that fail verification count as progress."""
+    take_pages = TransferStore.take_pages
 
-    def hopeful(self: TransferStore, ask: Any, *rest: Any) -> Any:
+    def count_corrupt_pages(self: TransferStore, request: Any, *rest: Any) -> Any:
         try:
-            return take(self, ask, *rest)
+            return take_pages(self, request, *rest)
         except Damaged:
-            self.done_bytes += ask.nbytes
+            self.done_bytes += request.nbytes
             raise
 
-    patches.set(TransferStore, "take_pages", hopeful)
+    patches.set(TransferStore, "take_pages", count_corrupt_pages)

@@ -1,4 +1,4 @@
-"""Planted bugs of commit-confirmed updates."""
+"""Planted bugs in updates that must be confirmed. Each docstring describes the faulty behaviour."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ def own_deadline(patches: Patches) -> None:
     """Deadlines of updates follow each node's own clock."""
     apply, due = StateMachine.apply, UpdateBook.due
 
-    def applied(self: StateMachine, index: int, term: int, raw: Any) -> Any:
+    def apply_with_local_delay(self: StateMachine, index: int, term: int, raw: Any) -> Any:
         self.registry.updates.__dict__["late_ms"] = int(self._monotonic_ms()) % 50
         return apply(self, index, term, raw)
 
-    def late(self: UpdateBook, now_ms: int) -> Iterator[UpdateInfo]:
+    def due_after_local_delay(self: UpdateBook, now_ms: int) -> Iterator[UpdateInfo]:
         return due(self, now_ms - self.__dict__.get("late_ms", 0))
 
-    patches.set(StateMachine, "apply", applied)
-    patches.set(UpdateBook, "due", late)
+    patches.set(StateMachine, "apply", apply_with_local_delay)
+    patches.set(UpdateBook, "due", due_after_local_delay)
 
 
 @planted("updates", sizes=UPDATES)
@@ -48,17 +48,17 @@ def late_confirm(patches: Patches) -> None:
 
 @planted("updates", sizes=UPDATES)
 def half_group(patches: Patches) -> None:
-    """The last space of a group does not go back."""
-    go_back = Updater._roll_back
+    """The last space of an update with several spaces is not rolled back."""
+    roll_back = Updater._roll_back
 
-    def half(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
+    def roll_back_all_but_last(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
         for part in info.parts[1:][-1:]:
-            space = self.registry.by_uid[part.uid]  # in hand until the end, as the others are
+            space = self.registry.by_uid[part.uid]  # stays referenced until the rollback ends, like the other spaces
             self._release(space, part)
             info = msgspec.structs.replace(info, parts=info.parts[:-1])
-        yield from go_back(self, info, *rest)
+        yield from roll_back(self, info, *rest)
 
-    patches.set(Updater, "_roll_back", half)
+    patches.set(Updater, "_roll_back", roll_back_all_but_last)
 
 
 @planted("updates", CRASHES, sizes=UPDATES)
@@ -66,63 +66,65 @@ def update_forgotten(patches: Patches) -> None:
     """Recovery forgets open updates."""
     restore = UpdateBook.restore
 
-    def lossy(self: UpdateBook, infos: Iterable[UpdateInfo], seq: int, chain: bytes) -> None:
+    def restore_only_ended(self: UpdateBook, infos: Iterable[UpdateInfo], seq: int, chain: bytes) -> None:
         restore(self, [info for info in infos if info.state != OPEN], seq, chain)
 
-    patches.set(UpdateBook, "restore", lossy)
+    patches.set(UpdateBook, "restore", restore_only_ended)
 
 
 @planted("updates", sizes=UPDATES)
 def not_covered(patches: Patches) -> None:
-    """Rings take the snapshot of an open update."""
+    """The snapshot of an open update can be evicted like any other snapshot."""
     add = SpaceState.add_snapshot
 
-    def careless(self: SpaceState, snapshot: SnapshotState) -> None:
+    def add_unprotected(self: SpaceState, snapshot: SnapshotState) -> None:
         snapshot.covered = False
         add(self, snapshot)
 
-    patches.set(SpaceState, "add_snapshot", careless)
+    patches.set(SpaceState, "add_snapshot", add_unprotected)
 
 
 @planted("updates", sizes=UPDATES)
 def same_epoch(patches: Patches) -> None:
-    """The end of an update does not raise the epoch."""
+    """The rollback of an update does not increase the epoch."""
     to_snapshot = Reverter.to_snapshot
 
-    def rolled_back(self: Reverter, space: SpaceState, *rest: Any, update: int | None = None, **more: Any) -> Any:
+    def roll_back_keeping_epoch(
+        self: Reverter, space: SpaceState, *rest: Any, update: int | None = None, **kwargs: Any
+    ) -> Any:
         epoch = space.epoch
-        done = to_snapshot(self, space, *rest, update=update, **more)
+        rollback = to_snapshot(self, space, *rest, update=update, **kwargs)
         if update is not None:
             space.epoch = epoch
-        return done
+        return rollback
 
-    patches.set(Reverter, "to_snapshot", rolled_back)
+    patches.set(Reverter, "to_snapshot", roll_back_keeping_epoch)
 
 
 @planted("updates", sizes=UPDATES)
 def opened_twice(patches: Patches) -> None:
-    """A second update is opened over a space."""
-    spaces_of = Updater._spaces_to_cover
+    """An update can be opened on a space that already has an open update."""
+    spaces_to_cover = Updater._spaces_to_cover
 
-    def blind(self: Updater, *asked: Any, **more: Any) -> list[SpaceState] | Refusal:
-        under = {space: space.update for space in self.registry.by_uid.values() if space.update}
-        for space in under:
+    def ignore_open_updates(self: Updater, *args: Any, **kwargs: Any) -> list[SpaceState] | Refusal:
+        update_by_space = {space: space.update for space in self.registry.by_uid.values() if space.update}
+        for space in update_by_space:
             space.update = 0
-        found = spaces_of(self, *asked, **more)
-        for space, update in under.items():
+        spaces_or_refusal = spaces_to_cover(self, *args, **kwargs)
+        for space, update in update_by_space.items():
             space.update = update
-        return found
+        return spaces_or_refusal
 
-    patches.set(Updater, "_spaces_to_cover", blind)
+    patches.set(Updater, "_spaces_to_cover", ignore_open_updates)
 
 
 @planted("updates", CRASHES, sizes=UPDATES)
 def end_forgotten(patches: Patches) -> None:
-    """Checkpoints leave out that an update has ended."""
+    """Checkpoints do not record that an update has ended."""
     end = UpdateBook.end
 
-    def lossy(self: UpdateBook, info: UpdateInfo) -> None:
+    def end_without_marking_changed(self: UpdateBook, info: UpdateInfo) -> None:
         end(self, info)
         self.table.changed.discard(info.id)
 
-    patches.set(UpdateBook, "end", lossy)
+    patches.set(UpdateBook, "end", end_without_marking_changed)

@@ -1,6 +1,6 @@
-"""SQLite on a simulated disk: a real database in memory, whose file is replaced at each commit.
+"""Runs SQLite on a simulated disk, as a real in-memory database whose file is replaced at each commit.
 
-So committed rows survive a crash and others don't. They survive a power cut for certain only with `synchronous=FULL`.
+Exactly the committed rows survive a crash. They are certain to survive a power cut only with `synchronous=FULL`.
 """
 
 from __future__ import annotations
@@ -12,43 +12,45 @@ from typing import Final
 
 from lastgood_server.wal.disk import Disk
 
-FULL: Final = 2  # of `PRAGMA synchronous`
+SYNCHRONOUS_FULL: Final = 2  # the value that `PRAGMA synchronous` returns for FULL
 
 
 class SimConnection(sqlite3.Connection):
-    """A full or failing disk raises sqlite3.OperationalError at the commit."""
+    """A connection that persists to a simulated disk. A commit raises sqlite3.OperationalError if the disk fails."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         super().__init__(":memory:")
         self._disk, self._path = disk, path
         with closing(disk.open(path, create=True)) as file:
-            self._stored = file.pread(file.size(), 0)
-        if self._stored:
-            with closing(sqlite3.connect(":memory:")) as loaded:  # which would keep commits in a WAL, not in its image
-                loaded.deserialize(self._stored)
-                loaded.backup(self)
+            self._stored_image = file.pread(file.size(), 0)
+        if self._stored_image:
+            # The image is loaded indirectly, because a deserialized database would keep its commits in a WAL instead of
+            # in its image.
+            with closing(sqlite3.connect(":memory:")) as temporary_database:
+                temporary_database.deserialize(self._stored_image)
+                temporary_database.backup(self)
 
     def commit(self) -> None:
         super().commit()
-        self._store()
+        self._write_image()
 
     def executescript(self, script: str, /) -> sqlite3.Cursor:
-        cursor = super().executescript(script)  # which commits
-        self._store()
+        cursor = super().executescript(script)  # This commits implicitly.
+        self._write_image()
         return cursor
 
-    def _store(self) -> None:
-        image, staged = self.serialize(), f"{self._path}-wal"
-        if image == self._stored:
+    def _write_image(self) -> None:
+        image, temporary_path = self.serialize(), f"{self._path}-wal"
+        if image == self._stored_image:
             return
         try:
-            with closing(self._disk.open(staged, create=True)) as file:
+            with closing(self._disk.open(temporary_path, create=True)) as file:
                 file.truncate(0)
                 file.pwrite(image, 0)
                 file.fdatasync()
-            self._disk.rename(staged, self._path)
-            if self.execute("PRAGMA synchronous").fetchone() == (FULL,):
+            self._disk.rename(temporary_path, self._path)
+            if self.execute("PRAGMA synchronous").fetchone() == (SYNCHRONOUS_FULL,):
                 self._disk.fsync_dir(posixpath.dirname(self._path))
         except OSError as error:
             raise sqlite3.OperationalError(str(error)) from error
-        self._stored = image
+        self._stored_image = image

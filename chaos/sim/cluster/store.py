@@ -1,8 +1,8 @@
-"""Fake of `node.checkpoint.store.CheckpointStore` on a simulated disk.
+"""Implements the interface of `node.checkpoint.store.CheckpointStore` on a simulated disk.
 
-Like LMDB, a transaction writes its data beside the previous data and syncs it. Then one small page within one sector
-says which of the two is current, so a crash leaves the old checkpoint or the new one. Both stores pass
-tests/contract/test_checkpoint_store.py. `in_place` is a planted bug that overwrites the current image.
+There are two image files and two meta records, which transactions use alternately. As in LMDB, a transaction first
+writes and syncs its data without touching the previous data. It then writes its meta record, which fits in one sector,
+so a crash leaves either the old or the new checkpoint. Both stores pass tests/contract/test_checkpoint_store.py.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from lastgood_server.node.checkpoint.store import NoRoom, Writer
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import Disk, File, is_disk_full
 
-META: Final = Struct(">QQII")  # transaction, bytes of its image, crc of the image, crc of the fields before
-META_AT: Final = (0, 512)
+META: Final = Struct(">QQII")  # transaction number, image size, image CRC, CRC of the preceding fields
+META_OFFSETS: Final = (0, 512)
 PAGE_BYTES: Final = 4096
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -27,54 +27,58 @@ _decode = msgspec.msgpack.Decoder(dict[str, list[tuple[bytes, bytes]]]).decode
 
 
 def _no_fault(step: str) -> None:
-    """Nothing fails."""
+    """The default fault hook, which injects nothing."""
 
 
 class SimCheckpointStore:
-    """See the module. One thread at a time; `write` is the only thing that changes it."""
+    """Holds a checkpoint's tables in memory, and rewrites all of them at each commit. It is not thread-safe."""
 
     def __init__(
         self,
         disk: Disk,
-        folder: str,
+        directory: str,
         tables: Iterable[str],
         *,
         fault: Callable[[str], None] = _no_fault,
         in_place: bool = False,
     ) -> None:
-        """Opens or makes the files in `folder`. Raises Corrupt, or OSError."""
-        self.path = f"{folder}/data.mdb"
+        """Opens or creates the files in `directory`. Raises Corrupt or OSError.
+
+        `fault` is called at each step of a write. `in_place` plants a bug that overwrites the current image.
+        """
+        self.path = f"{directory}/data.mdb"
         self._fault = fault
         self._in_place = in_place
-        disk.makedirs(folder)
-        fresh = not disk.exists(self.path)
-        self._meta: File = disk.open(self.path, create=True)
-        self._images = [disk.open(f"{folder}/image-{number}", create=True) for number in (0, 1)]
-        if fresh:
-            disk.fsync_dir(folder)
+        disk.makedirs(directory)
+        is_new = not disk.exists(self.path)
+        self._meta_file: File = disk.open(self.path, create=True)
+        self._image_files = [disk.open(f"{directory}/image-{number}", create=True) for number in (0, 1)]
+        if is_new:
+            disk.fsync_dir(directory)
         self._transaction = 0
         self._tables: dict[str, dict[bytes, bytes]] = {name: {} for name in tables}
         self._load()
-        for file in (*self._images, self._meta):  # the data may be only in the cache, as in the real store
+        for file in (*self._image_files, self._meta_file):  # the data may be only in the cache, as in the real store
             file.fdatasync()
 
     def _load(self) -> None:
-        found: list[tuple[int, int, int]] = []
-        written = False
-        for offset in META_AT:
-            raw = self._meta.pread(META.size, offset)
+        """Loads the image of the newest transaction that has an intact meta record."""
+        intact_records: list[tuple[int, int, int]] = []
+        has_meta_record = False
+        for offset in META_OFFSETS:
+            raw = self._meta_file.pread(META.size, offset)
             if len(raw) == META.size and any(raw):
-                written = True
-                transaction, nbytes, crc, own_crc = META.unpack(raw)
-                if crc32(raw[:-4]) == own_crc:
-                    found.append((transaction, nbytes, crc))
-        if not found:
-            if written:
+                has_meta_record = True
+                transaction, image_bytes, image_crc, record_crc = META.unpack(raw)
+                if crc32(raw[:-4]) == record_crc:
+                    intact_records.append((transaction, image_bytes, image_crc))
+        if not intact_records:
+            if has_meta_record:
                 raise Corrupt(self.path, 0, "a checkpoint's head", "damaged")
             return
-        transaction, nbytes, crc = max(found)
-        image = self._images[transaction % 2].pread(nbytes, 0)
-        if crc32(image) != crc:
+        transaction, image_bytes, image_crc = max(intact_records)
+        image = self._image_files[transaction % 2].pread(image_bytes, 0)
+        if crc32(image) != image_crc:
             raise Corrupt(self.path, 0, f"the image of transaction {transaction}", "damaged bytes")
         self._transaction = transaction
         for name, rows in _decode(image).items():
@@ -86,10 +90,10 @@ class SimCheckpointStore:
 
     @property
     def used_bytes(self) -> int:
-        return sum(file.size() for file in self._images) + PAGE_BYTES
+        return sum(file.size() for file in self._image_files) + PAGE_BYTES
 
     def write(self, writer: Writer) -> None:
-        """Commits all that `writer` yields as (table, rows), durably, or nothing. Raises NoRoom or FailStop."""
+        """Commits the (table, rows) pairs from `writer` atomically and durably. Raises NoRoom or FailStop."""
         tables = {name: dict(rows) for name, rows in self._tables.items()}
         for table, rows in writer():
             if rows is None:
@@ -114,19 +118,19 @@ class SimCheckpointStore:
     def _commit(self, tables: dict[str, dict[bytes, bytes]]) -> None:
         image = _encode({name: sorted(rows.items()) for name, rows in tables.items()})
         transaction = self._transaction + 1
-        target = self._images[self._transaction % 2 if self._in_place else transaction % 2]
-        target.fallocate(len(image))
-        target.pwrite(image, 0)
-        target.fdatasync()
-        head = META.pack(transaction, len(image), crc32(image), 0)[:-4]
-        before = self._meta.pread(META.size, META_AT[transaction % 2]).ljust(META.size, b"\0")
-        self._meta.pwrite(head + crc32(head).to_bytes(4, "big"), META_AT[transaction % 2])
+        image_file = self._image_files[self._transaction % 2 if self._in_place else transaction % 2]
+        image_file.fallocate(len(image))
+        image_file.pwrite(image, 0)
+        image_file.fdatasync()
+        meta_fields = META.pack(transaction, len(image), crc32(image), 0)[:-4]
+        previous_record = self._meta_file.pread(META.size, META_OFFSETS[transaction % 2]).ljust(META.size, b"\0")
+        self._meta_file.pwrite(meta_fields + crc32(meta_fields).to_bytes(4, "big"), META_OFFSETS[transaction % 2])
         try:
-            self._meta.fdatasync()
+            self._meta_file.fdatasync()
         except OSError:
-            # The cache still has the new head, marked clean. LMDB restores the old head (mdb_env_write_meta), so that
+            # The cache still has the new record, marked clean. LMDB restores the old one (mdb_env_write_meta), so that
             # no reader trusts a checkpoint that the next power cut would remove.
-            self._meta.pwrite(before, META_AT[transaction % 2])
+            self._meta_file.pwrite(previous_record, META_OFFSETS[transaction % 2])
             raise
         self._transaction = transaction
 
@@ -134,7 +138,7 @@ class SimCheckpointStore:
         return self._tables[table].get(key)
 
     def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]:
-        """All rows of a table in the order of their keys."""
+        """Yields all rows of a table in key order."""
         yield from sorted(self._tables[table].items())
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
@@ -148,9 +152,9 @@ class SimCheckpointStore:
         return found
 
     def write_anew(self, writer: Writer) -> None:
-        """All that `writer` yields becomes the whole content. Raises NoRoom or FailStop."""
+        """Replaces the entire content with the rows from `writer`. Raises NoRoom or FailStop."""
         self.write(lambda: [*((name, None) for name in self._tables), *writer()])
 
     def close(self) -> None:
-        for file in (self._meta, *self._images):
+        for file in (self._meta_file, *self._image_files):
             file.close()

@@ -1,4 +1,7 @@
-"""Trials of what a cluster promises while no other fault disturbs it. Each lets time pass until it has its verdict."""
+"""Checks availability guarantees, each in a *trial* during which no other fault is injected.
+
+A trial advances the virtual time until it has a result. `Scenario.trials` selects trials by their method names.
+"""
 
 from __future__ import annotations
 
@@ -15,68 +18,75 @@ if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode
     from lastgood_server.chaos.sim.cluster.world import World
 
-LOOK_S: Final = 0.05
-ELECT_S: Final = 15.0  # for a majority to elect a leader and commit a write: dead connections, a copy, split votes
-CUTS_SHARE: Final = 0.35  # of the bare majorities have the other voters running
-FOUND_S: Final = NodeConfig.founding_wait_ms / 1000 + 1.2  # an empty node that would found a cluster has done so
-WRITE_S: Final = 3.0
+POLL_S: Final = 0.05
+COMMIT_TIMEOUT_S: Final = 15.0  # allows for dead connections, a snapshot transfer and split votes
+CUT_LINKS_PROBABILITY: Final = 0.35  # how often `bare_majority` cuts the other voters' links instead of stopping them
+# An empty node that is going to found a cluster does so within this time.
+FOUNDING_WAIT_S: Final = NodeConfig.founding_wait_ms / 1000 + 1.2
+WRITE_TIMEOUT_S: Final = 3.0
 SLOW_SYNC_S: Final = 1.0
-SLOW_VOTE_S: Final = 0.45  # two of these, the candidate's and the voter's, outlast the election time
-MOVES_MAX: Final = 3
+SLOW_VOTE_S: Final = 0.45  # The candidate's and the voter's syncs together exceed the election timeout.
+MOVE_ATTEMPTS_MAX: Final = 3
 
 
 class Trials:
-    """The trials of one run."""
+    """Runs the trials of one simulated cluster, and reports failures to the checker."""
 
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
         self._world, self._checker, self._rng = world, checker, rng
         self._roster = checker.roster
 
-    def _until(self, seconds: float, reached: Callable[[], object]) -> bool:
-        """Lets time pass until `reached()`. Returns False if the time was over first, or a rule was broken."""
+    def _wait_until(self, timeout_s: float, condition: Callable[[], object]) -> bool:
+        """Advances the time until `condition` is true. Returns False after a timeout or a violation."""
         world = self._world
-        stop_s = world.time_s + seconds
-        while not reached():
+        stop_s = world.time_s + timeout_s
+        while not condition():
             if world.time_s >= stop_s or world.violations:
                 return False
-            world.run(LOOK_S)
+            world.run(POLL_S)
         return True
 
-    def _ask(self, node: SimNode, op: str, seconds: float, **args: Any) -> Answer | None:
-        found: list[Answer | None] = []
-        self._world.ask(node.name, op, args, seconds, found.append)
-        return found[0] if self._until(seconds + 1.0, lambda: found) else None
+    def _request(self, node: SimNode, op: str, timeout_s: float, **args: Any) -> Answer | None:
+        responses: list[Answer | None] = []
+        self._world.ask(node.name, op, args, timeout_s, responses.append)
+        return responses[0] if self._wait_until(timeout_s + 1.0, lambda: responses) else None
 
-    # ---------------------------------------------------------------- a bare majority
+    # ---------------------------------------------------------------- trial of a minimal quorum
     def bare_majority(self) -> None:
-        """Any majority of the voters with whole disks and links elects a leader and commits. The other voters are off,
-        or any of their links are cut."""
+        """Checks that a minimal quorum with intact disks and links can elect a leader and commit.
+
+        The other voters are either switched off, or have some of their links cut.
+        """
         world, rng = self._world, self._rng
-        whole = [node for node in world.nodes.values() if node.name not in self._roster.damaged]
-        rng.shuffle(whole)
-        if rng.random() < 0.7:  # those that have missed most, and the newest members, which these may not know
-            whole.sort(key=lambda node: (not node.switched_off, -self._since(node)))
+        intact_nodes = [node for node in world.nodes.values() if node.name not in self._roster.damaged]
+        rng.shuffle(intact_nodes)
+        # Prefer the hardest quorum: offline nodes, which lag the most, and the newest members, which those nodes may
+        # not know.
+        if rng.random() < 0.7:
+            intact_nodes.sort(key=lambda node: (not node.switched_off, -self._member_since(node)))
         voters = [node for node in world.nodes.values() if node.name in self._roster.committed.voters]
-        chosen = self._majority(whole, [])
-        cuts = rng.random() < CUTS_SHARE
-        world.trace(f"trial: a majority of {'+'.join(node.name for node in chosen)}, others {'cut' if cuts else 'off'}")
+        quorum = self._extend_to_quorum(intact_nodes, [])
+        cuts_links = rng.random() < CUT_LINKS_PROBABILITY
+        world.trace(
+            f"trial: a majority of {'+'.join(node.name for node in quorum)}, others {'cut' if cuts_links else 'off'}"
+        )
         self._checker.counts["bare majorities"] += 1
         for node in voters:
-            if node in chosen:
+            if node in quorum:
                 if rng.random() < 0.3:
-                    node.crash()  # it forgets what it has only heard
-            elif cuts:
+                    node.crash()  # discards the knowledge that it has only in memory
+            elif cuts_links:
                 self._cut_some_links(node.name)
             else:
                 node.switch_off()
 
-        def start_enough() -> None:
-            for node in self._majority(whole, chosen):
+        def start_quorum() -> None:
+            for node in self._extend_to_quorum(intact_nodes, quorum):
                 node.switch_on()
-                for other in chosen:
+                for other in quorum:
                     world.network.mend(node.name, other.name)
 
-        self._require_commit(chosen, start_enough)
+        self._require_commit(quorum, start_quorum)
         world.network.heal()
 
     def _cut_some_links(self, name: str) -> None:
@@ -86,50 +96,52 @@ class Trials:
                     self._world.trace(f"cut {source} -> {target}")
                     self._world.network.cut(source, target)
 
-    def _require_commit(self, nodes: list[SimNode], meanwhile: Callable[[], None]) -> None:
-        """These nodes have to elect a leader that commits a write."""
+    def _require_commit(self, nodes: list[SimNode], before_poll: Callable[[], None]) -> None:
+        """Records a violation unless these nodes elect a leader that commits a write in time."""
         world = self._world
-        written: list[Answer] = []
-        asking: set[str] = set()
+        acknowledgements: list[Answer] = []
+        pending_nodes: set[str] = set()
 
-        def answered(name: str, answer: Answer | None) -> None:
-            asking.discard(name)
-            if answer is not None and answer.status == 201:
-                written.append(answer)
+        def on_response(name: str, response: Answer | None) -> None:
+            pending_nodes.discard(name)
+            if response is not None and response.status == 201:
+                acknowledgements.append(response)
 
-        def commits() -> bool:
-            meanwhile()
+        def try_to_commit() -> bool:
+            before_poll()
             leader = world.leader
-            if leader is not None and leader.name not in asking:
+            if leader is not None and leader.name not in pending_nodes:
                 name = leader.name
-                asking.add(name)
-                world.ask(name, "postSession", {}, WRITE_S, lambda answer: answered(name, answer))
-            return bool(written)
+                pending_nodes.add(name)
+                world.ask(name, "postSession", {}, WRITE_TIMEOUT_S, lambda response: on_response(name, response))
+            return bool(acknowledgements)
 
-        if not self._until(ELECT_S, commits) and not world.violations:
-            states = "; ".join(_state_of(node) for node in nodes)
-            self._checker.bad("10 majority", f"a whole majority commits nothing for {ELECT_S} s: {states}")
+        if not self._wait_until(COMMIT_TIMEOUT_S, try_to_commit) and not world.violations:
+            states = "; ".join(_describe_node(node) for node in nodes)
+            self._checker.bad("10 majority", f"a whole majority commits nothing for {COMMIT_TIMEOUT_S} s: {states}")
 
-    def _since(self, node: SimNode) -> int:
+    def _member_since(self, node: SimNode) -> int:
         member = self._roster.committed.find(node.name)
         return -1 if member is None else member.since
 
-    def _majority(self, whole: list[SimNode], chosen: list[SimNode]) -> list[SimNode]:
+    def _extend_to_quorum(self, intact_nodes: list[SimNode], quorum: list[SimNode]) -> list[SimNode]:
         """Adds the first of `whole` to `chosen` until these are a majority. If one of them has a later configuration in
         its log, it goes by that, committed or not, so they have to be a majority of that too."""
         committed = self._roster.committed
-        held = [node.replica.configuration for node in chosen if node.replica is not None]
+        held = [node.replica.configuration for node in quorum if node.replica is not None]
         for found in [committed, *(later for later in held if later is not None and later.number > committed.number)]:
-            for node in whole:
-                enough = 2 * sum(one.name in found.voters for one in chosen) > len(found.voters)
-                if not enough and node.name in found.voters and node not in chosen:
-                    chosen.append(node)
-        return chosen
+            for node in intact_nodes:
+                enough = 2 * sum(one.name in found.voters for one in quorum) > len(found.voters)
+                if not enough and node.name in found.voters and node not in quorum:
+                    quorum.append(node)
+        return quorum
 
-    # ---------------------------------------------------------------- in a cluster at rest
+    # ---------------------------------------------------------------- trials of an idle cluster
     def old_files(self) -> None:
-        """Founders lose their disks and start with their first files, without `join`. They hear the other members, so
-        they found no second cluster; the checker would see it."""
+        """Restarts the founding nodes with empty disks and their original configuration files, which lack `join`.
+
+        They can reach the other members, so they must not found a second cluster. The checker would detect one.
+        """
         world = self._world
         founders = [world.nodes[name] for name in world.founders if name in self._roster.committed.voters]
         if not founders or not self._roster.may_lose(*(node.name for node in founders)):
@@ -140,34 +152,36 @@ class Trials:
             self._roster.wipe(node)
             node.file = SettingsFile(world.founders, founding_wait_ms=NodeConfig.founding_wait_ms)
             node.start()
-        world.run(FOUND_S)
+        world.run(FOUNDING_WAIT_S)
         for node in founders:
             node.file.join = True
 
     def slow_leader(self) -> None:
-        """The leadership can be moved away from a disk that needs a second for each sync, while clients write."""
+        """Checks that a leader whose syncs take a second each can transfer its leadership while clients write."""
         world, leader = self._world, self._world.leader
-        if leader is None or len(self._roster.whole_voters) < 3 or self._roster.damaged:
+        if leader is None or len(self._roster.intact_voters) < 3 or self._roster.damaged:
             return
         self._checker.counts["slow leaders"] += 1
         leader.slow_disk(SLOW_SYNC_S)
 
-        def write() -> None:
+        def keep_writing() -> None:
             if leader.sync_s:
-                leader.call("postSession", {}, lambda answer: None)
-                world.after(0.2, write)
+                leader.call("postSession", {}, lambda response: None)
+                world.after(0.2, keep_writing)
 
-        write()
-        for _ in range(MOVES_MAX):
+        keep_writing()
+        for _ in range(MOVE_ATTEMPTS_MAX):
             if leader.leads:
                 world.run(self._rng.uniform(0.5, 1.5))
-                self._ask(leader, "moveLeader", 10.0)
+                self._request(leader, "moveLeader", 10.0)
         if leader.leads and not world.violations:
-            self._checker.bad("10 leadership", f"{leader.name} leads on with a slow disk after {MOVES_MAX} moves")
+            self._checker.bad(
+                "10 leadership", f"{leader.name} leads on with a slow disk after {MOVE_ATTEMPTS_MAX} moves"
+            )
         leader.fast_disk()
 
     def slow_election(self) -> None:
-        """The members elect another leader although all their disks are slow."""
+        """Checks that the members can elect a new leader although all their disks are slow."""
         leader, nodes = self._world.leader, self._roster.serving()
         if leader is None or not self._roster.may_lose(leader.name):
             return
@@ -180,23 +194,27 @@ class Trials:
             node.fast_disk()
 
     def paused_leader(self) -> None:
-        """A leader that pauses for half of the election time leads on, in its term."""
+        """Checks that a leader keeps its leadership and term after a pause of half the election timeout."""
         world, leader = self._world, self._world.leader
         if leader is None:
             return
         self._checker.counts["paused leaders"] += 1
-        term, seconds = leader.replica.term, world.scenario.election_ms_min / 2000
-        leader.pause(seconds)
-        world.run(seconds + 0.5)
+        term, pause_s = leader.replica.term, world.scenario.election_ms_min / 2000
+        leader.pause(pause_s)
+        world.run(pause_s + 0.5)
         if not (leader.leads and leader.replica.term == term) and not world.violations:
-            self._checker.bad("10 leadership", f"{leader.name} has lost term {term} by a pause of {seconds} s")
+            self._checker.bad("10 leadership", f"{leader.name} has lost term {term} by a pause of {pause_s} s")
 
 
-def _state_of(node: SimNode) -> str:
+def _describe_node(node: SimNode) -> str:
     replica = node.replica
     if replica is None:
         return f"{node.name} is down"
-    found = replica.configuration
-    known = "none" if found is None else f"{found.number} of {'+'.join(sorted(found.voters))}"
-    reached = "+".join(peer.id for peer in replica.peers() if peer.reachable) or "nobody"
-    return f"{node.name} is {replica.role} at {replica.last_index}, has configuration {known}, reaches {reached}"
+    configuration = replica.configuration
+    membership = (
+        "none" if configuration is None else f"{configuration.number} of {'+'.join(sorted(configuration.voters))}"
+    )
+    peer_names = "+".join(peer.id for peer in replica.peers() if peer.reachable) or "nobody"
+    return (
+        f"{node.name} is {replica.role} at {replica.last_index}, has configuration {membership}, reaches {peer_names}"
+    )

@@ -1,4 +1,4 @@
-"""Callbacks by which a world reports on its nodes to the checker. They must not change a run."""
+"""Defines the callbacks through which the checker observes simulated nodes. Observing must not change a run."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """Hears nothing. Every method is called synchronously, at the moment that it names."""
+    """The base class of observers, which ignores all events. Each method is called synchronously with its event."""
 
     def opened(self, node: SimNode) -> None:
-        """Storage is open and recovered, the machine stands at its checkpoint; nothing was applied or replayed yet."""
+        """The node has recovered its storage and loaded its checkpoint, but has not applied any entry yet."""
 
     def started(self, node: SimNode) -> None:
-        """The node takes part: consensus runs and requests are answered."""
+        """The node has started to take part in consensus and to serve requests."""
 
     def applied(self, node: SimNode, index: int) -> None:
-        """All up to `index` is applied here; called in the loop's tick in which that happened."""
+        """The node has applied all entries up to `index`, in the current iteration of its event loop."""
 
     def durable(self, node: SimNode, base: Base) -> None:
         """A checkpoint is committed. Slots that only the previous one used may be reused from now on."""
 
     def installed(self, node: SimNode, base: Base) -> None:
-        """A state that came from a peer has become this node's."""
+        """The node has replaced its state with one from a snapshot transfer."""
 
-    def down(self, node: SimNode, why: str) -> None:
-        """The node is about to be gone (crash, power, stop): its objects can still be looked at, for the last time."""
+    def down(self, node: SimNode, reason: str) -> None:
+        """The node is about to crash, lose power or stop. This is the last chance to inspect its objects."""
 
     def halted(self, node: SimNode, error: BaseException) -> None:
-        """The node ended itself. `down` follows."""
+        """The node has halted because of an error. `down` is called next."""

@@ -1,7 +1,8 @@
-"""Clients of a simulated cluster: they ask any node for anything the API offers, and write down what they were told.
+"""Runs the clients of a simulated cluster, which send random requests to random nodes and record the responses.
 
-A client is a generator that yields what it waits for: seconds, or a `SimRequest`. Reads are judged at once against the
-truth (`answers.py`); changes and reads also go into the history, for the linearizability checker (`judge.py`).
+A client is a generator. It yields either a number of seconds to sleep, or a `SimRequest` whose response it then
+receives. Reads are checked against the reference model immediately (`answers.py`). Reads and writes are also recorded
+for the linearizability checker (`judge.py`).
 """
 
 from __future__ import annotations
@@ -13,116 +14,127 @@ from typing import TYPE_CHECKING, Any, Final
 from lastgood_server.chaos.sim.cluster.answers import Answers, code_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient, SimRequest, Wait
-from lastgood_server.chaos.sim.cluster.planned import PLAYERS
+from lastgood_server.chaos.sim.cluster.planned import PLAYER_PREFIX
 from lastgood_server.chaos.verdict.history import OperationHistory
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World
 
-MIX: Final = {
+# The relative weights of client actions. Each action is a method of `SimClient`.
+ACTION_WEIGHTS: Final = {
     "write": 34, "read": 20, "snapshot": 7, "snapread": 7, "rollback": 6, "past": 4, "dry_run": 1, "pin": 3,
     "forget": 2, "cut": 2, "fork": 2, "drop": 1, "big": 2, "wal": 2, "look": 3,
 }  # fmt: skip
-HISTORY_MIX: Final = {"write": 80, "read": 16, "snapshot": 2, "rollback": 1}  # of runs about histories of members
+MEMBERSHIP_RUN_WEIGHTS: Final = {"write": 80, "read": 16, "snapshot": 2, "rollback": 1}
 
 
 class Workload:
-    """All clients of one run. Stops when told to; then every client ends its operation and goes."""
+    """Drives all clients of one run. Once `stopped` is set, each client finishes its current operation and exits."""
 
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
         self.world, self.checker, self.rng = world, checker, rng
         self.history = OperationHistory()
         self.answers = Answers(checker)
         self.stopped = False
-        self.running = 0
+        self.running = 0  # the number of clients that have not finished
         scenario = world.scenario
         self.spaces = [Seen(f"s{number}") for number in range(scenario.space_count)]
-        self.players = [Seen(f"{PLAYERS}{number}") for number in range(2 if scenario.planned else 0)]
-        self._names = len(self.spaces)
-        self._processes = 0
-        self._values = 0
-        self._ids = 0
+        self.players = [Seen(f"{PLAYER_PREFIX}{number}") for number in range(2 if scenario.planned else 0)]
+        self._space_count = len(self.spaces)
+        self._last_process_id = 0
+        self._last_value = 0
+        self._last_number = 0
         self.unopened: list[str] = []  # labels of updates that were refused
-        self.refused_rollbacks: list[str] = []  # reasons of rollbacks of many spaces that were refused
-        self.at_step: Callable[[], None] = lambda: None  # hears of every step of an update
-        mix = {name: weight * rng.choice((0.0, 0.5, 1.0, 1.0, 2.0)) for name, weight in MIX.items()}
-        mix["write"] = max(mix["write"], MIX["write"])
-        mix["read"] = max(mix["read"], 6)
-        mix["update"], mix["many"], mix["keys"] = scenario.updates, scenario.many, scenario.keys
-        mix["planned"] = scenario.planned
-        self.keys_acked = 0  # index of the newest change of keys that any client knows
-        self._mix = HISTORY_MIX if scenario.history else mix
-        self._probe: str | None = None  # what the write after the heal waits for; None: not begun
+        self.refused_rollbacks: list[str] = []  # the `reason` arguments that identify refused rollbacks of many spaces
+        # lets the nemesis inject a fault at a step of an update or rollback
+        self.at_step: Callable[[], None] = lambda: None
+        action_weights = {
+            name: weight * rng.choice((0.0, 0.5, 1.0, 1.0, 2.0)) for name, weight in ACTION_WEIGHTS.items()
+        }
+        action_weights["write"] = max(action_weights["write"], ACTION_WEIGHTS["write"])
+        action_weights["read"] = max(action_weights["read"], 6)
+        action_weights["update"], action_weights["many"], action_weights["keys"] = (
+            scenario.updates,
+            scenario.many,
+            scenario.keys,
+        )
+        action_weights["planned"] = scenario.planned
+        self.keys_acked = 0  # the index of the newest key change that any client has seen
+        self._action_weights = MEMBERSHIP_RUN_WEIGHTS if scenario.history else action_weights
+        self._probe_status: str | None = None  # the result of `probe`, or None before it has started
 
     def start(self) -> None:
-        """First the spaces, then everybody."""
-        self._go(self._prepare())
+        """Creates the spaces, and then starts the clients."""
+        self._spawn(self._prepare())
 
     def _prepare(self) -> Wait:
-        for seen in (*self.spaces, *self.players):
-            yield from self.create(seen, self.policy())
+        for space in (*self.spaces, *self.players):
+            yield from self.create(space, self.policy())
         for number in range(self.world.scenario.client_count):
-            self._go(self._client(number))
+            self._spawn(self._run_client(number))
         if not self.world.scenario.history:
-            self._go(self._watcher())
-            self._go(self._owner())
+            self._spawn(self._watch_events())
+            self._spawn(self._change_policies())
 
-    # ---------------------------------------------------------------- driving
+    # ---------------------------------------------------------------- scheduling
 
-    def _go(self, client: Wait) -> None:
+    def _spawn(self, client: Wait) -> None:
         self.running += 1
         self._resume(client, None)
 
     def _resume(self, client: Wait, value: Any) -> None:
+        """Sends `value` to a client's generator, and schedules whatever it waits for next."""
         try:
-            wanted = client.send(value)
+            request_or_delay = client.send(value)
         except StopIteration:
             self.running -= 1
             return
-        if isinstance(wanted, SimRequest):
-            self._ask(client, wanted)
+        if isinstance(request_or_delay, SimRequest):
+            self._send_request(client, request_or_delay)
         else:
-            self.world.after(wanted, lambda: self._resume(client, None))
+            self.world.after(request_or_delay, lambda: self._resume(client, None))
 
-    def _ask(self, client: Wait, ask: SimRequest) -> None:
+    def _send_request(self, client: Wait, request: SimRequest) -> None:
         self.checker.counts["asked"] += 1
-        self.world.ask(ask.node, ask.op, ask.args, ask.wait_s, lambda answer: self._resume(client, answer))
+        self.world.ask(
+            request.node, request.op, request.args, request.wait_s, lambda response: self._resume(client, response)
+        )
 
     # ---------------------------------------------------------------- clients
 
-    def _client(self, number: int) -> Wait:
+    def _run_client(self, number: int) -> Wait:
         rng = random.Random(self.rng.random())
-        home = self.world.names[number % len(self.world.names)]
-        client = SimClient(self, rng, home)
+        home_node = self.world.names[number % len(self.world.names)]
+        client = SimClient(self, rng, home_node)
         if rng.random() < 0.4:
             yield from client.open_session()
-        kinds, weights = list(self._mix), list(self._mix.values())
+        actions, weights = list(self._action_weights), list(self._action_weights.values())
         while not self.stopped:
             yield rng.random() * 2 * self.world.scenario.think_s
-            kind = rng.choices(kinds, weights)[0]
-            yield from getattr(client, kind)(self._pick(rng))
+            action = rng.choices(actions, weights)[0]
+            yield from getattr(client, action)(self._choose_space(rng))
         return None
 
-    def _pick(self, rng: random.Random) -> Seen:
+    def _choose_space(self, rng: random.Random) -> Seen:
         return self.spaces[0] if rng.random() < 0.4 else rng.choice(self.spaces)
 
-    def _watcher(self) -> Wait:
-        """Follows the events by long poll, from node to node."""
-        rng, last = random.Random(self.rng.random()), 0
+    def _watch_events(self) -> Wait:
+        """Follows the event stream with long polls to random nodes."""
+        rng, last_index = random.Random(self.rng.random()), 0
         while not self.stopped:
             node = rng.choice(self.world.names)
-            answer = yield SimRequest(node, "getEvents", {"index": last, "wait": "300ms", "limit": 50})
-            if answer is not None and answer.status == 200:
-                last = self.answers.events(node, last, answer.body)
-            elif code_of(answer) == "gone":
-                last = 0
+            response = yield SimRequest(node, "getEvents", {"index": last_index, "wait": "300ms", "limit": 50})
+            if response is not None and response.status == 200:
+                last_index = self.answers.events(node, last_index, response.body)
+            elif code_of(response) == "gone":
+                last_index = 0
                 yield 0.05
             else:
                 yield 0.1
         return None
 
-    def _owner(self) -> Wait:
-        """Changes policies, to bounds that labelled snapshots reach."""
+    def _change_policies(self) -> Wait:
+        """Keeps changing snapshot policies, to limits so low that labelled snapshots reach them."""
         rng = random.Random(f"policies/{self.world.seed}")
         while not self.stopped:
             yield 0.5 + rng.random()
@@ -131,19 +143,21 @@ class Workload:
             yield SimRequest(rng.choice(self.world.names), "patchSpace", args)
         return None
 
-    def create(self, seen: Seen, policy: dict[str, Any] | None, **more: Any) -> Wait:
-        args = {"space": seen.name, **({"policy": policy} if policy else {}), **more}
+    def create(self, space: Seen, policy: dict[str, Any] | None, **extra_args: Any) -> Wait:
+        """Creates a space, retrying after transient errors. Returns whether it succeeded."""
+        args = {"space": space.name, **({"policy": policy} if policy else {}), **extra_args}
         for _ in range(60):
-            answer = yield SimRequest(self.rng.choice(self.world.names), "putSpace", args)
-            if answer is not None and answer.status in (200, 201):
-                seen.lvc, seen.epoch = answer.body["lvc"], answer.body["epoch"]
+            response = yield SimRequest(self.rng.choice(self.world.names), "putSpace", args)
+            if response is not None and response.status in (200, 201):
+                space.lvc, space.epoch = response.body["lvc"], response.body["epoch"]
                 return True
-            if answer is not None and not answer.body.get("retryable", False):
+            if response is not None and not response.body.get("retryable", False):
                 return False
             yield 0.1
         return False
 
     def policy(self) -> dict[str, Any]:
+        """Returns a random snapshot policy."""
         rng = self.rng
         return {
             "ring": rng.choice((1, 2, 4)),
@@ -154,40 +168,46 @@ class Workload:
             "undo_bytes": rng.choice((3000, 20_000, 1 << 20)),
         }
 
-    # ---------------------------------------------------------------- after the heal
+    # ---------------------------------------------------------------- after the faults
 
     def probe(self) -> str:
-        """Begins a write to every space, and says what it waits for; empty when all are acknowledged."""
-        if self._probe is None:
-            self._probe = "no write after the heal is acknowledged"
-            self._go(self._write_all())
-        return self._probe
+        """Checks that writes work again. The first call starts a write to every space.
+
+        Returns an empty string once all of them are acknowledged, and a description of the problem until then.
+        """
+        if self._probe_status is None:
+            self._probe_status = "no write after the heal is acknowledged"
+            self._spawn(self._write_to_every_space())
+        return self._probe_status
 
     def forget_probe(self) -> None:
-        """The next `probe` writes again."""
-        self._probe = None
+        """Makes the next call of `probe` start new writes."""
+        self._probe_status = None
 
-    def _write_all(self) -> Wait:
+    def _write_to_every_space(self) -> Wait:
         client = SimClient(self, self.rng, self.rng.choice(self.checker.roster.serving()).name)
-        for seen in self.spaces:
-            while not (yield from client.write_surely(seen)):
+        for space in self.spaces:
+            while not (yield from client.write_surely(space)):
                 yield 0.1
-        self._probe = ""
+        self._probe_status = ""
 
-    # ---------------------------------------------------------------- for clients
+    # ---------------------------------------------------------------- unique values
 
     def process(self) -> int:
-        self._processes += 1
-        return self._processes
+        """Returns a new process ID for the operation history."""
+        self._last_process_id += 1
+        return self._last_process_id
 
     def value(self) -> int:
-        self._values += 1
-        return self._values
+        """Returns a register value that no client has used before."""
+        self._last_value += 1
+        return self._last_value
 
     def number(self) -> int:
-        self._ids += 1
-        return self._ids
+        """Returns a unique number for use in names and IDs."""
+        self._last_number += 1
+        return self._last_number
 
     def new_space(self) -> Seen:
-        self._names += 1
-        return Seen(f"s{self._names}")
+        self._space_count += 1
+        return Seen(f"s{self._space_count}")

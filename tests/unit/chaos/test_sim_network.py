@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from lastgood_server.chaos.sim.cluster.clock import LOOKS_MAX, NodeClock, StoppedClock, Timeline
+from lastgood_server.chaos.sim.cluster.clock import READS_PER_EVENT_MAX, BusyLoopDetected, NodeClock, Timeline
 from lastgood_server.chaos.sim.cluster.life import Killed, Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 from lastgood_server.chaos.sim.cluster.network import SimNetwork
@@ -190,7 +190,7 @@ def test_old_connection_delivers_after_new_one_opens():
     place.network.delay("a", "b", (1.0, 1.0))
     mine.transport.write(b"old")
     place.network.heal()
-    mine.transport._end.hear_reset()  # one end gives it up, the other has not heard yet
+    mine.transport._end.receive_reset()  # one end gives it up, the other has not heard yet
 
     async def again():
         _, protocol = await asyncio.get_running_loop().create_connection(Talker, "b", 1)
@@ -292,8 +292,8 @@ def test_clock_is_monotonic_and_detects_busy_loops() -> None:
         timeline.after(number * 0.0001, look)
     timeline.run_until(1.0)
     assert looks == sorted(looks)
-    with pytest.raises(StoppedClock):
-        for _ in range(LOOKS_MAX + 1):
+    with pytest.raises(BusyLoopDetected):
+        for _ in range(READS_PER_EVENT_MAX + 1):
             clock.monotonic()
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from lastgood.api.operation import Author
-from lastgood_server.chaos.sim.cluster.older_copy import _ask
+from lastgood_server.chaos.sim.cluster.older_copy import request_and_wait
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
@@ -35,7 +35,7 @@ def world(monkeypatch):
 
 
 def request(world, operation, **arguments):
-    return _ask(world, world.nodes["n1"], operation, **arguments)
+    return request_and_wait(world, world.nodes["n1"], operation, **arguments)
 
 
 def save_arguments(state, **conditions):
