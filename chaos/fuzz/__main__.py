@@ -42,8 +42,10 @@ def main() -> None:
     if engine == "auto":
         engine = "atheris" if importlib.util.find_spec("atheris") else "random"
     failed_targets = 0
-    for name in TARGETS if options.target == "all" else [options.target]:
-        failed_targets += _fuzz_with_atheris(name, options) if engine == "atheris" else _fuzz_randomly(name, options)
+    fuzz = _fuzz_with_atheris if engine == "atheris" else _fuzz_randomly
+    target_names = list(TARGETS) if options.target == "all" else [options.target]
+    for name in target_names:
+        failed_targets += fuzz(name, options)
     sys.exit(1 if failed_targets else 0)
 
 
@@ -51,7 +53,9 @@ def _fuzz_randomly(name: str, options: argparse.Namespace) -> int:
     """Runs a target on random mutations of its corpus. Returns 1 if an input fails, and 0 otherwise."""
     from lastgood_server.chaos.fuzz.targets import TARGETS
 
-    target, corpus, input_count = TARGETS[name], corpus_of(name), 0
+    target = TARGETS[name]
+    corpus = corpus_of(name)
+    input_count = 0
     deadline = time.monotonic() + options.seconds
     rng = random.Random(options.seed)
     while time.monotonic() < deadline:
@@ -80,8 +84,6 @@ def _fuzz_with_atheris(name: str, options: argparse.Namespace) -> int:
         name,
         str(directory),
         f"-max_total_time={options.seconds}",
-    ]
-    command += [
         f"-seed={options.seed}",
         "-max_len=4096",
         f"-artifact_prefix={directory}/",

@@ -53,7 +53,9 @@ def journal_segment_sealed(raw: bytes) -> None:
     The input is a sequence of records: kind u8, last synced record u8, payload size u8, payload.
     """
     head = SegmentHead(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
-    segment, seq, offset = bytearray(pack_segment_head(head)), 1, 0
+    segment = bytearray(pack_segment_head(head))
+    seq = 1
+    offset = 0
     while offset + 3 <= len(raw) and len(segment) < JOURNAL_CONFIG.segment_size - 300:
         kind, synced_seq, size = raw[offset : offset + 3]
         payload = raw[offset + 3 : offset + 3 + size]
@@ -72,12 +74,15 @@ def progress_file(raw: bytes) -> None:
     """
     content = raw[1:]
     if raw[:1] and raw[0] & 1:
-        content, offset, seq = FILE_HEAD.pack(MAGIC, VERSION, 0, SALT), 1, 0
+        content = FILE_HEAD.pack(MAGIC, VERSION, 0, SALT)
+        offset = 1
+        seq = 0
         while offset + 2 <= len(raw):
-            payload = raw[offset + 2 : offset + 2 + raw[offset + 1]]
+            kind, size = raw[offset : offset + 2]
+            payload = raw[offset + 2 : offset + 2 + size]
             seq += 1
-            content += pack_head(raw[offset], len(payload), seq, 0, crc32(payload), SALT) + payload
-            offset += 2 + raw[offset + 1]
+            content += pack_head(kind, len(payload), seq, 0, crc32(payload), SALT) + payload
+            offset += 2 + size
     disk = SimDisk()
     disk.makedirs("/t")
     progress = ProgressFile(disk, "/t")

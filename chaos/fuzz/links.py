@@ -20,7 +20,10 @@ from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
 
 UNPACKED_BYTES_MAX: Final = 1 << 20
-EXPANSION_FACTOR_MAX: Final = 300  # LZ4 makes at most 255 bytes of one
+EXPANSION_FACTOR_MAX: Final = 300  # LZ4 expands its input by a factor of at most 255.
+# Positions in the list that describes a log entry in a message header.
+ENTRY_SIZE_FIELD: Final = 0
+ENTRY_CRC_FIELD: Final = 4
 
 
 def raft_frame_head(raw: bytes) -> None:
@@ -44,20 +47,22 @@ def raft_message(raw: bytes) -> None:
 
 
 def raft_message_sealed(raw: bytes) -> None:
-    """The first two bytes say where the header ends; checksums of header and entries are put right."""
-    cut = int.from_bytes(raw[:2], "big")
-    header, rest = raw[2 : 2 + cut], raw[2 + cut :]
-    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + rest)
+    """Decodes a message with valid checksums. The input is: header size u16, header, commands of the entries."""
+    header_bytes = int.from_bytes(raw[:2], "big")
+    header = raw[2 : 2 + header_bytes]
+    commands = raw[2 + header_bytes :]
+    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + commands)
     try:
-        described = msgspec.msgpack.decode(header)["entries"]
-        at = 0
-        for entry in described:
-            entry[4] = zlib.crc32(rest[at : at + entry[0]])
-            at += entry[0]
-        header = msgspec.msgpack.encode({**msgspec.msgpack.decode(header), "entries": described})
+        descriptors = msgspec.msgpack.decode(header)["entries"]
+        offset = 0
+        for descriptor in descriptors:
+            command_bytes = descriptor[ENTRY_SIZE_FIELD]
+            descriptor[ENTRY_CRC_FIELD] = zlib.crc32(commands[offset : offset + command_bytes])
+            offset += command_bytes
+        header = msgspec.msgpack.encode({**msgspec.msgpack.decode(header), "entries": descriptors})
     except Exception:
-        return  # not made like entries: said as it was
-    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + rest[:at])
+        return  # The header has no well-formed entries, so there are no more checksums to correct.
+    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + commands[:offset])
 
 
 def _check_message(message: dict[str, Any], wire_bytes: int) -> None:
@@ -148,7 +153,7 @@ def raft_link(raw: bytes) -> None:
         link.data_received(raft.encode_hello(raft.Hello(1, "c", "n2", "n1", "i", "r", 1, None)))
     offset = 1
     while offset + 3 <= len(raw):
-        kind, flags, size = raw[offset], raw[offset + 1], raw[offset + 2]
+        kind, flags, size = raw[offset : offset + 3]
         payload = raw[offset + 3 : offset + 3 + size]
         offset += 3 + size
         if kind & 0x80:

@@ -25,6 +25,7 @@ from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
+COMMAND_SEPARATOR: Final = b"\xff\x00\xff"
 STEPS_MAX: Final = 10_000
 HEAP_OPTIONS: Final = {"address_bytes": 1 << 26, "extent_bytes": 1 << 16}
 SMALL_LIMITS: Final = StateLimits(undo_bytes_total=1 << 20, undo_records_max=64, events_max=64)
@@ -50,7 +51,8 @@ def command_applied(raw: bytes) -> None:
     """Applies a sequence of commands to a state machine that already has a space, snapshots and an undo window."""
     machine = _create_machine()
     index = 0
-    for entry in [*_SETUP_ENTRIES, *(_with_header(part) for part in raw.split(b"\xff\x00\xff"))]:
+    fuzzed_entries = [_with_header(part) for part in raw.split(COMMAND_SEPARATOR)]
+    for entry in [*_SETUP_ENTRIES, *fuzzed_entries]:
         index += 1
         try:
             result = machine.apply(index, 1, entry)
