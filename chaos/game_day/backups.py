@@ -23,7 +23,9 @@ class BackupRunner:
     """Takes backups, restores them, and records the restored states for the final checks."""
 
     def __init__(self, drill: ArenaDrill, operator: Operator, record: GameRecord) -> None:
-        self._drill, self._operator, self._runs = drill, operator, record.backups
+        self._drill = drill
+        self._operator = operator
+        self._runs = record.backups
         self._repository = str(drill.cluster.folder / "backups")
         self._retained_ids: list[str] = []
 
@@ -33,7 +35,8 @@ class BackupRunner:
         await self._operator.run("backup", "run", self._repository, "--prefix", PREFIX, "--keep-last", str(RUNS_KEPT))
         ended_at = time.monotonic()
         listing = await self._operator.run("backup", "list", self._repository)
-        self._retained_ids = re.findall(r"^\d{8}T\d{6}Z-\w+", listing.partition("\nRUN ")[2], re.MULTILINE)
+        _, _, run_table = listing.partition("\nRUN ")
+        self._retained_ids = re.findall(r"^\d{8}T\d{6}Z-\w+", run_table, re.MULTILINE)
         new_ids = [run_id for run_id in self._retained_ids if run_id not in self._runs]
         self._runs |= {run_id: BackupRun(started_at, ended_at) for run_id in new_ids}
         if not new_ids or len(self._retained_ids) != min(RUNS_KEPT, len(self._runs)):

@@ -7,7 +7,6 @@ The events are the node faults of `incidents.py` and two bad deploys per round. 
 from __future__ import annotations
 
 import asyncio
-import random
 import re
 import shlex
 import sys
@@ -20,40 +19,29 @@ from pathlib import Path
 from typing import Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill, NobodyLeads
-from lastgood_server.chaos.game_day import replay, rules
+from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.game_day.backups import RUNS_KEPT, BackupRunner
+from lastgood_server.chaos.game_day.final_checks import FinalChecks
 from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
-from lastgood_server.chaos.game_day.record import Deploy, GameRecord, ObservedState
-from lastgood_server.chaos.game_day.traffic import BUSY_ROOMS, PREFIX, REQUEST_TIMEOUT_S, TOURNAMENT_ROOMS, Traffic
+from lastgood_server.chaos.game_day.record import Deploy, GameRecord
+from lastgood_server.chaos.game_day.traffic import PREFIX, REQUEST_TIMEOUT_S, Traffic
 from lastgood_server.chaos.timeline import SERVICE
-from lastgood_server.chaos.verdict.findings import Finding
-from lastgood_server.chaos.verdict.judge import patiently
-from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.local_secrets import TOKENS
 
 Event = tuple[str, Callable[[], Awaitable[None]]]  # a name, and the function that performs the event
+Schedule = list[tuple[float, Event]]  # events with the monotonic times at which they are due
 ROUND_S: Final = 300.0  # a longer run repeats all events
 DEPLOY_S: Final = 10.0
 BACKUP_PAUSE_S: Final = 15.0
-VERSIONS_PER_NODE: Final = 400
-EVENTS_PER_ROUND: Final = {"partition": 1, "leader kill": 2, "kill of all": 1, "bad deploy": 2}
-# For each check: the number of samples that it must examine, and what those samples are.
-SAMPLES_MIN: Final = {
-    replay.EXACTLY_ONCE_CHECK: (1_000, "acknowledged saves"),
-    replay.TRADES_CHECK: (50, "trades"),
-    replay.REMEDY_CHECKS["hp"]: (len(TOURNAMENT_ROOMS) + 10, "rooms rolled back"),
-    replay.REMEDY_CHECKS["xp"]: (10, "rooms repaired"),
-    replay.HISTORY_CHECK: (3 * VERSIONS_PER_NODE, "versions with their authors"),
-    replay.BACKUPS_CHECK: (RUNS_KEPT + 1, "runs restored"),
-}
 
 
 async def game_day(drill: ArenaDrill) -> None:
     """Creates limited tokens for the game and the operator, and runs the scenario."""
-    operator, directory = Operator(drill), drill.cluster.folder
+    operator = Operator(drill)
+    directory = drill.cluster.folder
     scopes_by_token = {
         "game": ["--spaces", PREFIX],
         "operator": ["--spaces", f"{PREFIX},repair.game-", "--keys", "rollbacks/"],
@@ -64,7 +52,8 @@ async def game_day(drill: ArenaDrill) -> None:
         with open(directory / TOKENS, "a", encoding="utf-8") as tokens_file:
             tokens_file.writelines(re.findall(r"^write .*\n", output, re.MULTILINE))
     await asyncio.sleep(2.0)  # the nodes reload their tokens within a second
-    trust = replace(drill.cluster.trust(), token=(directory / "game.token").read_text(encoding="utf-8").strip())
+    game_token = (directory / "game.token").read_text(encoding="utf-8").strip()
+    trust = replace(drill.cluster.trust(), token=game_token)
     async with JudgeClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
         record = GameRecord()
         await GameDay(drill, operator, record, Traffic(drill, record, http, trust), http).run()
@@ -76,14 +65,21 @@ class GameDay:
     def __init__(
         self, drill: ArenaDrill, operator: Operator, record: GameRecord, traffic: Traffic, http: JudgeClient
     ) -> None:
-        self._drill, self._operator, self._record, self._traffic, self._http = drill, operator, record, traffic, http
+        self._drill = drill
+        self._operator = operator
+        self._record = record
+        self._traffic = traffic
+        self._http = http
         self._incidents = Incidents(drill, operator, self._update_endpoints)
         self._backups = BackupRunner(drill, operator, record)
+        self._checks = FinalChecks(drill, record, traffic, http)
         self._completed_events: Counter[str] = Counter()
-        self._deploy_lock, self._remedy_lock = asyncio.Lock(), asyncio.Lock()
+        self._deploy_lock = asyncio.Lock()
+        self._remedy_lock = asyncio.Lock()
 
     async def run(self) -> None:
-        drill, rounds = self._drill, max(1, round(self._drill.seconds / ROUND_S))
+        drill = self._drill
+        rounds = max(1, round(self._drill.seconds / ROUND_S))
         await self._traffic.prepare()
         try:
             async with self._traffic.connections, asyncio.TaskGroup() as group:
@@ -95,59 +91,68 @@ class GameDay:
                     await asyncio.sleep(1.0)  # `restore --at` can distinguish only runs of different seconds
                 self._traffic.is_stopping = True
             drill.say("clients stopped; checking the result")
-            await self._read_final_states()
+            await self._checks.read_final_states()
             await self._backups.restore_retained()
-            await self._sample_old_versions()
-            drill.findings.append(await self._compare_nodes())
+            await self._incidents.wait_for_history()
+            await self._checks.sample_old_versions()
+            drill.findings.append(await self._checks.compare_nodes())
         except* (EventFailed, NobodyLeads, LocalClusterError) as failures:
             failure: BaseException = failures
             while isinstance(failure, BaseExceptionGroup):
                 failure = failure.exceptions[0]
             drill.fail(str(failure))
         else:
-            self._judge(rounds)
-
-    # ------------------------------------------------------------------ events
+            self._checks.report_findings(self._completed_events, rounds)
 
     async def _run_rounds(self, rounds: int) -> None:
-        """Runs the events of a round in four concurrent sequences, whose order and times come from the seed."""
-        incidents, rng, round_s = self._incidents, self._drill.rng, self._drill.seconds / rounds
-
-        async def run_in_turn(schedule: list[tuple[float, Event]]) -> None:
-            for due, (name, perform) in schedule:
-                await asyncio.sleep(due - time.monotonic())
-                await perform()
-                self._completed_events[name] += 1
-
-        for number in range(rounds):
-            started_at = time.monotonic()
-            maintenance: list[Event] = [("partition", incidents.partition)]
-            maintenance += [
-                ("replacement", partial(incidents.replace, node_id, reuse_id=rng.random() < 0.3))
-                for node_id in self._drill.ids
-            ]
-            kills: list[Event] = [("leader kill", partial(incidents.kill, all_nodes=False))] * 2
-            kills.append(("kill of all", partial(incidents.kill, all_nodes=True)))
-            sequences = [(maintenance, 0.6), (kills, 0.9)]
-            for patch, field in enumerate(rules.FIELDS, 1):
-                deploy = Deploy(f"game 2.{number}.{patch}", field)
-                due = started_at + rng.uniform(0.4, 0.8) * round_s
-                sequences.append(([("bad deploy", partial(self._deploy_and_remedy, deploy, due))], 0.3))
-            schedules = []
-            for events, latest in sequences:
-                times = sorted(started_at + rng.uniform(0.03, latest) * round_s for _ in events)
-                schedules.append(list(zip(times, rng.sample(events, len(events)), strict=True)))
+        round_s = self._drill.seconds / rounds
+        for round_number in range(rounds):
+            schedules = self._plan_round(round_number, round_s)
             async with asyncio.TaskGroup() as group:
                 for schedule in schedules:
-                    group.create_task(run_in_turn(schedule))
+                    group.create_task(self._run_schedule(schedule))
                 await asyncio.sleep(round_s)
+
+    def _plan_round(self, round_number: int, round_s: float) -> list[Schedule]:
+        """Returns four schedules that run concurrently. The seed determines the order and times of their events."""
+        incidents = self._incidents
+        rng = self._drill.rng
+        started_at = time.monotonic()
+        maintenance: list[Event] = [("partition", incidents.partition)]
+        maintenance += [
+            ("replacement", partial(incidents.replace, node_id, reuse_id=rng.random() < 0.3))
+            for node_id in self._drill.ids
+        ]
+        kills: list[Event] = [("leader kill", partial(incidents.kill, all_nodes=False))] * 2
+        kills.append(("kill of all", partial(incidents.kill, all_nodes=True)))
+        # Each list of events is paired with the fraction of the round by which all of them are due.
+        sequences = [(maintenance, 0.6), (kills, 0.9)]
+        for patch_version, field in enumerate(rules.FIELDS, 1):
+            deploy = Deploy(f"game 2.{round_number}.{patch_version}", field)
+            remedy_due = started_at + rng.uniform(0.4, 0.8) * round_s
+            sequences.append(([("bad deploy", partial(self._deploy_and_remedy, deploy, remedy_due))], 0.3))
+
+        schedules = []
+        for events, latest_fraction in sequences:
+            due_times = sorted(started_at + rng.uniform(0.03, latest_fraction) * round_s for _ in events)
+            shuffled_events = rng.sample(events, len(events))
+            schedules.append(list(zip(due_times, shuffled_events, strict=True)))
+        return schedules
+
+    async def _run_schedule(self, schedule: Schedule) -> None:
+        for due_at, (name, perform) in schedule:
+            await asyncio.sleep(due_at - time.monotonic())
+            await perform()
+            self._completed_events[name] += 1
 
     async def _deploy_and_remedy(self, deploy: Deploy, remedy_due: float) -> None:
         """Runs a faulty version for a while, and corrects its damage after at least two incidents have completed."""
-        drill, incidents_before = self._drill, self._incident_count()
+        drill = self._drill
+        incidents_before = self._incident_count()
         async with self._deploy_lock:
             drill.say(f"deploying {deploy.program}, which corrupts {deploy.field}")
-            self._record.deploys[deploy.program], self._traffic.faulty_program = deploy, deploy.program
+            self._record.deploys[deploy.program] = deploy
+            self._traffic.faulty_program = deploy.program
             drill.timeline.begin("bad deploy", [SERVICE], deploy.program)
             if deploy.field == "hp":
                 await self._traffic.corrupt_tournament(deploy.program)
@@ -164,7 +169,10 @@ class GameDay:
         async with self._remedy_lock:
             drill.timeline.begin(remedy, [SERVICE], deploy.program)
             deploy.remedy_started_at = time.monotonic()
-            await (self._roll_back() if deploy.field == "hp" else self._repair(deploy))
+            if deploy.field == "hp":
+                await self._roll_back()
+            else:
+                await self._repair(deploy)
             deploy.remedy_ended_at = time.monotonic()
             drill.timeline.end(remedy)
         drill.say(f"the {remedy} after {deploy.program} took {deploy.remedy_ended_at - deploy.remedy_started_at:.1f} s")
@@ -194,66 +202,3 @@ class GameDay:
     def _update_endpoints(self) -> None:
         self._http.urls = self._operator.urls
         self._drill.door.urls = {node.id: node.http for node in self._drill.cluster.nodes}
-
-    # ------------------------------------------------------------------ verdict
-
-    async def _read_final_states(self) -> None:
-        for name, room in self._traffic.open_rooms.items():
-            started_at = time.monotonic()
-            response = await self._traffic.request("GET", f"/v1/spaces/{name}/state")
-            if response.outcome == "ok" and response.body["id"] == room.id:
-                room.final_state = ObservedState.from_state(
-                    response.body, started_at, lvc=response.header_int("X-Lastgood-LVC")
-                )
-
-    async def _sample_old_versions(self) -> None:
-        """Reads with `consistency=stale`, so that each node must use its own history."""
-        await self._incidents.wait_for_history()
-        rng, rooms = random.Random(self._drill.rng.random()), self._traffic.open_rooms
-        lvcs = {name: room.final_state.lvc for name, room in rooms.items() if room.final_state and room.final_state.lvc}
-        for node_id in self._drill.ids:
-            for name in rng.choices([*lvcs, *BUSY_ROOMS * 20], k=VERSIONS_PER_NODE):
-                lvc = rng.randint(1, lvcs.get(name, 1))
-                get = partial(self._http.get, node_id, params={"at": f"lvc:{lvc}", "consistency": "stale"})
-                responses = [await patiently(partial(get, f"/v1/spaces/{name}/{part}")) for part in ("state", "moment")]
-                for response in responses:
-                    if response.outcome != "ok":
-                        raise EventFailed(
-                            f"{node_id} cannot read {name} at lvc:{lvc}: {response.body or response.code}"
-                        )
-                observation, moment = ObservedState.from_state(responses[0].body, 0.0, node_id, lvc), responses[1].body
-                observation.author = moment["program"], moment["by"]
-                self._record.old_versions.append(observation)
-
-    async def _compare_nodes(self) -> Finding:
-        replicas = Replicas(self._drill.door, RECOVERY_S_MAX)
-        try:
-            compared_bytes = sum([await replicas.compare(name) for name in await replicas.space_names()])
-            for node_id in self._drill.ids:
-                await replicas.require_no_divergence(node_id)
-        except ComparisonFailed as error:
-            return Finding("nodes are equal", False, str(error))
-        return Finding("nodes are equal", True, f"{compared_bytes:,} bytes")
-
-    def _judge(self, rounds: int) -> None:
-        drill, result = self._drill, replay.Replay(self._record)
-        ops = drill.workload.history.ops
-        succeeded = Counter(f"{op.kind} ({op.node})" for op in ops if op.outcome == "ok")
-        per_round = EVENTS_PER_ROUND | {"replacement": len(drill.ids)}
-        is_complete = self._completed_events == {name: count * rounds for name, count in per_round.items()}
-        is_complete &= len(succeeded) == 7 and min(succeeded.values()) >= 20  # each kind of operation and client
-        drill.findings.append(
-            Finding("every event happened", is_complete, _format_counts(self._completed_events + succeeded))
-        )
-        for name, (samples_min, unit) in SAMPLES_MIN.items():
-            problems, samples = result.problems[name], result.samples[name]
-            detail = f"{samples:,} {unit}" + (f", at least {samples_min:,} required" if samples < samples_min else "")
-            if problems:
-                detail = f"{len(problems)} violations in {detail}: {'; '.join(problems[:3])}"
-            drill.findings.append(Finding(name, not problems and samples >= samples_min, detail))
-        drill.notes["refused with"] = _format_counts(Counter(op.result["code"] for op in ops if op.outcome == "fail"))
-        drill.notes["unknown outcomes"] = str(sum(op.outcome == "info" for op in ops))
-
-
-def _format_counts(counts: Counter[str]) -> str:
-    return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))

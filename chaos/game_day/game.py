@@ -24,7 +24,8 @@ class Game:
     def resume(cls, state: dict[str, Any], rng: random.Random) -> Game:
         """Returns a game that continues from a saved state, and modifies it in place."""
         game = cls.__new__(cls)
-        game.state, game._rng = state, rng
+        game.state = state
+        game._rng = rng
         return game
 
     def _random_player(self) -> dict[str, Any]:
@@ -43,14 +44,16 @@ class Game:
 
     def step(self, active_players: int = 3) -> dict[str, Any]:
         """Moves some players, changes their gold and items, and replaces the oldest event. Returns the state."""
-        state, rng = self.state, self._rng
+        state = self.state
+        rng = self._rng
         state["tick"] += 1
         state["at"] += rng.randrange(950, 1050)
         for player in rng.sample(state["players"], min(active_players, len(state["players"]))):
             player |= {axis: round(player[axis] + rng.uniform(-5, 5), 2) for axis in "xy"}
             player["gold"] = abs(player["gold"] + rng.randrange(-50, 60))
             if rng.random() < 0.2:
-                if len(items := player["items"]) < rng.randrange(2, 8):
+                items = player["items"]
+                if len(items) < rng.randrange(2, 8):
                     items.append(self._random_item())
                 else:
                     items.pop(rng.randrange(len(items)))

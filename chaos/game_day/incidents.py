@@ -41,8 +41,11 @@ class Incidents:
     """Injects node faults and performs maintenance. It calls `update_endpoints` whenever the members change."""
 
     def __init__(self, drill: ArenaDrill, operator: Operator, update_endpoints: Callable[[], None]) -> None:
-        self._drill, self._operator, self._update_endpoints = drill, operator, update_endpoints
-        self._cluster, self._fabric = drill.cluster, cast("SharedFabric", drill.fabric)
+        self._drill = drill
+        self._operator = operator
+        self._update_endpoints = update_endpoints
+        self._cluster = drill.cluster
+        self._fabric = cast("SharedFabric", drill.fabric)
         self._process_lock = asyncio.Lock()
 
     async def kill(self, *, all_nodes: bool) -> None:
@@ -71,6 +74,13 @@ class Incidents:
             finding = await deploy_during_loss(self._operator.urls, self._cluster.trust(), victim, drill.isolate)
             drill.findings.append(finding)
             drill.say(f"the guard has ended: {finding.detail}")
+        await self._force_and_cut_transfer(victim)
+        await self._operator.run("leader", "move", victim)
+        drill.say(f"{victim} has become the leader")
+
+    async def _force_and_cut_transfer(self, victim: str) -> None:
+        """Reconnects the isolated victim once it needs a snapshot transfer, and interrupts that transfer once."""
+        drill = self._drill
         others = [node_id for node_id in drill.ids if node_id != victim]
         earlier_transfer_ids = {row["id"] for row in await drill.transfers(victim)}
         last_index = max([await self._read_metric(node_id, "commit_index") for node_id in drill.ids])
@@ -91,19 +101,19 @@ class Incidents:
         for other in others:
             await drill.shape(other, victim, rate=TRANSFER_BYTES_PER_S)
         await drill.heal()
-        drill.say(f"cutting the transfer to {victim} after {await wait_until(received_bytes, 'a transfer'):,} bytes")
+        bytes_before_cut = await wait_until(received_bytes, "a transfer")
+        drill.say(f"cutting the transfer to {victim} after {bytes_before_cut:,} bytes")
         await drill.isolate(victim)
         await asyncio.sleep(3.0)
         for other in others:
             await drill.shape(other, victim)
         await drill.heal()
         await wait_until(lambda: drill.ask(victim, "/readyz"), f"{victim} to complete its transfer")
-        await self._operator.run("leader", "move", victim)
-        drill.say(f"{victim} has become the leader")
 
     async def replace(self, old_id: str, *, reuse_id: bool) -> None:
         """Replaces a member by following "Replacing a node" in docs/operations.md."""
-        drill, cluster = self._drill, self._cluster
+        drill = self._drill
+        cluster = self._cluster
         drill.say(f"replacing {old_id}")
         drill.timeline.begin("replacement", [old_id])
         reuse_id |= len(drill.ids) == NODES_MAX
@@ -156,7 +166,8 @@ class Incidents:
             self._drill.may_end.clear()
 
     async def _are_responding(self, node_ids: list[str]) -> bool:
-        urls, trust = [self._cluster.node(node_id).http for node_id in node_ids], self._cluster.trust()
+        urls = [self._cluster.node(node_id).http for node_id in node_ids]
+        trust = self._cluster.trust()
         return all([await asyncio.to_thread(ready_checks, url, trust=trust) for url in urls])
 
     async def _read_metric(self, node_id: str, name: str) -> float:

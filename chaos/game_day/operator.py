@@ -70,7 +70,8 @@ class Operator:
         for attempt in range(ATTEMPTS_MAX):
             started_at = time.monotonic()
             status, output = await self.attempt(*arguments, token_file=token_file)
-            if status == 0 or (attempt and already_done_message and already_done_message in output):
+            has_succeeded_before = attempt > 0 and already_done_message and already_done_message in output
+            if status == 0 or has_succeeded_before:
                 return output
             if self.outage_ended_at < started_at:
                 break

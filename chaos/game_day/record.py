@@ -48,8 +48,18 @@ class ObservedState:
     def from_state(
         cls, state: rules.State, started_at: float, source: str = "", lvc: int | None = None
     ) -> ObservedState:
-        content = state["id"], state["move"], rules.digest(state), rules.totals(state), state["vault"]
-        return cls(*content, started_at, time.monotonic(), source, lvc)
+        """Summarizes the result of a read that has just ended."""
+        return cls(
+            room_id=state["id"],
+            move=state["move"],
+            digest=rules.digest(state),
+            totals=rules.totals(state),
+            vault=state["vault"],
+            started_at=started_at,
+            ended_at=time.monotonic(),
+            source=source,
+            lvc=lvc,
+        )
 
 
 @dataclass
@@ -102,10 +112,17 @@ class GameRecord:
         """Makes a move in one room, or trades an item from the first of two rooms to the second."""
         deploy = self.deploys.get(program)
         item = next(iter(states[0]["vault"]), "") if len(states) == 2 else ""
-        actions = ["give", "take"] if item else ["play" if deploy is None else deploy.field] * len(states)
+        if item:
+            actions = ["give", "take"]
+        elif deploy is None:
+            actions = ["play"] * len(states)
+        else:
+            actions = [deploy.field] * len(states)
         moves = [self.new_move(op, program, action) for action in actions]
         for move, other_move, state in zip(moves, reversed(moves), states, strict=True):
-            move.parent_id, move.totals, move.item = state["move"], rules.totals(state), item
+            move.parent_id = state["move"]
+            move.totals = rules.totals(state)
+            move.item = item
             move.partner_id = 0 if other_move is move else other_move.id
             rules.apply(state, move.id, move.action, item)
         op.args["moves"] = [move.id for move in moves]

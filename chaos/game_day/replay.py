@@ -10,7 +10,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.game_day.record import BackupRun, Deploy, GameRecord, Move, ObservedState, Room
@@ -31,6 +31,13 @@ class Version:
     author: tuple[str, str]  # (program, token name)
     earliest: float
     latest: float
+
+
+class TimeBound(NamedTuple):
+    """A limit on the time that a backup represents, and a description of what imposes it."""
+
+    time: float
+    cause: str
 
 
 class Replay:
@@ -69,7 +76,8 @@ class Replay:
             moves.append(self._record.moves[moves[-1].parent_id])
         state = rules.new_room(room.id, room.opening_move.id, room.size_bytes)
         versions = self._versions[room.id] = []
-        corrections: dict[Deploy, dict[int, int]] = defaultdict(dict)  # by player: the good hp, or the excess xp
+        # What each pending remedy must do, by player position: the `hp` to restore, or the `xp` to subtract.
+        corrections: dict[Deploy, dict[int, int]] = defaultdict(dict)
 
         def add_version(author: tuple[str, str], earliest: float, latest: float | None) -> None:
             digest = rules.digest(state) if state["move"] in self._observed_move_ids else None
@@ -81,14 +89,16 @@ class Replay:
             A remedy is not a move, so it is visible only as a difference between the loaded and the replayed totals.
             """
             for deploy in sorted(corrections, key=lambda deploy: deploy.remedy_started_at):
-                field, check = deploy.field, REMEDY_CHECKS[deploy.field]
+                field = deploy.field
+                check = REMEDY_CHECKS[deploy.field]
                 if ended_at > deploy.remedy_started_at and loaded_totals[field] != rules.totals(state)[field]:
                     for position, value in corrections.pop(deploy).items():
                         player = state["players"][position]
                         player[field] = value if field == "hp" else player[field] - value
                     add_version(("lastgood", "operator"), deploy.remedy_started_at, deploy.remedy_ended_at)
                     self.samples[check] += 1
-                    if loaded_totals[field] != (expected := rules.totals(state)[field]):
+                    expected = rules.totals(state)[field]
+                    if loaded_totals[field] != expected:
                         self.problems[check].append(
                             f"{room.id} has {loaded_totals[field]} {field}, expected {expected}"
                         )
@@ -99,7 +109,8 @@ class Replay:
         for move in reversed(moves):
             if move.parent_id:
                 apply_remedies(move.totals, move.op.called, move.played_at)
-                if move.item and (move.item in state["vault"]) != (move.action == "give"):
+                must_have_item = move.action == "give"
+                if move.item and (move.item in state["vault"]) != must_have_item:
                     self.problems[TRADES_CHECK].append(f"{room.id} cannot {move.action} {move.item} in move {move.id}")
                     return
                 position, previous_hp = rules.apply(state, move.id, move.action, move.item)
@@ -119,7 +130,8 @@ class Replay:
     def _check_operations(self) -> None:
         """Checks that acknowledged moves took effect, that refused ones did not, and that trades were atomic."""
         for move in self._record.moves.values():
-            is_last_attempt, is_applied = move.id in move.op.args["moves"], move.id in self._applied_moves
+            is_last_attempt = move.id in move.op.args["moves"]
+            is_applied = move.id in self._applied_moves
             outcome = move.op.outcome if is_last_attempt else "fail"
             self.samples[EXACTLY_ONCE_CHECK] += outcome == "ok"
             if (outcome, is_applied) in (("ok", False), ("fail", True)):
@@ -140,7 +152,8 @@ class Replay:
                     self.problems[TRADES_CHECK].append(f"item {item} exists {counts[item]} times")
 
     def _check_old_version(self, observation: ObservedState) -> None:
-        versions, lvc = self._versions.get(observation.room_id, []), observation.lvc or 0
+        versions = self._versions.get(observation.room_id, [])
+        lvc = observation.lvc or 0
         subject = f"{observation.room_id} at lvc:{lvc}, read by {observation.source},"
         self.samples[HISTORY_CHECK] += observation.author is not None
         if lvc > len(versions) or versions[lvc - 1].digest != observation.digest:
@@ -149,31 +162,48 @@ class Replay:
             self.problems[HISTORY_CHECK].append(f"{subject} has the author {observation.author}, expected {expected}")
 
     def _backup_problems(self, run: BackupRun) -> Iterator[str]:
+        """Yields the reasons why a backup is not a complete image of one instant during its run."""
         if run.restored_states is None:
             yield "it was not restored"
             return
         self.samples[BACKUPS_CHECK] += 1
-        lvcs: dict[str, int] = {}
-        not_before, not_after = (run.started_at, "the start of the run"), (run.ended_at, "the end of the run")
+        restored_lvcs: dict[str, int] = {}
+        # Each restored version narrows the period in which that instant can lie.
+        not_before = TimeBound(run.started_at, "the start of the run")
+        not_after = TimeBound(run.ended_at, "the end of the run")
         for observation in run.restored_states:
-            versions = self._versions.get(observation.room_id, [])
+            room_id = observation.room_id
+            versions = self._versions.get(room_id, [])
             lvc = next((lvc for lvc, version in enumerate(versions, 1) if version.digest == observation.digest), 0)
             if not lvc:
-                yield f"{observation.room_id} has a state that never existed"
+                yield f"{room_id} has a state that never existed"
                 continue
-            lvcs[observation.room_id], closing_op = lvc, self._record.rooms[observation.room_id].closing_op
-            replaced = versions[lvc].latest if lvc < len(versions) else (closing_op and closing_op.returned) or math.inf
-            not_before = max(not_before, (versions[lvc - 1].earliest, f"{observation.room_id} at lvc:{lvc}"))
-            not_after = min(not_after, (replaced, f"{observation.room_id} at lvc:{lvc}"))
-        if not_before[0] > not_after[0]:
-            yield f"{not_after[1]} ended {not_before[0] - not_after[0]:.3f} s before {not_before[1]}"
+            restored_lvcs[room_id] = lvc
+            cause = f"{room_id} at lvc:{lvc}"
+            not_before = max(not_before, TimeBound(versions[lvc - 1].earliest, cause))
+            not_after = min(not_after, TimeBound(self._latest_end_of(room_id, lvc), cause))
+        if not_before.time > not_after.time:
+            yield f"{not_after.cause} ended {not_before.time - not_after.time:.3f} s before {not_before.cause}"
+
         for room in self._record.rooms.values():
-            existed = (room.opening_move.op.returned or math.inf) < run.started_at
-            if existed and (room.closing_op is None or room.closing_op.called > run.ended_at) and room.id not in lvcs:
+            was_open_at_start = (room.opening_move.op.returned or math.inf) < run.started_at
+            was_open_at_end = room.closing_op is None or room.closing_op.called > run.ended_at
+            if was_open_at_start and was_open_at_end and room.id not in restored_lvcs:
                 yield f"{room.id} is missing"
         for move in self._record.moves.values():
-            if move.action == "give" and self._is_split(move, lvcs):
+            if move.action == "give" and self._is_split(move, restored_lvcs):
                 yield f"it has only one side of the trade between {move.op.space} in move {move.id}"
+
+    def _latest_end_of(self, room_id: str, lvc: int) -> float:
+        """Returns the time by which a version had certainly been replaced or deleted, or infinity."""
+        versions = self._versions[room_id]
+        if lvc < len(versions):
+            next_version = versions[lvc]  # The list starts at LVC 1.
+            return next_version.latest
+        closing_op = self._record.rooms[room_id].closing_op
+        if closing_op is None:
+            return math.inf
+        return closing_op.returned or math.inf
 
     def _is_split(self, trade: Move, restored_lvcs: dict[str, int]) -> bool:
         """Returns whether a backup contains both rooms of a trade, but the trade in only one of them."""

@@ -44,7 +44,10 @@ def apply(state: State, move_id: int, action: str, item: str = "") -> tuple[int,
     position = rng.randrange(len(state["players"]))
     player = state["players"][position]
     previous_hp = player["hp"]
-    player["hp"] = min(previous_hp, 0) - 1 if previous_hp < 0 or action == "hp" else rng.randrange(101)
+    if previous_hp < 0 or action == "hp":
+        player["hp"] = min(previous_hp, 0) - 1  # A corrupt value stays negative until it is rolled back.
+    else:
+        player["hp"] = rng.randrange(101)
     player["quests"] += 1
     player["xp"] += REWARD + (OVERPAYMENT if action == "xp" else 0)
     return position, previous_hp
