@@ -60,9 +60,9 @@ class CaseOutcome:
 
     def findings(self) -> list[Finding]:
         """Checks a transfer that was interrupted once."""
-        first_byte_s, rate_before, rate_after = (
-            value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after)
-        )
+        first_byte_s = self.first_byte_s or 0.0
+        rate_before = self.rate_before or 0.0
+        rate_after = self.rate_after or 0.0
         return [
             Finding(
                 "the transfer ends well",
@@ -92,7 +92,8 @@ async def run_case(case: Case, follower: Lag, missed_bytes: int, *, rate: int) -
         await case.run(follower)
         transfer = await follower.done()
         follower.drill.say(
-            f"the transfer is {transfer['state']}: {describe_progress(transfer)}, {transfer['resent_bytes']:,} of them twice"
+            f"the transfer is {transfer['state']}: {describe_progress(transfer)}, "
+            f"{transfer['resent_bytes']:,} of them twice"
         )
         wire_bytes = await follower.wire_bytes()
         return CaseOutcome(
@@ -178,9 +179,9 @@ CASES: Final[dict[str, Case]] = {
     for case in (
         Case("uncut", "nothing happens", _no_fault, fault_count=0),
         *(
-            Case(f"cut-{direction}-{fraction}", f"cut at {fraction} %, {description}", cut(fraction / 100, direction))
+            Case(f"cut-{direction}-{percent}", f"cut at {percent} %, {description}", cut(percent / 100, direction))
             for direction, description in DIRECTIONS.items()
-            for fraction in (10, 50, 90)
+            for percent in (10, 50, 90)
         ),
         Case("flapping", f"cut {FLAP_COUNT} times for {FLAP_S:g} s", _flap_links, fault_count=FLAP_COUNT),
         Case("receiver-killed", "the receiver killed half way", _kill_receiver),

@@ -67,7 +67,9 @@ def missing_requirement() -> str:
         return "the Docker engine does not respond"
     if _exit_status(*compose_command(), "version"):
         return "no docker compose"
-    return f"no image {IMAGE}: docker build -t {IMAGE} ." if _exit_status("docker", "image", "inspect", IMAGE) else ""
+    if _exit_status("docker", "image", "inspect", IMAGE):
+        return f"no image {IMAGE}: docker build -t {IMAGE} ."
+    return ""
 
 
 def _exit_status(*command: str) -> int:
@@ -116,13 +118,17 @@ class TransferFirewall:
         self._installed_rules.clear()
 
     def passed_bytes(self) -> int:
-        """Bytes of TCP that passed."""
-        total = 0
+        """Returns the number of TCP payload bytes that have passed the firewall since `start_counting`."""
+        payload_bytes = 0
         for line in _run("iptables", "-w", "-nvxL", CHAIN).splitlines():
-            cells = line.split()
-            if len(cells) > 8 and cells[2] == "RETURN" and cells[8] == self._receiver and TRANSFER_PORT in line:
-                total += int(cells[1]) - PACKET_HEADER_BYTES * int(cells[0])
-        return total
+            columns = line.split()
+            if len(columns) <= 8:
+                continue
+            packet_count, byte_count, target = columns[:3]
+            destination = columns[8]
+            if target == "RETURN" and destination == self._receiver and TRANSFER_PORT in line:
+                payload_bytes += int(byte_count) - PACKET_HEADER_BYTES * int(packet_count)
+        return payload_bytes
 
 
 @contextmanager
@@ -173,7 +179,8 @@ async def _write_random_data(client: JudgeClient, nodes: Sequence[str], size: in
     for offset in range(0, size, CHUNK_BYTES):
         body = {"writes": [{"offset": offset, "data": rng.randbytes(CHUNK_BYTES)}]}
         for attempt in range(20):
-            if (await client.post(nodes[attempt % 2], "/v1/spaces/fill/tx", body, key=f"f{offset}")).outcome == "ok":
+            response = await client.post(nodes[attempt % 2], "/v1/spaces/fill/tx", body, key=f"f{offset}")
+            if response.outcome == "ok":
                 break
             await asyncio.sleep(0.2)
         else:
@@ -205,47 +212,52 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
             await clients
 
 
+async def _wait_for_progress(client: JudgeClient, victim: str, fraction: float, above_bytes: int = 0) -> dict[str, Any]:
+    """Returns the victim's first incoming transfer once it has `fraction` of its bytes, and more than `above_bytes`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    response = None
+    while time.monotonic() < deadline:
+        response = await client.get(victim, "/v1/transfers")
+        rows = response.body if response.outcome == "ok" else ()
+        incoming_rows = (row for row in rows if row["direction"] == "in")
+        transfer = min(incoming_rows, key=lambda row: row["started"], default=None)
+        if transfer:
+            received_bytes = transfer["done_bytes"]
+            if received_bytes > above_bytes and received_bytes >= fraction * transfer["total_bytes"]:
+                return dict(transfer)
+        await asyncio.sleep(0.05)
+    raise RuntimeError(f"no {fraction:.0%} of a transfer to {victim} in {TIMEOUT_S:g} s: {response}")
+
+
 async def _interrupt_transfer(
     client: JudgeClient, workload: Workload, firewall: TransferFirewall, victim: str, silent_s: float
 ) -> list[Finding]:
-    async def install(share: float, above: int = 0) -> dict[str, Any]:
-        """Waits for the node's first install to have this share of its bytes, and more than `above`."""
-        deadline, reply = time.monotonic() + TIMEOUT_S, None
-        while time.monotonic() < deadline:
-            reply = await client.get(victim, "/v1/transfers")
-            rows = reply.body if reply.outcome == "ok" else ()
-            row = min((row for row in rows if row["direction"] == "in"), key=lambda row: row["started"], default=None)
-            if row and row["done_bytes"] > above and row["done_bytes"] >= share * row["total_bytes"]:
-                return dict(row)
-            await asyncio.sleep(0.05)
-        raise RuntimeError(f"no {share:.0%} of a transfer to {victim} in {TIMEOUT_S:g} s: {reply}")
-
-    await install(0.5)
+    """Cuts the victim's transfer halfway for `silent_s`, and checks that it resumes afterwards."""
+    await _wait_for_progress(client, victim, 0.5)
     await asyncio.to_thread(firewall.cut)
     print(f"transfer links towards {victim} are silent for {silent_s:g} s", flush=True)
     await asyncio.sleep(DRAIN_S)
-    before, passed_bytes, written = (
-        await install(0),
-        await asyncio.to_thread(firewall.passed_bytes),
-        workload.acknowledged,
-    )
+
+    stalled_transfer = await _wait_for_progress(client, victim, 0)
+    bytes_before = await asyncio.to_thread(firewall.passed_bytes)
+    writes_before = workload.acknowledged
     await asyncio.sleep(silent_s)
-    passed, written = await asyncio.to_thread(firewall.passed_bytes) - passed_bytes, workload.acknowledged - written
+    bytes_during_cut = await asyncio.to_thread(firewall.passed_bytes) - bytes_before
+    writes_during_cut = workload.acknowledged - writes_before
+
     await asyncio.to_thread(firewall.heal)
-    healed = time.monotonic()
-    await install(0, above=before["done_bytes"])
-    first_s = time.monotonic() - healed
-    row = await install(1)
+    healed_at = time.monotonic()
+    await _wait_for_progress(client, victim, 0, above_bytes=stalled_transfer["done_bytes"])
+    first_byte_s = time.monotonic() - healed_at
+    transfer = await _wait_for_progress(client, victim, 1)
+    resent_bytes = transfer["resent_bytes"]
+    has_resumed = transfer["id"] == stalled_transfer["id"] and transfer["resumes"] > 0
     return [
-        Finding("the partition blocks all data", passed == 0, f"{passed:,} bytes"),
-        Finding("the other nodes accept writes", written > 0, f"{written} writes meanwhile"),
-        Finding("it goes on soon", first_s <= RESUME_S_MAX, f"first byte after {first_s:.1f} s"),
-        Finding(
-            "little is sent twice", row["resent_bytes"] <= resent_bytes_max(row, 1), f"{row['resent_bytes']:,} bytes"
-        ),
-        Finding(
-            "it is the same transfer", row["id"] == before["id"] and row["resumes"] > 0, f"{row['resumes']} resumes"
-        ),
+        Finding("the partition blocks all data", bytes_during_cut == 0, f"{bytes_during_cut:,} bytes"),
+        Finding("the other nodes accept writes", writes_during_cut > 0, f"{writes_during_cut} writes meanwhile"),
+        Finding("it goes on soon", first_byte_s <= RESUME_S_MAX, f"first byte after {first_byte_s:.1f} s"),
+        Finding("little is sent twice", resent_bytes <= resent_bytes_max(transfer, 1), f"{resent_bytes:,} bytes"),
+        Finding("it is the same transfer", has_resumed, f"{transfer['resumes']} resumes"),
     ]
 
 
