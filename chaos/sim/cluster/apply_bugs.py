@@ -64,7 +64,9 @@ class ApplyBugRun(Watch):
     """Acts as the clients, supervisor, operator and checker of one run. Each write sets a different byte."""
 
     def __init__(self, world: World, rng: random.Random, at_deadline: bool) -> None:
-        self._world, self._rng, self._at_deadline = world, rng, at_deadline
+        self._world = world
+        self._rng = rng
+        self._at_deadline = at_deadline
         self.halt_indexes: set[int] = set()  # the log indexes at which nodes have halted
         self.resolution = ""
         self.last_response: object = None
@@ -74,29 +76,30 @@ class ApplyBugRun(Watch):
         self._is_writing = True
 
     # ---------------------------------------------------------------- the bug and the supervisor
-    def plant(self, patches: Patches, faulty: set[str]) -> None:
-        """The faulty nodes fail after they have changed the space POISON."""
+    def plant(self, patches: Patches, faulty_nodes: set[str]) -> None:
+        """Makes the faulty nodes raise an exception after they have modified `POISON_SPACE`."""
 
-        def fail() -> None:
-            if self._world.timeline.running in faulty:
+        def fail_if_faulty() -> None:
+            if self._world.timeline.running in faulty_nodes:
                 raise KeyError(POISON_SPACE)
 
-        def small(applier: Applier, operations: list[Any], outcomes: list[Any]) -> Any:
-            first, done = len(outcomes), applying(applier, operations, outcomes)
-            new = zip(operations[first:], outcomes[first:], strict=False)
-            if any(one.space == POISON_SPACE and type(outcome).__name__ == "TxDone" for one, outcome in new):
-                fail()
-            return done
+        def write_then_fail(applier: Applier, operations: list[Any], outcomes: list[Any]) -> Any:
+            start = len(outcomes)
+            result = apply_small_writes(applier, operations, outcomes)
+            applied_writes = zip(operations[start:], outcomes[start:], strict=False)
+            if any(tx.space == POISON_SPACE and type(outcome).__name__ == "TxDone" for tx, outcome in applied_writes):
+                fail_if_faulty()
+            return result
 
-        def to_snapshot(*arguments: Any, **more: Any) -> Any:
-            done = reverting(*arguments, **more)
-            fail()
-            return done
+        def roll_back_then_fail(*args: Any, **kwargs: Any) -> Any:
+            rollback = roll_back(*args, **kwargs)
+            fail_if_faulty()
+            return rollback
 
         if self._at_deadline:
-            reverting = patches.set(Reverter, "to_snapshot", to_snapshot)
+            roll_back = patches.set(Reverter, "to_snapshot", roll_back_then_fail)
         else:
-            applying = patches.set(Applier, "_small", small)
+            apply_small_writes = patches.set(Applier, "_small", write_then_fail)
 
     def opened(self, node: SimNode) -> None:
         node.excused = True  # A halt is not automatically a violation; `halted` decides that.
@@ -132,9 +135,11 @@ class ApplyBugRun(Watch):
                 return
             if response.status != 200 and response.body["code"] != "skipped":
                 self._world.bad("a clear error", str(response.body))
-            self._write_indexes[space, offset] = (
-                int(response.body["tx_id"].split("-")[0]) if response.status == 200 else None
-            )
+            if response.status == 200:
+                log_index, _, _ = response.body["tx_id"].partition("-")
+                self._write_indexes[space, offset] = int(log_index)
+            else:
+                self._write_indexes[space, offset] = None
             if continuously:
                 self._world.after(self._rng.random() * 0.2, partial(self._start_write, space, continuously=True))
 
@@ -157,7 +162,8 @@ class ApplyBugRun(Watch):
     # ---------------------------------------------------------------- the run
     def steps(self) -> Iterator[None]:
         """Performs the run. The caller advances the virtual time at each yield."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         world.start()
         for space in ("room", POISON_SPACE):
             yield from self._retry_until_success("putSpace", space=space)
@@ -171,8 +177,9 @@ class ApplyBugRun(Watch):
             world.after(rng.random(), partial(self._start_write, POISON_SPACE, continuously=False))
         while not self.halt_indexes:
             yield
-        offline_node = world.nodes[rng.choice(world.names)] if len(world.names) > 2 and rng.random() < 0.4 else None
-        if offline_node is not None:
+        offline_node = None
+        if len(world.names) > 2 and rng.random() < 0.4:
+            offline_node = world.nodes[rng.choice(world.names)]
             offline_node.switch_off()
         yield from self._resolve_halt(offline_node)
         if offline_node is not None:
@@ -190,7 +197,9 @@ class ApplyBugRun(Watch):
 
     def _resolve_halt(self, offline_node: SimNode | None) -> Iterator[None]:
         """Retries `lastgood skip` until it succeeds. Nodes may crash at any time, even during the request."""
-        world, rng, halt_index = self._world, self._rng, min(self.halt_indexes)
+        world = self._world
+        rng = self._rng
+        halt_index = min(self.halt_indexes)
         excluded_members: list[str] = []
         should_transfer = False
         while not self.resolution:
@@ -204,7 +213,9 @@ class ApplyBugRun(Watch):
             body: Any = getattr(self.last_response, "body", {})
             if body.get("action") in ("skip", "skipped_before"):
                 self.resolution = "skip without" if excluded_members else "skip"
-                if [update["label"] for update in body["not_rolled_back"]] not in (["v2"] * self._at_deadline, [""]):
+                reported_labels = [update["label"] for update in body["not_rolled_back"]]
+                expected_labels = ["v2"] if self._at_deadline else []
+                if reported_labels not in (expected_labels, [""]):
                     world.bad("the update is named", str(body))
             elif body.get("action") in ("copy", "none"):
                 self.resolution = "copy"
@@ -238,11 +249,13 @@ class ApplyBugRun(Watch):
             }
             acked_offsets = {offset for offset, index in index_by_offset.items() if index is not None}
             abandoned_indexes = self.halt_indexes if self.resolution == "skip without" else set()
-            if lost_offsets := {
-                offset for offset in acked_offsets - stored_offsets if index_by_offset[offset] not in abandoned_indexes
-            }:
+            missing_offsets = acked_offsets - stored_offsets
+            lost_offsets = {offset for offset in missing_offsets if index_by_offset[offset] not in abandoned_indexes}
+            if lost_offsets:
                 self._world.bad("1 acknowledged", f"{name} has lost the writes {sorted(lost_offsets)} of {space}")
             was_rolled_back = space == POISON_SPACE and self._at_deadline and self.resolution == "copy"
-            if stored_offsets - acked_offsets or read.lvc != len(stored_offsets) + was_rolled_back:
-                text = f"{name}: {space} has {len(stored_offsets)} writes at version {read.lvc}; refused: {stored_offsets - acked_offsets}"
+            refused_offsets = stored_offsets - acked_offsets
+            write_count = len(stored_offsets)
+            if refused_offsets or read.lvc != write_count + was_rolled_back:
+                text = f"{name}: {space} has {write_count} writes at version {read.lvc}; refused: {refused_offsets}"
                 self._world.bad("8 refused", text)

@@ -33,12 +33,15 @@ class Timeline:
         heappush(self._heap, (self.now + delay_s, seq, callback, args))
 
     def leap(self, delay_s: float) -> bool:
-        """Time goes on by `delay_s` at once, if nothing else would happen meanwhile. For an act that would end with
-        `after(delay_s, ...)` and can as well go on itself: the run is the same, for less."""
-        then_s, heap = self.now + delay_s, self._heap
-        if then_s > self._stop_s or (heap and heap[0][0] <= then_s):
+        """Advances the time immediately if no other event is due within `delay_s`, and returns whether it did.
+
+        A callback can then continue instead of rescheduling itself, which gives the same run at a lower cost.
+        """
+        target_s = self.now + delay_s
+        is_event_due = self._heap and self._heap[0][0] <= target_s
+        if target_s > self._stop_s or is_event_due:
             return False
-        self.now = then_s
+        self.now = target_s
         self.events += 1
         return True
 
@@ -47,7 +50,8 @@ class Timeline:
         self._heap.clear()
 
     def run_until(self, stop_s: float) -> None:
-        heap, self._stop_s = self._heap, stop_s
+        heap = self._heap
+        self._stop_s = stop_s
         while heap and heap[0][0] <= stop_s:
             self.now, _, callback, args = heappop(heap)
             self.events += 1

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
-from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODES, FOUNDERS
+from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODES, FOUNDER_COUNTS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
 SUMMARY_COUNTERS: Final = (
@@ -58,10 +58,11 @@ class ClusterJob(NamedTuple):
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
-        more = " --fleet" * self.fleet + " --history" * self.history + " --archive" * self.archive
-        more += " --trades" * self.trades
-        more += f" --plant {self.plant}" if self.plant else ""
-        return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
+        modes = {"--fleet": self.fleet, "--history": self.history, "--archive": self.archive, "--trades": self.trades}
+        options = "".join(f" {flag}" for flag, is_enabled in modes.items() if is_enabled)
+        if self.plant:
+            options += f" --plant {self.plant}"
+        return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{options}"
 
 
 def run_job(job: ClusterJob, *, loud: bool = False) -> Verdict:
@@ -70,7 +71,8 @@ def run_job(job: ClusterJob, *, loud: bool = False) -> Verdict:
     try:
         if job.fleet or layer == "fleet":
             return run_fleet(job.seed, job.nodes, plant=job.plant, loud=loud)
-        history, archive = job.history or layer == "history", job.archive or layer == "archive"
+        history = job.history or layer == "history"
+        archive = job.archive or layer == "archive"
         return run_seed(
             job.seed, job.nodes, plant=job.plant, history=history, archive=archive, trades=job.trades, loud=loud
         )
@@ -98,7 +100,8 @@ def run_jobs(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJo
 
 def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
     """Runs the jobs, prints a summary, and returns whether all passed. Stops as soon as a planted bug is detected."""
-    start_s, start_cpu_s = time.monotonic(), time.process_time()
+    start_s = time.monotonic()
+    start_cpu_s = time.process_time()
     counts: Counter[str] = Counter()
     failures_by_rule: Counter[str] = Counter()
     failed_seeds: list[int] = []
@@ -115,13 +118,15 @@ def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
                 print(f"  again: {job.command}", flush=True)
             if job.plant is not None:
                 break
-    elapsed_s, cpu_s = time.monotonic() - start_s, time.process_time() - start_cpu_s
+    elapsed_s = time.monotonic() - start_s
+    cpu_s = time.process_time() - start_cpu_s
     counts_text = " ".join(f"{name.replace(' ', '_')}={counts[name]}" for name in SUMMARY_COUNTERS)
     rules_text = "".join(f" [{rule}]={count}" for rule, count in failures_by_rule.items())
     cpu_text = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 and len(jobs) <= SEEDS_PER_PROCESS else ""
     nodes = ",".join(map(str, sorted({job.nodes for job in jobs})))
     print(
-        f"whole cluster nodes={nodes} seeds={run_count} violations={len(failed_seeds)}{rules_text} {counts_text} seconds={elapsed_s:.1f}{cpu_text}",
+        f"whole cluster nodes={nodes} seeds={run_count} violations={len(failed_seeds)}{rules_text} "
+        f"{counts_text} seconds={elapsed_s:.1f}{cpu_text}",
         flush=True,
     )
     if failed_seeds:
@@ -170,11 +175,15 @@ def main(argv: list[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
 
     def create_job(seed: int, nodes: int | None) -> ClusterJob:
-        usual = FOUNDERS[seed % len(FOUNDERS)] if arguments.history else 1 if arguments.fleet else 3
-        usual = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)] if arguments.archive else usual
+        if arguments.archive:
+            default_nodes = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)]
+        elif arguments.history:
+            default_nodes = FOUNDER_COUNTS[seed % len(FOUNDER_COUNTS)]
+        else:
+            default_nodes = 1 if arguments.fleet else 3
         return ClusterJob(
             seed,
-            nodes or usual,
+            nodes or default_nodes,
             arguments.plant,
             arguments.fleet,
             arguments.history,

@@ -27,9 +27,10 @@ MARKS_START = 3072
 Facts = tuple[object, ...]  # metadata values that are only compared for equality
 
 
-def encoded_crc(outcome: object) -> int:
-    """Checksum of an outcome, a list of them, or anything else that msgspec encodes."""
-    return crc32(_encode([_normalize(one) for one in outcome] if isinstance(outcome, list) else _normalize(outcome)))
+def encoded_crc(value: object) -> int:
+    """Returns the checksum of an outcome, a list of outcomes, or any other value that msgspec can encode."""
+    normalized = [_normalize(item) for item in value] if isinstance(value, list) else _normalize(value)
+    return crc32(_encode(normalized))
 
 
 def _normalize(outcome: object) -> object:
@@ -79,24 +80,28 @@ class Look:
         return hash(tuple(checksums))
 
     def _leaf_checksum(self, leaf: Leaf) -> int | None:
-        block, heap = bytes(leaf.block), leaf.heap
-        held = self._page_cache.setdefault(heap, {})
-        flags, view, size = heap.flag_of, heap.view, heap.page_size
-        found: list[object] = [block[:VERSIONS_STOP], block[MARKS_START:]]
-        used = leaf.slots.nonzero()[0].tolist()
-        found += used
-        for at in used:
-            slot = leaf.slot_of[at]
-            page, known = bytes(view[slot * size : (slot + 1) * size]), held.get(slot)
-            if known is None or known.content != page:
-                known = held[slot] = CachedPage(page, hash(page), None)
-            if flags[slot] & (HASHED | VERIFIED) == HASHED:  # not verified yet
-                if known.digest is None:
-                    known = held[slot] = known._replace(digest=page_digest(page))
-                if known.digest != heap.digests[slot].tobytes():
+        block = bytes(leaf.block)
+        heap = leaf.heap
+        cache_by_slot = self._page_cache.setdefault(heap, {})
+        page_size = heap.page_size
+        # Slot numbers differ between nodes, so they are excluded.
+        parts: list[object] = [block[:VERSIONS_STOP], block[MARKS_START:]]
+        used_positions = leaf.slots.nonzero()[0].tolist()
+        parts += used_positions
+        for position in used_positions:
+            slot = leaf.slot_of[position]
+            page = bytes(heap.view[slot * page_size : (slot + 1) * page_size])
+            cached_page = cache_by_slot.get(slot)
+            if cached_page is None or cached_page.content != page:
+                cached_page = cache_by_slot[slot] = CachedPage(page, hash(page), None)
+            is_unverified = heap.flag_of[slot] & (HASHED | VERIFIED) == HASHED
+            if is_unverified:
+                if cached_page.digest is None:
+                    cached_page = cache_by_slot[slot] = cached_page._replace(digest=page_digest(page))
+                if cached_page.digest != heap.digests[slot].tobytes():
                     return None
-            found.append(known.checksum)
-        return hash(tuple(found))
+            parts.append(cached_page.checksum)
+        return hash(tuple(parts))
 
 
 def space_sum(space: SpaceState, hasher: Look) -> int | None:
@@ -104,12 +109,15 @@ def space_sum(space: SpaceState, hasher: Look) -> int | None:
     current data.
     """
     window = space.window
+    snapshots = [
+        (snapshot.id, sorted(snapshot.pins), snapshot.covered, snapshot.due_ms) for snapshot in space.snapshots.values()
+    ]
     metadata = (
         space.uid, space.name, space.lvc, space.epoch, space.size, space.pages, space.log_seq, space.snapshot_seq,
         space.snapshot_lvc, tuple(space.context()), window.first_lvc, len(window), window.bytes,
         space.interval_due_ms, sorted(window.retained),
         space.seen, space.taken, space.gone, space.away, space.before, space.last_change(),
-        space.update, space.state, [(s.id, sorted(s.pins), s.covered, s.due_ms) for s in space.snapshots.values()],
+        space.update, space.state, snapshots,
     )  # fmt: skip
     data_checksum = hasher.sum_of(space.table.leaves)
     return None if data_checksum is None else hash((_encode(metadata), data_checksum))
@@ -127,12 +135,14 @@ def space_mark(space: SpaceState) -> Facts:
 def common_facts(machine: StateMachine) -> Facts:
     """Returns the replicated metadata that belongs to no space. It is cheap enough to collect after every entry."""
     registry = machine.registry
-    events, idempotency = registry.events, registry.idempotency
+    events = registry.events
+    idempotency = registry.idempotency
     sessions = tuple(
         (session_id, session.ack, tuple(session.results), session.used_ms)
         for session_id, session in idempotency.sessions.items()
     )
-    updates, bulk = registry.updates, registry.bulk
+    updates = registry.updates
+    bulk = registry.bulk
     stages = tuple(
         (name, stage.nbytes, len(stage.parts), stage.due_ms) for name, stage in registry.stages.stages.items()
     )
@@ -140,7 +150,8 @@ def common_facts(machine: StateMachine) -> Facts:
         registry.needs, registry.now_ms, registry.counter, registry.book.meta, registry.purged_ms,
         registry.has_atomic_saves,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
-        len(idempotency.keys), idempotency.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)), len(registry.by_name),
+        len(idempotency.keys), idempotency.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)),
+        len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.touched(bulk.taken), tuple(map(astuple, bulk.pending)), len(registry.gone),
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
     )  # fmt: skip

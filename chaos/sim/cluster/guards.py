@@ -55,7 +55,8 @@ def votes(patches: Patches) -> None:
     """Keeps the term and the vote only in memory."""
 
     def set_in_memory_only(self: JournalAdapter, term: int, vote: str | None) -> None:
-        self.term, self._vote = term, vote
+        self.term = term
+        self._vote = vote
 
     patches.set(JournalAdapter, "setCurrentTerm", set_in_memory_only)
     rewind_detector(patches)
@@ -95,7 +96,9 @@ def install_gate(patches: Patches) -> None:
 # ---------------------------------------------------------------------- validation of messages
 def terms(patches: Patches) -> None:
     """Counts acknowledgements from other terms."""
-    on_ack, on_success, on_new_term = ReplicationFlow.on_ack, ReplicationFlow._on_success, ReplicationFlow._on_new_term
+    on_ack = ReplicationFlow.on_ack
+    on_success = ReplicationFlow._on_success
+    on_new_term = ReplicationFlow._on_new_term
 
     def accept_any_term(self: ReplicationFlow, peer: Any, connection_id: int, message: Any) -> None:
         on_ack(self, peer, connection_id, message | {"term": self._core.journal.term})
@@ -117,7 +120,8 @@ def terms(patches: Patches) -> None:
 
 def epochs(patches: Patches) -> None:
     """Accepts messages from connections that have been replaced."""
-    on_message, on_ack = ConsensusCore.on_message, ReplicationFlow.on_ack
+    on_message = ConsensusCore.on_message
+    on_ack = ReplicationFlow.on_ack
 
     def accept_any_connection(self: ConsensusCore, peer_id: str, connection_id: int, message: Any) -> None:
         # The current connection ID is None while the peer is disconnected.
@@ -191,10 +195,13 @@ def change_gate(patches: Patches) -> None:
 
 def configuration_on_append(patches: Patches) -> None:
     """Activates a configuration only when it is applied, instead of as soon as it is appended."""
-    inspect_entry, on_applied = Membership._inspect_entry, Membership.on_applied
-    on_truncate, on_reset = Membership.on_truncate, Membership.on_reset
+    inspect_entry = Membership._inspect_entry
+    on_applied = Membership.on_applied
+    on_truncate = Membership.on_truncate
+    on_reset = Membership.on_reset
 
     def deferred_entries(self: Membership) -> list[tuple[int, bytes]]:
+        """Returns the (index, command) of each configuration that has been appended but not applied."""
         entries: list[tuple[int, bytes]] = self.__dict__.setdefault("late", [])
         return entries
 
@@ -218,10 +225,7 @@ def configuration_on_append(patches: Patches) -> None:
         deferred_entries(self).clear()
         on_reset(self, index)
 
-    for name, patch in (
-        ("_inspect_entry", defer_configuration),
-        ("on_applied", activate_applied),
-        ("on_truncate", drop_truncated),
-        ("on_reset", drop_all),
-    ):
-        patches.set(Membership, name, patch)
+    patches.set(Membership, "_inspect_entry", defer_configuration)
+    patches.set(Membership, "on_applied", activate_applied)
+    patches.set(Membership, "on_truncate", drop_truncated)
+    patches.set(Membership, "on_reset", drop_all)

@@ -33,7 +33,7 @@ def search_for_plant(search: PlantSearch) -> tuple[int | None, str]:
     for count in range(1, search.seeds_max + 1):
         verdict = run_job(ClusterJob(search.first_seed + count - 1, PLANTS[search.plant].nodes, search.plant))
         if verdict.violations:
-            rule, text = verdict.violations[0][1:]
+            _, rule, text = verdict.violations[0]
             # A plant that no longer matches the product can crash the simulator, which is not a detection.
             return (None, f"broken: {text}") if rule == SIMULATOR_ERROR else (count, rule)
     return None, ""
@@ -64,7 +64,8 @@ def main() -> int:
     options = parser.parse_args()
     if unknown_names := sorted(set(options.names) - set(PLANTS)):
         parser.error(f"no such plant: {', '.join(unknown_names)}; there are {', '.join(PLANTS)}")
-    names, starts = options.names or list(PLANTS), options.starts
+    names = options.names or list(PLANTS)
+    starts = options.starts
     print(TABLE_HEADER.format(", ".join(map(str, starts))), flush=True)
     missed_plants = 0
     with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=20) as pool:

@@ -76,7 +76,8 @@ class Life:
     def resume(self) -> None:
         """Ends a pause, and runs the deferred work in order."""
         self.paused = False
-        deferred_calls, self._deferred_calls = self._deferred_calls, deque()
+        deferred_calls = self._deferred_calls
+        self._deferred_calls = deque()
         for callback, args in deferred_calls:
             self.timeline.after(0.0, self.run, callback, *args)
 

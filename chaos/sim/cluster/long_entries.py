@@ -15,7 +15,9 @@ class LongEntry:
     """A job that spends `seconds` of the node's time, and then applies the entry."""
 
     def __init__(self, loop: NodeLoop, seconds: float, apply: Callable[[], Any]) -> None:
-        self._loop, self._remaining_s, self._apply = loop, seconds, apply
+        self._loop = loop
+        self._remaining_s = seconds
+        self._apply = apply
         self._job: Any = None  # set if the real apply also runs in several steps
 
     @property
@@ -40,11 +42,13 @@ class LongEntries:
 
     def __init__(self, machine: Any, loop: NodeLoop) -> None:
         self.next_s = 0.0
-        self._loop, self._apply = loop, machine.apply
+        self._loop = loop
+        self._apply = machine.apply
         machine.apply = self._apply_with_delay
 
     def _apply_with_delay(self, index: int, term: int, raw: bytes) -> Any:
-        seconds, self.next_s = self.next_s, 0.0
+        seconds = self.next_s
+        self.next_s = 0.0
         if not seconds:
             return self._apply(index, term, raw)
         return LongEntry(self._loop, seconds, partial(self._apply, index, term, raw))

@@ -21,8 +21,9 @@ import os
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from lastgood_server.chaos.sim.cluster.asyncio_transport import SimServer, SimTransport
 from lastgood_server.chaos.sim.cluster.clock import Timeline
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
@@ -39,7 +40,9 @@ class End:
     """One end of a connection, like a socket in the kernel. Its process is notified of input through `on_change`."""
 
     def __init__(self, network: SimNetwork, life: Life, peer: str) -> None:
-        self.network, self.life, self.peer = network, life, peer
+        self.network = network
+        self.life = life
+        self.peer = peer
         self.remote_end: End = self
         self.inbox: deque[bytes | bytearray] = deque()
         self.finished = False  # whether the end of the stream has arrived
@@ -74,12 +77,15 @@ class End:
         if self._in_flight and not self._is_delivery_scheduled and self.network.is_reachable(self.life.name, self.peer):
             self._is_delivery_scheduled = True
             timeline = self.network.timeline
-            timeline.after(max(0.0, self._in_flight[0][0] - timeline.now), self._deliver)
+            arrival_s, _ = self._in_flight[0]
+            timeline.after(max(0.0, arrival_s - timeline.now), self._deliver)
 
     def _deliver(self) -> None:
         """Delivers every chunk whose arrival time has come. A dead or closed receiver responds with a reset."""
         self._is_delivery_scheduled = False
-        in_flight, remote_end, now = self._in_flight, self.remote_end, self.network.timeline.now
+        in_flight = self._in_flight
+        remote_end = self.remote_end
+        now = self.network.timeline.now
         if not self.network.is_reachable(self.life.name, self.peer):
             return
         while in_flight and in_flight[0][0] <= now:
@@ -127,7 +133,13 @@ class End:
     def drop_unsent_data(self, rng: random.Random) -> None:
         """Drops a random number of the newest chunks, which had not left the machine when it lost power."""
         for _ in range(rng.randint(0, len(self._in_flight))):
-            self.in_flight_bytes -= len(self._in_flight.pop()[1])
+            _, data = self._in_flight.pop()
+            self.in_flight_bytes -= len(data)
+
+
+class _Listener(NamedTuple):
+    life: Life
+    accept: Callable[[End], None]
 
 
 class SimNetwork:
@@ -138,7 +150,7 @@ class SimNetwork:
         self.rng = rng
         self.hop_s = hop_s  # the range of the normal one-way latency
         self.off: set[str] = set()  # machines without power
-        self._listeners: dict[Address, tuple[Life, Callable[[End], None]]] = {}
+        self._listeners: dict[Address, _Listener] = {}
         self._ends: dict[End, None] = {}  # an ordered set, which keeps runs deterministic
         self._cuts: set[tuple[str, str]] = set()
         self._delays: dict[tuple[str, str], tuple[float, float]] = {}
@@ -146,7 +158,8 @@ class SimNetwork:
 
     # ---------------------------------------------------------------- faults
     def is_reachable(self, source: str, target: str) -> bool:
-        return not ((self._cuts and (source, target) in self._cuts) or target in self.off)
+        is_cut = self._cuts and (source, target) in self._cuts
+        return not is_cut and target not in self.off
 
     def draw_latency_s(self, source: str, target: str) -> float:
         """Returns a random latency for the next chunk, including any retransmissions."""
@@ -208,13 +221,13 @@ class SimNetwork:
     def listen(self, life: Life, port: int, accept: Callable[[End], None]) -> None:
         address = (life.name, port)
         listener = self._listeners.get(address)
-        if listener is not None and not listener[0].dead:
+        if listener is not None and not listener.life.dead:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        self._listeners[address] = (life, accept)
+        self._listeners[address] = _Listener(life, accept)
 
     def unlisten(self, life: Life, port: int) -> None:
         listener = self._listeners.get((life.name, port))
-        if listener is not None and listener[0] is life:
+        if listener is not None and listener.life is life:
             del self._listeners[life.name, port]
 
     def connect(self, life: Life, address: Address, on_result: Callable[[End | OSError], None]) -> None:
@@ -223,27 +236,29 @@ class SimNetwork:
         The attempt is retried for as long as the link is cut.
         """
         life.effect()
-        self.timeline.after(
-            self.draw_latency_s(life.name, address[0]), self._on_connect_arrival, life, address, on_result
-        )
+        host, _ = address
+        self.timeline.after(self.draw_latency_s(life.name, host), self._on_connect_arrival, life, address, on_result)
 
     def _on_connect_arrival(self, life: Life, address: Address, on_result: Callable[[End | OSError], None]) -> None:
         if life.dead:
             return
-        if not (self.is_reachable(life.name, address[0]) and self.is_reachable(address[0], life.name)):
+        host, _ = address
+        if not (self.is_reachable(life.name, host) and self.is_reachable(host, life.name)):
             self.timeline.after(self.rng.uniform(*RETRANSMIT_S), self._on_connect_arrival, life, address, on_result)
             return
         listener = self._listeners.get(address)
-        return_latency_s = self.draw_latency_s(address[0], life.name)
-        if listener is None or listener[0].dead:
+        return_latency_s = self.draw_latency_s(host, life.name)
+        if listener is None or listener.life.dead:
             error = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             self.timeline.after(return_latency_s, life.run, on_result, error)
             return
-        peer_life, accept = listener
-        client_end, server_end = End(self, life, address[0]), End(self, peer_life, life.name)
-        client_end.remote_end, server_end.remote_end = server_end, client_end
-        self._ends[client_end] = self._ends[server_end] = None
-        peer_life.run(accept, server_end)
+        client_end = End(self, life, host)
+        server_end = End(self, listener.life, life.name)
+        client_end.remote_end = server_end
+        server_end.remote_end = client_end
+        self._ends[client_end] = None
+        self._ends[server_end] = None
+        listener.life.run(listener.accept, server_end)
         self.timeline.after(return_latency_s, life.run, on_result, client_end)
 
     def forget_later(self, end: End) -> None:
@@ -276,12 +291,13 @@ class SimNetwork:
     # ---------------------------------------------------------------- asyncio support
     def serve(self, loop: NodeLoop, factory: Callable[[], asyncio.Protocol], address: Address) -> SimServer:
         """Implements the event loop's `create_server`."""
-        server = SimServer(self, loop.life, address[1])
+        _, port = address
+        server = SimServer(self, loop.life, port)
 
         def accept(end: End) -> None:
             SimTransport(loop, end, factory())
 
-        self.listen(loop.life, address[1], accept)
+        self.listen(loop.life, port, accept)
         return server
 
     async def dial(self, loop: NodeLoop, factory: Callable[[], asyncio.Protocol], address: Address) -> Any:
@@ -303,108 +319,3 @@ class SimNetwork:
         transport = SimTransport(loop, end, protocol)
         await asyncio.sleep(0)  # lets `connection_made` run before the caller uses the protocol
         return transport, protocol
-
-
-class SimServer:
-    """Implements the part of `asyncio.Server` that the product uses."""
-
-    def __init__(self, network: SimNetwork, life: Life, port: int) -> None:
-        self._network, self._life, self._port = network, life, port
-        self.sockets = [self]
-
-    def getsockname(self) -> Address:
-        return (self._life.name, self._port)
-
-    def close(self) -> None:
-        self._network.unlisten(self._life, self._port)
-
-    async def wait_closed(self) -> None:
-        return None
-
-
-class SimTransport(asyncio.Transport):
-    """Connects an asyncio protocol to one end of a simulated connection."""
-
-    def __init__(self, loop: NodeLoop, end: End, protocol: asyncio.Protocol) -> None:
-        super().__init__()
-        self._loop, self._end, self._protocol = loop, end, protocol
-        self._high_water_bytes, self._low_water_bytes = 64 * 1024, 16 * 1024
-        self._paused = False
-        self._closing = False
-        end.on_change = self._schedule_read
-        end.on_drain = self._on_drain
-        self._is_read_scheduled = False
-        loop.call_soon(self._start_protocol)
-
-    def _start_protocol(self) -> None:
-        self._protocol.connection_made(self)
-        self._schedule_read()
-
-    def _schedule_read(self) -> None:
-        if not self._is_read_scheduled and not self._closing:
-            self._is_read_scheduled = True
-            self._loop.call_soon(self._read)
-
-    def _read(self) -> None:
-        self._is_read_scheduled = False
-        end = self._end
-        if self._closing:
-            return
-        if end.inbox:
-            received = b"".join(end.inbox)
-            end.inbox.clear()
-            self._protocol.data_received(received)
-        if self._closing:
-            return
-        if end.broken is not None:
-            self._close_with(end.broken)
-        elif end.finished:
-            self._close_with(None)
-
-    def _close_with(self, error: Exception | None) -> None:
-        self._closing = True
-        self._end.close()
-        self._loop.call_soon(self._protocol.connection_lost, error)
-
-    def write(self, data: Any) -> None:
-        if self._closing:
-            return
-        try:
-            self._end.send(bytes(data))
-        except OSError as error:
-            self._close_with(error)
-            return
-        if not self._paused and self._end.in_flight_bytes > self._high_water_bytes:
-            self._paused = True
-            self._protocol.pause_writing()
-
-    def writelines(self, list_of_data: Any) -> None:
-        self.write(b"".join(list_of_data))
-
-    def _on_drain(self) -> None:
-        if self._paused and self._end.in_flight_bytes <= self._low_water_bytes:
-            self._paused = False
-            self._loop.call_soon(self._protocol.resume_writing)
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high_water_bytes = high if high is not None else self._high_water_bytes
-        self._low_water_bytes = low if low is not None else self._high_water_bytes // 4
-
-    def get_write_buffer_size(self) -> int:
-        return max(0, self._end.in_flight_bytes - self._high_water_bytes)
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return default
-
-    def is_closing(self) -> bool:
-        return self._closing
-
-    def close(self) -> None:
-        if not self._closing:
-            self._close_with(None)
-
-    def abort(self) -> None:
-        if not self._closing:
-            self._closing = True
-            self._end.abort()
-            self._loop.call_soon(self._protocol.connection_lost, None)

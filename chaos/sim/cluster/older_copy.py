@@ -18,7 +18,8 @@ from lastgood_server.chaos.sim.cluster.world import World
 SPACE = "s"
 RESPONSE_TIMEOUT_S = 10.0
 BOOT_S = 10.0
-WRITE_SURVIVED, LOSS_REPORTED = "the write is there", "a node says that writes are lost"
+WRITE_SURVIVED = "the write is there"
+LOSS_REPORTED = "a node says that writes are lost"
 
 
 def run_older_copy(seed: int) -> str:
@@ -64,11 +65,9 @@ def run_older_copy(seed: int) -> str:
             return LOSS_REPORTED
         response = request_and_wait(world, lagging_node, "getData", space=SPACE, offset=0, length=1)
         stored_value = None if response is None or response.status != 200 else bytes(response.body.data)[0]
-        return (
-            WRITE_SURVIVED
-            if stored_value == last_value
-            else f"{last_value} was acknowledged, {stored_value} is there, and nobody says anything"
-        )
+        if stored_value == last_value:
+            return WRITE_SURVIVED
+        return f"{last_value} was acknowledged, {stored_value} is there, and nobody says anything"
 
 
 def _write(world: World, names: list[str], data: bytes, offset: int = 0) -> None:

@@ -50,8 +50,10 @@ class PastTruth:
         """Records the time and the author of the operation that is about to be modelled."""
         ident = getattr(operation, "ident", None)
         author = ident.author if isinstance(ident, Authored) else None
-        author = machine.registry.authors.get(author) if isinstance(author, int) else author
-        self.wall_ms, self._program = wall_ms, None if author is None else author.program
+        if isinstance(author, int):
+            author = machine.registry.authors.get(author)
+        self.wall_ms = wall_ms
+        self._program = None if author is None else author.program
 
     def created(self, space: SpaceTruth, source: SpaceTruth | None) -> None:
         """Records a new space. A fork inherits the history of its `source`."""
@@ -90,11 +92,12 @@ class PastTruth:
     # ---------------------------------------------------------------- checking responses
 
     def check_state(self, node: str, space: SpaceTruth, lvc: int, read: Any) -> None:
-        """Judges the answer to a read of that version."""
-        version = self.versions[space.uid][lvc : lvc + 1]
-        if (read.uid, read.lvc) != (space.uid, lvc) or [read.data] != [one.content for one in version]:
-            shown = f"{len(read.data)} bytes of uid {read.uid} lvc {read.lvc}"
-            self._truth.bad(STATES_RULE, f"{node} shows {shown} that {space.name} did not have at lvc {lvc}")
+        """Checks the response to a read of version `lvc`."""
+        # The list is empty if that version has never existed.
+        expected_contents = [version.content for version in self.versions[space.uid][lvc : lvc + 1]]
+        if (read.uid, read.lvc) != (space.uid, lvc) or [read.data] != expected_contents:
+            description = f"{len(read.data)} bytes of uid {read.uid} lvc {read.lvc}"
+            self._truth.bad(STATES_RULE, f"{node} shows {description} that {space.name} did not have at lvc {lvc}")
 
     def check_time(self, node: str, space: SpaceTruth, at_ms: int, lvc: int) -> None:
         """Checks the version to which a node has resolved a time."""
@@ -111,27 +114,36 @@ class PastTruth:
         """Checks the time, author and size of each version in a `listVersions` response."""
         for row in rows:
             version = self.versions[space.uid][row["lvc"]]
-            actual, expected = (
-                (parse_time_ms(row["at"]), row.get("program"), row["size"]),
-                (*version[:2], len(version.content)),
-            )
+            actual = (parse_time_ms(row["at"]), row.get("program"), row["size"])
+            expected = (version.at_ms, version.program, len(version.content))
             if actual != expected:
                 self._truth.bad(
                     AUTHORS_RULE, f"{node} lists lvc {row['lvc']} of {space.name} as {actual}, it was {expected}"
                 )
 
-    def check_author_counts(self, node: str, space: SpaceTruth, lvcs: range, by: list[dict[str, Any]]) -> None:
-        """Judges counts by author, which have to include the changes that made these versions. They may begin at an
-        earlier moment, and call authors unknown."""
-        versions, told = self.versions[space.uid], {row["program"]: row["count"] for row in by}
-        right = Counter(versions[lvc].program for lvc in lvcs)
-        missing = sum(max(0, count - told.get(program, 0)) for program, count in right.items() if program)
-        if missing > told.get(None, 0):
-            self._truth.bad(AUTHORS_RULE, f"{node} counts {told} for {lvcs} of {space.name}, there were {dict(right)}")
-        for row in (row for row in by if row["program"] and row["first"] and row["last"]):
-            first_ms, last_ms = parse_time_ms(row["first"]), parse_time_ms(row["last"])
-            own = sum(
+    def check_author_counts(self, node: str, space: SpaceTruth, lvcs: range, rows: list[dict[str, Any]]) -> None:
+        """Checks the numbers of changes per author, which must include the changes that produced `lvcs`.
+
+        A node may start counting at an earlier moment, and may report an author as unknown (None).
+        """
+        versions = self.versions[space.uid]
+        reported_counts = {row["program"]: row["count"] for row in rows}
+        expected_counts = Counter(versions[lvc].program for lvc in lvcs)
+        unattributed_count = sum(
+            max(0, count - reported_counts.get(program, 0)) for program, count in expected_counts.items() if program
+        )
+        if unattributed_count > reported_counts.get(None, 0):
+            self._truth.bad(
+                AUTHORS_RULE,
+                f"{node} counts {reported_counts} for {lvcs} of {space.name}, there were {dict(expected_counts)}",
+            )
+        for row in rows:
+            if not (row["program"] and row["first"] and row["last"]):
+                continue
+            first_ms = parse_time_ms(row["first"])
+            last_ms = parse_time_ms(row["last"])
+            true_count = sum(
                 version.program == row["program"] and first_ms <= version.at_ms <= last_ms for version in versions[1:]
             )
-            if row["count"] > own:
-                self._truth.bad(AUTHORS_RULE, f"{node} counts {row} in {space.name}, there were {own}")
+            if row["count"] > true_count:
+                self._truth.bad(AUTHORS_RULE, f"{node} counts {row} in {space.name}, there were {true_count}")

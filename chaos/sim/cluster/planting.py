@@ -31,11 +31,12 @@ LEADER_FAULTS: Final = {
 }  # fmt: skip
 
 
+# Overrides for the fields of `Scenario`.
 NO_OVERRIDES: Final[dict[str, Any]] = {}
 BUSY_CLIENTS: Final = {"client_count": 6, "think_s": 0.005}
 LONG_CLIENT_TIMEOUTS: Final = {**BUSY_CLIENTS, "patience_s": (4.0,)}
 UPDATES: Final = {"updates": 15.0}
-# makes nearly every operation on several spaces a bulk operation
+# Frequent operations on several spaces, which are applied as bulk operations.
 WIDE: Final = {"updates": 15.0, "many": 15.0, "update_spaces_max": 1}
 BUILDS: Final = {"builds": True}  # a rolling upgrade
 MEMBER_CHANGES: Final = {"operator": 1.0}

@@ -28,8 +28,11 @@ def later_state(patches: Patches) -> None:
     version_at = run_lookup.version_at
 
     def next_retained_version(*args: Any, **kwargs: Any) -> Between:
-        low, high, _ = found = version_at(*args, **kwargs)
-        return found if high is None or (low == high and found.is_stored) else Between(high + 1, high + 1)
+        bounds = version_at(*args, **kwargs)
+        is_retained = bounds.low == bounds.high and bounds.is_stored
+        if bounds.high is None or is_retained:
+            return bounds
+        return Between(bounds.high + 1, bounds.high + 1)
 
     patches.set(run_lookup, "version_at", next_retained_version)
 
@@ -40,8 +43,8 @@ def unknown_unchanged(patches: Patches) -> None:
     version_at = run_lookup.version_at
 
     def last_known_version(*args: Any, **kwargs: Any) -> Between:
-        low, high, _ = found = version_at(*args, **kwargs)
-        return found if low == high else Between(low, low)
+        bounds = version_at(*args, **kwargs)
+        return bounds if bounds.low == bounds.high else Between(bounds.low, bounds.low)
 
     patches.set(run_lookup, "version_at", last_known_version)
 
@@ -63,7 +66,8 @@ def next_author(patches: Patches) -> None:
 @planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive retains the history of deleted spaces, and evicts that of existing ones."""
-    find_quiet_uids, thin = Runs._quiet_ones, Runs.thin
+    find_quiet_uids = Runs._quiet_ones
+    thin = Runs.thin
 
     def thin_only_existing(self: Runs, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
         with Patches() as temporary_patches:

@@ -26,7 +26,8 @@ GRACE_MS = 40
 @planted("updates", sizes=UPDATES)
 def own_deadline(patches: Patches) -> None:
     """Deadlines of updates follow each node's own clock."""
-    apply, due = StateMachine.apply, UpdateBook.due
+    apply = StateMachine.apply
+    due = UpdateBook.due
 
     def apply_with_local_delay(self: StateMachine, index: int, term: int, raw: Any) -> Any:
         self.registry.updates.__dict__["late_ms"] = int(self._monotonic_ms()) % 50
@@ -52,7 +53,8 @@ def half_group(patches: Patches) -> None:
     roll_back = Updater._roll_back
 
     def roll_back_all_but_last(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
-        for part in info.parts[1:][-1:]:
+        if len(info.parts) > 1:
+            part = info.parts[-1]
             space = self.registry.by_uid[part.uid]  # stays referenced until the rollback ends, like the other spaces
             self._release(space, part)
             info = msgspec.structs.replace(info, parts=info.parts[:-1])

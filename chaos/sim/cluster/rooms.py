@@ -40,7 +40,7 @@ QUIET_BYTES: Final = 256
 # The spaces that can be large enough to be sampled, with the sizes that a save may give them.
 LARGE_SPACE_SIZES: Final = {"world-large": (7_000, 9_000), "world-all": (0, 2_000, 5_000, 7_000)}
 PROGRAMS: Final = ("game", "shop", "cleanup")
-# Each action is implemented by the method of the same name with a leading underscore.
+# Each client action is implemented by the method of the same name with a leading underscore.
 ACTION_WEIGHTS: Final = {
     "save": 60,
     "read": 12,
@@ -81,7 +81,8 @@ class RoomsWorkload(Workload):
 
     def _advance_wall_clock(self) -> Wait:
         """Moves the wall clock forward by `Scenario.span_ms` in total, in jumps of very different sizes."""
-        scenario, weights = self.world.scenario, [self.rng.random() ** 6 for _ in range(CLOCK_JUMPS)]
+        scenario = self.world.scenario
+        weights = [self.rng.random() ** 6 for _ in range(CLOCK_JUMPS)]
         for weight in weights:
             yield 0.0 if self.stopped else scenario.load_s / CLOCK_JUMPS
             self.world.timeline.wall_offset_ms += int(scenario.span_ms * weight / sum(weights))
@@ -94,9 +95,8 @@ class RoomsWorkload(Workload):
             yield rng.random() * 2 * self.world.scenario.think_s
             name = rng.choice([*self._room_names, *LARGE_SPACE_SIZES])
             if name in self._existing_spaces:
-                yield from getattr(self, "_" + rng.choices([*weights], [*weights.values()])[0])(
-                    client, self._existing_spaces[name]
-                )
+                (action,) = rng.choices(list(weights), list(weights.values()))
+                yield from getattr(self, f"_{action}")(client, self._existing_spaces[name])
             else:
                 yield from client.settle("restoreSpace", {"space": name})
 
@@ -114,7 +114,8 @@ class RoomsWorkload(Workload):
         size = rng.choice(LARGE_SPACE_SIZES.get(name, (None, None, None, FIRST // 2)))
         offset = rng.randrange(FIRST - nbytes)  # before the registers
         if name == QUIET_SPACE:
-            offset, size = offset % QUIET_BYTES, None
+            offset = offset % QUIET_BYTES
+            size = None
         writes = [{"offset": offset, "data": rng.randbytes(nbytes)}]
         author = Author(None, rng.choice(PROGRAMS), "")
         yield from client.settle("postTx", {"space": name, "writes": writes, "size": size, "author": author})
@@ -130,7 +131,8 @@ class RoomsWorkload(Workload):
             yield from client.settle("deleteSpace", {"space": space.name})
 
     def _roll_back(self, client: SimClient, space: SpaceTruth) -> Wait:
-        at_ms, lvc = self._random_time_ms(client.rng, space), client.rng.randint(0, space.lvc)
+        at_ms = self._random_time_ms(client.rng, space)
+        lvc = client.rng.randint(0, space.lvc)
         moment: dict[str, Any] = client.rng.choice([{"lvc": lvc}, {"at": rfc3339(at_ms)}])
         outcome, response = yield from client.settle("postRollback", {"space": space.name, **moment})
         if outcome != "ok":
@@ -167,7 +169,8 @@ class RoomsWorkload(Workload):
 
         With `local_only`, the node must use its own history instead of that of other members.
         """
-        lvc, machine = self.past.lvc_at(space.uid, at_ms), node.machine
+        lvc = self.past.lvc_at(space.uid, at_ms)
+        machine = node.machine
         # A lagging node may not have reached that time yet.
         local_only = local_only and machine is not None and at_ms < machine.wall_ms
         moment = {"at": rfc3339(at_ms)} if by_time else {"at_lvc": lvc}
@@ -197,19 +200,24 @@ class RoomsWorkload(Workload):
     def _read(self, client: SimClient, space: SpaceTruth) -> Wait:
         rng = client.rng
         space = rng.choice([space, space, rng.choice(self._all_rooms())])
-        if (at_ms := self._random_time_ms(rng, space)) < self.past.wall_ms:
-            by_time, local_only = rng.random() < 0.7, rng.random() < 0.6
+        at_ms = self._random_time_ms(rng, space)
+        if at_ms < self.past.wall_ms:
+            by_time = rng.random() < 0.7
+            local_only = rng.random() < 0.6
             yield from self._read_old_state(
                 self._random_node(client), space, at_ms, by_time=by_time, local_only=local_only
             )
 
     def _list_versions(self, client: SimClient, space: SpaceTruth) -> Wait:
-        node, args = self._random_node(client), {"before": client.rng.randint(1, space.lvc + 1), "limit": 20}
-        if rows := (yield from self.query_node(node, "listVersions", {"space": space.name, **args})):
+        node = self._random_node(client)
+        args = {"before": client.rng.randint(1, space.lvc + 1), "limit": 20}
+        rows = yield from self.query_node(node, "listVersions", {"space": space.name, **args})
+        if rows:
             self.past.check_listing(node.name, space, rows)
 
     def _count_changes(self, client: SimClient, space: SpaceTruth) -> Wait:
-        node, at_ms = self._random_node(client), self._random_time_ms(client.rng, space)
+        node = self._random_node(client)
+        at_ms = self._random_time_ms(client.rng, space)
         lvcs = range(self.past.lvc_at(space.uid, at_ms) + 1, space.lvc + 1)
         args = {"prefix": space.name, "since": rfc3339(at_ms), "limit": 1}
         body = yield from self.query_node(node, "getChanges", args)
@@ -223,7 +231,8 @@ class RoomsWorkload(Workload):
         self._spawn(self._run_final_checks())
 
     def _run_final_checks(self) -> Wait:
-        client, nodes = SimClient(self, self.rng, self.world.names[0]), self.checker.roster.serving()
+        client = SimClient(self, self.rng, self.world.names[0])
+        nodes = self.checker.roster.serving()
         yield ARCHIVE_OPEN_S
         for name in ("calm-1", "calm-2"):
             yield from self.create(Seen(name), None)
@@ -234,25 +243,36 @@ class RoomsWorkload(Workload):
         has_full_history = yield from self._wait_for_filled_gaps(nodes)
         yield from self._purses.compare_nodes(nodes, has_full_history=has_full_history)
         for node in nodes:
-            promised = [*dict.fromkeys(self._required_moments(node, has_full_history=has_full_history))]
-            first = [(uid, at_ms) for uid, at_ms in promised if uid == self._existing_spaces[QUIET_SPACE].uid]
-            for uid, at_ms in (*first, *self.rng.sample(promised, min(FINAL_READS_PER_NODE, len(promised)))):
-                space = self.checker.truth.spaces[uid]
-                if not (yield from self._read_old_state(node, space, at_ms, by_time=True, local_only=True)):
-                    lvc, age_ms = self.past.lvc_at(uid, at_ms), self.past.wall_ms - at_ms
-                    self.checker.bad(
-                        RETENTION_RULE, f"{node.name} lacks lvc {lvc} of {space.name} at {at_ms}, {age_ms} ms ago"
-                    )
-                    return
+            is_retained = yield from self._check_retention(node, has_full_history=has_full_history)
+            if not is_retained:
+                return
         for space in (self._existing_spaces["calm-1"], self._existing_spaces["calm-2"]):
             for version in self.past.versions[space.uid][:-1]:
                 yield from self._read_old_state(
                     self.rng.choice(nodes), space, version.at_ms, by_time=False, local_only=False
                 )
-        if (count := self.checker.counts["archived"]) < ARCHIVE_READS_MIN:
+        count = self.checker.counts["archived"]
+        if count < ARCHIVE_READS_MIN:
             self.checker.bad(
                 RETENTION_RULE, f"only {count} old states came from archives, a run needs {ARCHIVE_READS_MIN}"
             )
+
+    def _check_retention(self, node: SimNode, *, has_full_history: bool) -> Wait:
+        """Reads all required moments of the quiet space and a sample of all others. Returns whether all were served."""
+        moments = list(dict.fromkeys(self._required_moments(node, has_full_history=has_full_history)))
+        quiet_moments = [(uid, at_ms) for uid, at_ms in moments if uid == self._existing_spaces[QUIET_SPACE].uid]
+        sampled_moments = self.rng.sample(moments, min(FINAL_READS_PER_NODE, len(moments)))
+        for uid, at_ms in (*quiet_moments, *sampled_moments):
+            space = self.checker.truth.spaces[uid]
+            was_served = yield from self._read_old_state(node, space, at_ms, by_time=True, local_only=True)
+            if not was_served:
+                lvc = self.past.lvc_at(uid, at_ms)
+                age_ms = self.past.wall_ms - at_ms
+                self.checker.bad(
+                    RETENTION_RULE, f"{node.name} lacks lvc {lvc} of {space.name} at {at_ms}, {age_ms} ms ago"
+                )
+                return False
+        return True
 
     def _wait_for_filled_gaps(self, nodes: list[SimNode]) -> Wait:
         """Waits until the nodes have filled the gaps in their archives.
@@ -260,9 +280,8 @@ class RoomsWorkload(Workload):
         Returns whether some member has archived every change itself, in which case all must now have the full history.
         """
         stop_s = self.world.time_s + GAP_FILL_TIMEOUT_S
-        final_states = (
-            ("complete",) if len(nodes) == len(self.checker.roster.committed.incarnations) else ("complete", "waiting")
-        )
+        are_all_members_serving = len(nodes) == len(self.checker.roster.committed.incarnations)
+        final_states = ("complete",) if are_all_members_serving else ("complete", "waiting")
         while True:
             statuses = {node.name: node.runtime.filler.status() for node in nodes if node.runtime is not None}
             if all(status.state in final_states for status in statuses.values()):
@@ -279,23 +298,43 @@ class RoomsWorkload(Workload):
         return has_full_history
 
     def _required_moments(self, node: SimNode, *, has_full_history: bool) -> Iterator[tuple[int, int]]:
-        """Yields uid and time of small states of living spaces: those that the node says it has, and those that it has
-        to have, which in a full archive are only those of the quiet space. Crashes are no excuse."""
+        """Yields the (uid, time) of the states that a node must serve, for small spaces that were never deleted.
+
+        These are the states that the node claims to retain, and those that the manual guarantees even after crashes.
+        If the archive is full, the guarantee covers only the quiet space.
+        """
         if node.runtime is None or node.runtime.archivist is None or node.rotten:
             return
-        now_ms, has_ample_archive = self.past.wall_ms, self.world.scenario.archive_bytes >= AMPLE_ARCHIVE_BYTES
-        each_change, _, each_minute = (kept.seconds * 1_000 for kept in node.runtime.archivist.kept())
+        now_ms = self.past.wall_ms
+        each_change, _, each_minute = node.runtime.archivist.kept()
+        claimed_tiers = [(1, now_ms - each_change.seconds * 1_000), (MINUTE_MS, now_ms - each_minute.seconds * 1_000)]
         for space in self._all_rooms():
-            reaches = [(1, now_ms - each_change), (MINUTE_MS, now_ms - each_minute)]
+            if not self.past.is_small(space.uid) or space.away:
+                continue
+            tiers = claimed_tiers + self._guaranteed_tiers(node, space, has_full_history=has_full_history)
             versions = self.past.versions[space.uid]
-            # A node may not know since when a copied state has been current.
-            own_ms = next((version.at_ms - 1 for version in versions if version.at_ms > node.installed_ms), now_ms)
-            own_ms = 0 if has_full_history else own_ms
-            if node.is_sound and (has_ample_archive or space.name == QUIET_SPACE):
-                reaches += [(unit_ms, max(own_ms, now_ms - kept_ms)) for unit_ms, kept_ms in RETENTION_TIERS_MS]
-            if node.is_sound and has_ample_archive:
-                reaches.append((1, max(own_ms, now_ms - 7 * DAY_MS)))
-            for version in versions[1:] if self.past.is_small(space.uid) and not space.away else ():
-                for unit_ms, since_ms in reaches:
-                    if max(since_ms, versions[0].at_ms) < (at_ms := (version.at_ms - 1) // unit_ms * unit_ms):
+            for version in versions[1:]:
+                for resolution_ms, since_ms in tiers:
+                    at_ms = (version.at_ms - 1) // resolution_ms * resolution_ms  # the last multiple before the change
+                    if at_ms > max(since_ms, versions[0].at_ms):
                         yield space.uid, at_ms
+
+    def _guaranteed_tiers(self, node: SimNode, space: SpaceTruth, *, has_full_history: bool) -> list[tuple[int, int]]:
+        """Returns the (resolution, start time) of each tier of history that a node must have for a space."""
+        if not node.is_sound:  # Its disk has been full, corrupt or lost, or a sync has failed.
+            return []
+        now_ms = self.past.wall_ms
+        if has_full_history:
+            start_ms = 0
+        else:
+            # A node may not know since when a state that it received in a snapshot transfer has been current.
+            versions = self.past.versions[space.uid]
+            start_ms = next((version.at_ms - 1 for version in versions if version.at_ms > node.installed_ms), now_ms)
+        has_ample_archive = self.world.scenario.archive_bytes >= AMPLE_ARCHIVE_BYTES
+        tiers: list[tuple[int, int]] = []
+        if has_ample_archive or space.name == QUIET_SPACE:
+            for resolution_ms, retention_ms in RETENTION_TIERS_MS:
+                tiers.append((resolution_ms, max(start_ms, now_ms - retention_ms)))
+        if has_ample_archive:
+            tiers.append((1, max(start_ms, now_ms - 7 * DAY_MS)))
+        return tiers

@@ -30,7 +30,10 @@ class Roster:
     @property
     def possible_configurations(self) -> list[Configuration]:
         """The committed configuration, and the later ones, which may still be committed."""
-        return [self.committed, *(later for later in self.appended.values() if later.number > self.committed.number)]
+        later_configurations = [
+            configuration for configuration in self.appended.values() if configuration.number > self.committed.number
+        ]
+        return [self.committed, *later_configurations]
 
     @property
     def damaged(self) -> set[str]:

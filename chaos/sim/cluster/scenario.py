@@ -15,7 +15,7 @@ LARGE_WRITE_BYTES: Final = 256 * KIB  # exceeds what the largest write needs in 
 
 UPGRADE_PROBABILITY: Final = 0.15  # the probability that a run includes a rolling upgrade
 MEMBER_CHANGE_PROBABILITY: Final = 0.35
-FOUNDERS: Final = (1, 3, 2, 1, 3, 5, 1, 3, 4)  # the initial cluster sizes of membership runs, indexed by seed
+FOUNDER_COUNTS: Final = (1, 3, 2, 1, 3, 5, 1, 3, 4)  # the initial cluster sizes of membership runs, indexed by seed
 HISTORY_WRITES_MIN: Final = 200
 LONG_ELECTION_PROBABILITY: Final = 0.02  # low, because such a run costs as much as several others
 LONG_ELECTION_TIMEOUTS: Final[dict[str, Any]] = {

@@ -26,7 +26,8 @@ class SimSocket:
     """One connected socket."""
 
     def __init__(self, threads: SimThreads, end: End) -> None:
-        self._threads, self._end = threads, end
+        self._threads = threads
+        self._end = end
         self._receive_timeout_s: float | None = None
         self._send_timeout_s: float | None = None
         self._readers: deque[Waiter] = deque()
@@ -78,7 +79,8 @@ class SimSocket:
                 raise end.broken
             if end.finished or end.closed or end.broken is not None:
                 break
-            if not self._threads.block(self._readers, self._receive_timeout_s) and not self._end.inbox:
+            was_woken = self._threads.block(self._readers, self._receive_timeout_s)
+            if not was_woken and not self._end.inbox:
                 if received_bytes:
                     break
                 raise _timeout_error()
@@ -94,7 +96,8 @@ class SimSocket:
         return total_bytes, []
 
     def _copy_from_inbox(self, view: memoryview) -> int:
-        inbox, copied_bytes = self._end.inbox, 0
+        inbox = self._end.inbox
+        copied_bytes = 0
         while inbox and copied_bytes < len(view):
             chunk = inbox[0]
             count = min(len(chunk), len(view) - copied_bytes)
@@ -120,11 +123,15 @@ class SimListener:
     """A listening socket."""
 
     def __init__(self, threads: SimThreads, network: SimNetwork, life: Life, address: Address) -> None:
-        self._threads, self._network, self._life, self._address = threads, network, life, address
+        self._threads = threads
+        self._network = network
+        self._life = life
+        self._address = address
         self._backlog: deque[End] = deque()
         self._waiters: deque[Waiter] = deque()
         self._closed = False
-        network.listen(life, address[1], self._on_connection)
+        _, self._port = address
+        network.listen(life, self._port, self._on_connection)
 
     def _on_connection(self, end: End) -> None:
         self._backlog.append(end)
@@ -147,7 +154,7 @@ class SimListener:
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._network.unlisten(self._life, self._address[1])
+            self._network.unlisten(self._life, self._port)
             self._threads.wake(self._waiters)
 
 
@@ -155,27 +162,32 @@ class SimSockets:
     """Creates the sockets of one simulated process."""
 
     def __init__(self, threads: SimThreads, network: SimNetwork, life: Life) -> None:
-        self._threads, self._network, self._life = threads, network, life
+        self._threads = threads
+        self._network = network
+        self._life = life
 
     def connect(self, address: Address, *, timeout_s: float) -> SimSocket:
         waiters: deque[Waiter] = deque()
-        found: list[End | OSError] = []
-        gone: list[bool] = []
+        outcomes: list[End | OSError] = []
+        has_timed_out = False
 
-        def made(end: End | OSError) -> None:
-            if gone and isinstance(end, End):
-                end.abort()
+        def on_result(outcome: End | OSError) -> None:
+            if has_timed_out and isinstance(outcome, End):
+                outcome.abort()
                 return
-            found.append(end)
+            outcomes.append(outcome)
             self._threads.wake(waiters)
 
-        self._network.connect(self._life, address, made)
-        if not found and not self._threads.block(waiters, timeout_s) and not found:
-            gone.append(True)
-            raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
-        if isinstance(found[0], OSError):
-            raise found[0]
-        return SimSocket(self._threads, found[0])
+        self._network.connect(self._life, address, on_result)
+        if not outcomes:
+            was_woken = self._threads.block(waiters, timeout_s)
+            if not was_woken and not outcomes:
+                has_timed_out = True
+                raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
+        outcome = outcomes[0]
+        if isinstance(outcome, OSError):
+            raise outcome
+        return SimSocket(self._threads, outcome)
 
     def listen(self, address: Address) -> SimListener:
         return SimListener(self._threads, self._network, self._life, address)

@@ -20,7 +20,8 @@ class SimConnection(sqlite3.Connection):
 
     def __init__(self, disk: Disk, path: str) -> None:
         super().__init__(":memory:")
-        self._disk, self._path = disk, path
+        self._disk = disk
+        self._path = path
         with closing(disk.open(path, create=True)) as file:
             self._stored_image = file.pread(file.size(), 0)
         if self._stored_image:
@@ -40,7 +41,8 @@ class SimConnection(sqlite3.Connection):
         return cursor
 
     def _write_image(self) -> None:
-        image, temporary_path = self.serialize(), f"{self._path}-wal"
+        image = self.serialize()
+        temporary_path = f"{self._path}-wal"
         if image == self._stored_image:
             return
         try:

@@ -142,14 +142,14 @@ class SimCheckpointStore:
         yield from sorted(self._tables[table].items())
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
-        """Rows with keys above `key` (None: from the first), about `bytes_max` of them, at least one."""
-        found: list[tuple[bytes, bytes]] = []
-        nbytes = 0
-        for row in self.rows(table):
-            if (key is None or row[0] > key) and nbytes < bytes_max:
-                found.append(row)
-                nbytes += len(row[0]) + len(row[1])
-        return found
+        """Returns the rows after `key`, or from the start if it is None, until their size reaches `bytes_max`."""
+        batch: list[tuple[bytes, bytes]] = []
+        batch_bytes = 0
+        for row_key, value in self.rows(table):
+            if (key is None or row_key > key) and batch_bytes < bytes_max:
+                batch.append((row_key, value))
+                batch_bytes += len(row_key) + len(value)
+        return batch
 
     def write_anew(self, writer: Writer) -> None:
         """Replaces the entire content with the rows from `writer`. Raises NoRoom or FailStop."""

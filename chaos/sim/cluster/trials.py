@@ -33,7 +33,9 @@ class Trials:
     """Runs the trials of one simulated cluster, and reports failures to the checker."""
 
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
-        self._world, self._checker, self._rng = world, checker, rng
+        self._world = world
+        self._checker = checker
+        self._rng = rng
         self._roster = checker.roster
 
     def _wait_until(self, timeout_s: float, condition: Callable[[], object]) -> bool:
@@ -57,7 +59,8 @@ class Trials:
 
         The other voters are either switched off, or have some of their links cut.
         """
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         intact_nodes = [node for node in world.nodes.values() if node.name not in self._roster.damaged]
         rng.shuffle(intact_nodes)
         # Prefer the hardest quorum: offline nodes, which lag the most, and the newest members, which those nodes may
@@ -67,9 +70,8 @@ class Trials:
         voters = [node for node in world.nodes.values() if node.name in self._roster.committed.voters]
         quorum = self._extend_to_quorum(intact_nodes, [])
         cuts_links = rng.random() < CUT_LINKS_PROBABILITY
-        world.trace(
-            f"trial: a majority of {'+'.join(node.name for node in quorum)}, others {'cut' if cuts_links else 'off'}"
-        )
+        quorum_names = "+".join(node.name for node in quorum)
+        world.trace(f"trial: a majority of {quorum_names}, others {'cut' if cuts_links else 'off'}")
         self._checker.counts["bare majorities"] += 1
         for node in voters:
             if node in quorum:
@@ -124,15 +126,23 @@ class Trials:
         member = self._roster.committed.find(node.name)
         return -1 if member is None else member.since
 
-    def _extend_to_quorum(self, intact_nodes: list[SimNode], quorum: list[SimNode]) -> list[SimNode]:
-        """Adds the first of `whole` to `chosen` until these are a majority. If one of them has a later configuration in
-        its log, it goes by that, committed or not, so they have to be a majority of that too."""
+    def _extend_to_quorum(self, candidates: list[SimNode], quorum: list[SimNode]) -> list[SimNode]:
+        """Appends candidates to `quorum`, in order, until it is a majority of the voters. Returns that list.
+
+        A node uses the latest configuration in its log, even if it is uncommitted. The result must therefore also be a
+        majority of every such configuration that its nodes have.
+        """
         committed = self._roster.committed
-        held = [node.replica.configuration for node in quorum if node.replica is not None]
-        for found in [committed, *(later for later in held if later is not None and later.number > committed.number)]:
-            for node in intact_nodes:
-                enough = 2 * sum(one.name in found.voters for one in quorum) > len(found.voters)
-                if not enough and node.name in found.voters and node not in quorum:
+        configurations = [committed]
+        for node in quorum:
+            latest = None if node.replica is None else node.replica.configuration
+            if latest is not None and latest.number > committed.number:
+                configurations.append(latest)
+        for configuration in configurations:
+            voters = configuration.voters
+            for node in candidates:
+                is_majority = 2 * sum(member.name in voters for member in quorum) > len(voters)
+                if not is_majority and node.name in voters and node not in quorum:
                     quorum.append(node)
         return quorum
 
@@ -158,7 +168,8 @@ class Trials:
 
     def slow_leader(self) -> None:
         """Checks that a leader whose syncs take a second each can transfer its leadership while clients write."""
-        world, leader = self._world, self._world.leader
+        world = self._world
+        leader = self._world.leader
         if leader is None or len(self._roster.intact_voters) < 3 or self._roster.damaged:
             return
         self._checker.counts["slow leaders"] += 1
@@ -182,7 +193,8 @@ class Trials:
 
     def slow_election(self) -> None:
         """Checks that the members can elect a new leader although all their disks are slow."""
-        leader, nodes = self._world.leader, self._roster.serving()
+        leader = self._world.leader
+        nodes = self._roster.serving()
         if leader is None or not self._roster.may_lose(leader.name):
             return
         self._checker.counts["slow elections"] += 1
@@ -195,11 +207,13 @@ class Trials:
 
     def paused_leader(self) -> None:
         """Checks that a leader keeps its leadership and term after a pause of half the election timeout."""
-        world, leader = self._world, self._world.leader
+        world = self._world
+        leader = self._world.leader
         if leader is None:
             return
         self._checker.counts["paused leaders"] += 1
-        term, pause_s = leader.replica.term, world.scenario.election_ms_min / 2000
+        term = leader.replica.term
+        pause_s = world.scenario.election_ms_min / 2000  # half of the timeout, in seconds
         leader.pause(pause_s)
         world.run(pause_s + 0.5)
         if not (leader.leads and leader.replica.term == term) and not world.violations:

@@ -32,7 +32,9 @@ class Workload:
     """Drives all clients of one run. Once `stopped` is set, each client finishes its current operation and exits."""
 
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
-        self.world, self.checker, self.rng = world, checker, rng
+        self.world = world
+        self.checker = checker
+        self.rng = rng
         self.history = OperationHistory()
         self.answers = Answers(checker)
         self.stopped = False
@@ -46,18 +48,16 @@ class Workload:
         self._last_number = 0
         self.unopened: list[str] = []  # labels of updates that were refused
         self.refused_rollbacks: list[str] = []  # the `reason` arguments that identify refused rollbacks of many spaces
-        # lets the nemesis inject a fault at a step of an update or rollback
+        # Lets the nemesis inject a fault at a step of an update or rollback.
         self.at_step: Callable[[], None] = lambda: None
         action_weights = {
             name: weight * rng.choice((0.0, 0.5, 1.0, 1.0, 2.0)) for name, weight in ACTION_WEIGHTS.items()
         }
         action_weights["write"] = max(action_weights["write"], ACTION_WEIGHTS["write"])
         action_weights["read"] = max(action_weights["read"], 6)
-        action_weights["update"], action_weights["many"], action_weights["keys"] = (
-            scenario.updates,
-            scenario.many,
-            scenario.keys,
-        )
+        action_weights["update"] = scenario.updates
+        action_weights["many"] = scenario.many
+        action_weights["keys"] = scenario.keys
         action_weights["planned"] = scenario.planned
         self.keys_acked = 0  # the index of the newest key change that any client has seen
         self._action_weights = MEMBERSHIP_RUN_WEIGHTS if scenario.history else action_weights
@@ -108,7 +108,8 @@ class Workload:
         client = SimClient(self, rng, home_node)
         if rng.random() < 0.4:
             yield from client.open_session()
-        actions, weights = list(self._action_weights), list(self._action_weights.values())
+        actions = list(self._action_weights)
+        weights = list(self._action_weights.values())
         while not self.stopped:
             yield rng.random() * 2 * self.world.scenario.think_s
             action = rng.choices(actions, weights)[0]
@@ -120,7 +121,8 @@ class Workload:
 
     def _watch_events(self) -> Wait:
         """Follows the event stream with long polls to random nodes."""
-        rng, last_index = random.Random(self.rng.random()), 0
+        rng = random.Random(self.rng.random())
+        last_index = 0
         while not self.stopped:
             node = rng.choice(self.world.names)
             response = yield SimRequest(node, "getEvents", {"index": last_index, "wait": "300ms", "limit": 50})
@@ -149,7 +151,8 @@ class Workload:
         for _ in range(60):
             response = yield SimRequest(self.rng.choice(self.world.names), "putSpace", args)
             if response is not None and response.status in (200, 201):
-                space.lvc, space.epoch = response.body["lvc"], response.body["epoch"]
+                space.lvc = response.body["lvc"]
+                space.epoch = response.body["epoch"]
                 return True
             if response is not None and not response.body.get("retryable", False):
                 return False

@@ -15,6 +15,8 @@ from typing import Any, Final
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.config import TRANSFER_PORT
 from lastgood_server.chaos.sim.cluster.judge import judge_nodes, unsettled
+from lastgood_server.chaos.sim.cluster.life import Life
+from lastgood_server.chaos.sim.cluster.network import Address, End
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import SHORT
@@ -63,7 +65,9 @@ class StalledTransferRun:
     """Runs one stalled transfer. Each name in `FAULTS` is a method that starts the receiver under that fault."""
 
     def __init__(self, world: World, checker: Checker, patches: Patches) -> None:
-        self._world, self._checker, self._patches = world, checker, patches
+        self._world = world
+        self._checker = checker
+        self._patches = patches
         self._workload = Workload(world, checker, random.Random(f"copies/{world.seed}"))
         world.start()
         self._wait_until("the cluster opens", lambda: not unsettled(world, checker))
@@ -154,7 +158,8 @@ class StalledTransferRun:
             "the write is applied", lambda: node.machine.applied_index >= self._leader.machine.applied_index
         )
         space = node.machine.registry.by_name["junk"]
-        heap, slot = space.heap, space.table.leaves[0].slot_of[offset_of(0) // space.page_size]
+        heap = space.heap
+        slot = space.table.leaves[0].slot_of[offset_of(0) // space.page_size]
         self._wait_until("the page has its digest", lambda: bool(heap.flags[slot] & HASHED))
         heap.view[(slot + 1) * space.page_size - 1] ^= 1
 
@@ -162,11 +167,13 @@ class StalledTransferRun:
         """Silently drops all attempts to connect to a transfer port."""
         network = self._world.network
         connect = network.connect
-        patches.set(
-            network,
-            "connect",
-            lambda life, address, on_result: address[1] == TRANSFER_PORT or connect(life, address, on_result),
-        )
+
+        def connect_unless_blocked(life: Life, address: Address, on_result: Callable[[End | OSError], None]) -> None:
+            _, port = address
+            if port != TRANSFER_PORT:
+                connect(life, address, on_result)
+
+        patches.set(network, "connect", connect_unless_blocked)
 
     def _request(self, op: str, args: dict[str, Any]) -> None:
         responses: list[Any] = []
@@ -201,7 +208,8 @@ class StalledTransferRun:
 
     def _wait_until(self, description: str, condition: Callable[[], bool], poll_s: float = POLL_S) -> None:
         """Advances the time until `condition` is true. Raises RunAborted after a timeout or any other violation."""
-        world, stop_s = self._world, self._world.time_s + STEP_TIMEOUT_S
+        world = self._world
+        stop_s = self._world.time_s + STEP_TIMEOUT_S
         while not world.violations and not condition():
             if world.time_s >= stop_s:
                 self._checker.bad(RULE, f"not within {STEP_TIMEOUT_S:.0f} s: {description}")

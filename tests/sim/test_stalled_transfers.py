@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.chaos.sim.cluster.copies import FAULTS, RULE, run_stalled_transfer
+from lastgood_server.chaos.sim.cluster.stalled_transfers import FAULTS, RULE, run_stalled_transfer
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.pins import CheckpointPins
 
@@ -22,7 +22,7 @@ def test_stalled_transfer_reports_reason_and_releases_pins(fault: str) -> None:
 def test_leaked_pin_or_needless_transfer_is_detected(
     monkeypatch, fault: str, owner: type, method: str, missed: str
 ) -> None:
-    monkeypatch.setattr("lastgood_server.chaos.sim.cluster.copies.STEP_TIMEOUT_S", 4.0)
+    monkeypatch.setattr("lastgood_server.chaos.sim.cluster.stalled_transfers.STEP_TIMEOUT_S", 4.0)
     monkeypatch.setattr(owner, method, lambda *_: None)
     ((_, rule, text),) = run_stalled_transfer(1, fault)
     assert rule == RULE and missed in text
