@@ -1,7 +1,7 @@
 """Patches that each remove one safety check of the consensus adapter, so that tests can show that it is necessary.
 
 Each function is named after the check that it removes. The product has no switches for these checks, and a removal
-lasts until the `Patches` are undone. S1 and S2 refer to the PySyncObj defects that are listed in docs/raft.md.
+lasts until the `Patches` are undone. S1 and S2 refer to the PySyncObj defects in docs/internals/raft.md.
 """
 
 from __future__ import annotations
