@@ -6,6 +6,7 @@ example, `log.info("transfer.resumed", peer=peer, done_bytes=n)`.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import stat
@@ -124,7 +125,11 @@ class EventLog:
         }
         for key, value in fields.items():
             line[key] = sanitize(key, value)
-        write_line(msgspec.json.encode(line).decode())
+        try:
+            text = msgspec.json.encode(line).decode()
+        except UnicodeEncodeError:  # an exception can quote a lone surrogate, which only `json` can escape
+            text = json.dumps(line, separators=(",", ":"), default=str)
+        write_line(text)
 
     debug = partialmethod(write, "debug")
     info = partialmethod(write, "info")

@@ -116,3 +116,8 @@ def test_unread_pipe_drops_and_counts_whole_lines(lines, is_blocking):
         assert numbers == sorted(set(numbers))
         get_log("x").info("resumed")
         assert json.loads(reader.readline())["event"] == "resumed"
+
+
+def test_exception_with_a_lone_surrogate_is_logged(lines):
+    get_log("cluster").error("read.failed", error=ValueError("a\udcff"))
+    assert lines()[0]["error"]["text"] == "a\udcff"
