@@ -1,5 +1,5 @@
-# One node of lastgood: small, non-root, pinned. `docker build -t lastgood .`
-# Without a registry: --build-arg BASE=<an image with python3 ≥ 3.11 and venv>, and wheels in deploy/wheels (make wheels).
+# The image of a lastgood node, with pinned dependencies and a non-root user. Build it with `docker build -t lastgood .`
+# To build offline, first run `make wheels`, and pass --build-arg BASE=<a local image with Python 3.11+ and venv>.
 ARG BASE=python:3.11.13-slim-bookworm
 
 FROM ${BASE} AS build
@@ -17,7 +17,7 @@ RUN python3 -m venv /opt/lastgood \
  && if [ -d deploy/wheels ]; then from="--no-index --find-links deploy/wheels"; fi \
  && /opt/lastgood/bin/pip install --no-cache-dir --disable-pip-version-check $from -c constraints.txt ".[server]" \
  && /opt/lastgood/bin/pip uninstall --yes pip setuptools
-# The bytecode that pip made stays: the node's user can't write any, and without it each start compiles for seconds.
+# Keep the bytecode that pip compiled. The node's user cannot write any, so every start would take seconds longer.
 
 FROM ${BASE}
 COPY --from=build /opt/lastgood /opt/lastgood
@@ -28,7 +28,8 @@ USER 10001:10001
 VOLUME /data
 EXPOSE 7801 7811 7821
 STOPSIGNAL SIGTERM
-# `timeout`, because an engine gives up on a late check but may leave it running: on a busy machine they starved the node.
+# A container engine may leave a timed-out check running. `timeout` kills it, so that checks cannot accumulate and
+# starve the node on a busy machine.
 HEALTHCHECK --interval=5s --timeout=4s --start-period=60s --retries=3 \
   CMD ["timeout", "-s", "KILL", "3", "python3", "-IS", "/opt/lastgood/healthcheck.py", "/etc/lastgood/node.toml"]
 ENTRYPOINT ["lastgood", "node"]

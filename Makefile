@@ -19,7 +19,7 @@ STAMP := $(VENV)/.installed
 SERVER_STAMP := $(VENV)/.runs
 INSTALL := deploy/install.py constraints.txt pyproject.toml
 
-# Hundreds of node processes are started: without bytecode each of them would compile everything again.
+# The tests start hundreds of node processes. Without cached bytecode, each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
@@ -72,7 +72,7 @@ demo: $(SERVER_STAMP)
 	@$(BIN)/lastgood demo
 	@echo; echo "Or watch 1,000 players in a browser while their game is updated:"; echo; echo "  make example"
 
-# The tests compile what they import, which is a small part of their tools.
+# Skip compilation during the install, because the tests import only a small part of the development tools.
 test: export PIP_COMPILE := false
 test: setup
 	@$(BIN)/python -m pytest -q -n $(WORKERS)
@@ -95,7 +95,7 @@ fuzz: setup
 	@$(BIN)/python -m lastgood_server.chaos.fuzz all --seconds $(SECONDS)
 	@HYPOTHESIS_PROFILE=random $(BIN)/python -m pytest -q tests/fuzz tests/unit/wal tests/unit/node/test_twin.py
 
-# The partition experiment on docker-compose.yml; needs root, an engine and the image.
+# Runs the partition experiment on docker-compose.yml. Requires root, a container engine and the image.
 compose-partition: setup
 	@$(BIN)/python -m lastgood_server.chaos.transfer_cuts.compose $(if $(filter command line,$(origin SECONDS)),--seconds $(SECONDS))
 
@@ -120,30 +120,32 @@ trust: setup
 bench: setup
 	@$(BIN)/python -m benchmarks
 
-# RUNS= medians of, SIZE_MIB= of a rejoin and a delta; etcd, redis-server and rsync are compared with where they are there.
+# Reports medians over RUNS runs. SIZE_MIB sets the state size for the rejoin and delta transfers. The results are
+# compared with etcd, redis-server and rsync if those are installed.
 bench-transfer: setup
 	@$(BIN)/python -m benchmarks transfer --page docs/benchmarks.md $(RUNS:%=--runs %) $(SIZE_MIB:%=--size-mib %) $(FOLDER:%=--folder %)
 
-# RUNS= medians of, PLAYERS= of the room.
+# Reports medians over RUNS runs, with PLAYERS players in the room.
 bench-hotupdate: setup
 	@$(BIN)/python -m benchmarks hotupdate --page docs/benchmarks.md $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
-# A game room with PLAYERS= players whose code is updated five times.
+# Runs a game room with PLAYERS players, and updates its code five times.
 example: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.arena_server $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
-# 100,000 people play while a bad version of their game is rolled back; PLAYERS=n.
+# Rolls back a bad version of a game while PLAYERS players (100,000 by default) keep playing.
 players: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.players $(PLAYERS:%=--players %)
 
 up: $(SERVER_STAMP)
 	@$(BIN)/lastgood up
 
-# Every file of a node's folder × every kind of damage, on a real cluster; ROUNDS= more nodes, ONLY= a part of the names.
+# Applies every kind of corruption to every file in a node's data directory, on a real cluster. ROUNDS repeats this on
+# further nodes, and ONLY selects the files whose path contains that text.
 damage: setup
 	@$(BIN)/python -m lastgood_server.chaos.damage --seed $(SEED) $(ROUNDS:%=--rounds %) $(ONLY:%=--only %)
 
-# The pages of docs/ that are made from the code.
+# Regenerates the pages in docs/ that are derived from the code.
 reference: setup
 	@$(BIN)/python -m lastgood_server.tools.cli.reference docs
 	@$(BIN)/python -m lastgood_server.cluster.api.errorsdoc > docs/errors.md
@@ -151,12 +153,12 @@ reference: setup
 format: setup
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-# Wheels for an image build without a registry (see Dockerfile).
+# Collects the wheels for an offline image build (see Dockerfile).
 wheels: setup
 	@$(BIN)/python -m pip wheel --quiet --wheel-dir deploy/wheels -c constraints.txt 'setuptools>=77' '.[server]'
 	@rm deploy/wheels/lastgood-*.whl
 
-# A bill of materials of what a node runs on, by the pins that the image is built with (docs/kubernetes.md).
+# Lists a node's dependencies at the versions that the image pins (see docs/kubernetes.md).
 bom:
 	@rm -rf $(VENV)/bom && mkdir -p $(VENV)/bom results
 	@$(PYTHON) -m venv $(VENV)/bom/runs && $(VENV)/bom/runs/bin/pip install --quiet -c constraints.txt '.[server]'

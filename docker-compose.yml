@@ -1,14 +1,17 @@
-# Three nodes with certificates and tokens, which the first start makes. HTTP is published at LASTGOOD_HOST, an address of
-# this machine. The usual one, loopback, keeps out neither its other users nor, before Docker 28, its neighbours.
+# A three-node cluster. The first start generates its certificates and tokens.
+#
+# The HTTP ports are published on LASTGOOD_HOST, which must be an address of this machine. Even the default, loopback,
+# needs authentication: other local users can reach it, and before Docker 28 so can hosts on the same network.
 x-node: &node
   image: &image ${LASTGOOD_IMAGE:-lastgood:0.8.0}
   networks: [lastgood]
-  # Docker also restarts a node that must not go on (exit status 2 or 70): ever more rarely, and it ends at once.
+  # Docker also restarts a node after a fatal error (exit status 2 or 70). The node exits again immediately, and Docker
+  # increases the delay each time.
   restart: unless-stopped
-  stop_grace_period: 60s # a node archives its last changes before it ends
+  stop_grace_period: 60s # a node archives its last changes before it exits
   depends_on:
     secrets: {condition: service_completed_successfully}
-  environment: # of commands inside: docker compose exec n1 lastgood status
+  environment: # for commands in the container, such as `docker compose exec n1 lastgood status`
     LASTGOOD_ENDPOINTS: https://localhost:7801
     LASTGOOD_CACERT: /etc/lastgood/secrets/ca.pem
     LASTGOOD_TOKEN_FILE: /etc/lastgood/secrets/admin.token
@@ -17,7 +20,7 @@ x-node: &node
 services:
   secrets:
     image: *image
-    build: . # here only: several builds of one tag at the same time fail
+    build: . # only this service builds the image, because concurrent builds of one tag fail
     network_mode: none
     volumes: ["secrets:/data"]
     working_dir: /data
@@ -49,7 +52,7 @@ services:
   prometheus:
     profiles: [observability]
     image: prom/prometheus:v3.5.0
-    user: "10001:65534" # the nodes' user, who may read the token, in the group that may write to /prometheus
+    user: "10001:65534" # the nodes' user can read the token, and this group can write to /prometheus
     networks: [lastgood]
     restart: unless-stopped
     depends_on:
@@ -61,7 +64,7 @@ services:
     image: grafana/grafana:12.1.1
     networks: [lastgood]
     restart: unless-stopped
-    environment: # for looking only, so nobody needs a password, and there is no admin with the usual one
+    environment: # allows anonymous read-only access, and creates no admin account with a default password
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"

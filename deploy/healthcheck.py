@@ -1,6 +1,7 @@
-"""Docker's question to the node of its own container: exits 0 when /readyz says that it can serve.
+"""The container's health check. It exits with status 0 if /readyz reports that the local node is ready.
 
-By http.client, since urllib would ask the proxy that `http_proxy` names. Imports little: it starts every few seconds.
+It uses http.client because urllib would send the request to the proxy in `http_proxy`. It runs every few seconds, so it
+imports as little as possible.
 """
 
 from __future__ import annotations
@@ -14,25 +15,25 @@ import tomllib
 TIMEOUT_S = 2
 
 
-def ready(config: str) -> bool:
+def is_ready(config_path: str) -> bool:
     settings = {}
-    if os.path.exists(config):
-        with open(config, "rb") as file:
+    if os.path.exists(config_path):
+        with open(config_path, "rb") as file:
             settings = tomllib.load(file)
-    listen = os.environ.get("LASTGOOD_HTTP_LISTEN") or settings.get("http_listen", "127.0.0.1:7801")
-    port = int(listen.rpartition(":")[2])
+    listen_address = os.environ.get("LASTGOOD_HTTP_LISTEN") or settings.get("http_listen", "127.0.0.1:7801")
+    port = int(listen_address.rpartition(":")[2])
     if os.environ.get("LASTGOOD_TLS_CERT") or settings.get("tls_cert"):
-        # It asks itself and says nothing secret, so it need not know the certificate.
-        anybody = ssl._create_unverified_context()
-        node = http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=anybody)
+        # The request stays on loopback and contains no secrets, so the certificate need not be verified.
+        tls_context = ssl._create_unverified_context()
+        connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=tls_context)
     else:
-        node = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
     try:
-        node.request("GET", "/readyz")
-        return node.getresponse().status == 200
+        connection.request("GET", "/readyz")
+        return connection.getresponse().status == 200
     except (OSError, http.client.HTTPException):
         return False
 
 
 if __name__ == "__main__":
-    sys.exit(not ready(*sys.argv[1:]))
+    sys.exit(not is_ready(*sys.argv[1:]))

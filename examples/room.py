@@ -12,15 +12,15 @@ async def main(endpoints: str) -> None:
     async with lastgood.connect(endpoints) as store:
         room = await store.space("example-room", create=True)
         await room.write(0, b"players=3 score=17")
-        good = await room.snapshot(label="v2.3.0")
-        print(f"snapshot {good.id} of {good.size} bytes, root {good.root}")
+        snapshot = await room.snapshot(label="v2.3.0")
+        print(f"snapshot {snapshot.id} of {snapshot.size} bytes, root {snapshot.root}")
 
         await room.write(0, b"players=3 score=\xff\xff")  # the hot update that went wrong
         print("after the update: ", await room.read())
 
-        done = await room.rollback("v2.3.0", reason="score is broken")
+        rollback = await room.rollback("v2.3.0", reason="score is broken")
         print("after the rollback:", await room.read())
-        print(f"{done.pages_reverted} page reverted; what was left is kept as snapshot {done.left_snapshot}")
+        print(f"{rollback.pages_reverted} page reverted; what was left is kept as snapshot {rollback.left_snapshot}")
 
         async for record in room.wal():
             print(f"  {record.log_seq}: {record.kind} lvc {record.lvc}")

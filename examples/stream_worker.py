@@ -1,6 +1,6 @@
 """Counts the words of a log, each exactly once: `python stream_worker.py ENDPOINTS LOG…`
 
-Each log is a partition, a file that grows by whole lines. Its space holds what was counted, and how far.
+Each log is a partition: a file to which lines are appended. Its space holds the word counts and the read offset.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Keeps devices as their twins say: `python twins.py ENDPOINTS FOLDER`
+"""Keeps devices in sync with their digital twins: `python twins.py ENDPOINTS DIRECTORY`
 
-The space `twin-ID` holds the configuration that a device is to have. Here a device is a file in the folder.
+The space `twin-ID` holds the desired configuration of a device. Here, each device is a file in the directory.
 """
 
 import asyncio
@@ -12,26 +12,28 @@ import lastgood
 
 
 async def configure(device: Path, configuration: object) -> None:
-    """In place of a message to the device."""
+    """Writes the device's file. A real gateway would send a message to the device."""
     device.with_suffix(".new").write_text(json.dumps(configuration))
     device.with_suffix(".new").rename(device)
 
 
-async def wanted(store: lastgood.Store, twin: str) -> object:
-    """The newest configuration, None where there is none."""
+async def load_configuration(store: lastgood.Store, twin: str) -> object:
+    """Returns the latest configuration, or None if there is none."""
     while True:
         try:
             return await (await store.space(twin)).load(default=None)
         except lastgood.NotFound:
             return None
-        except lastgood.LastgoodError:  # no node answers
+        except lastgood.LastgoodError:  # the cluster is unavailable
             await asyncio.sleep(0.5)
 
 
-async def main(endpoints: str, folder: str) -> None:
+async def main(endpoints: str, directory: str) -> None:
     async with lastgood.connect(endpoints) as store:
         async for twin in store.watch("twin-"):  # yields every existing space, then each change or rollback
-            await configure(Path(folder, twin.name.removeprefix("twin-")), await wanted(store, twin.name))
+            await configure(
+                Path(directory, twin.name.removeprefix("twin-")), await load_configuration(store, twin.name)
+            )
 
 
 if __name__ == "__main__":

@@ -1,53 +1,55 @@
 // The changes of all spaces over time. Dragging over a range selects it for a search.
 import { html, useState } from "./html.js";
 import { useNow } from "./store.js";
-import { activityTitle, many, time } from "./format.js";
+import { activityTitle, pluralize, formatTime } from "./format.js";
 import { useSamples } from "./metrics.js";
 import { asSamples } from "./programs.js";
-import { Ticks, useLine, useWidth } from "./timeline.js";
+import { Ticks, useTimeAxis, useWidth } from "./timeline.js";
 
-const HEIGHT = 92, BASE = 70, TOP = 14, GAP_PX = 4, NOTED_PX = 260, AROUND_MS = 30_000;
+const HEIGHT = 92, AXIS_Y = 70, BARS_TOP_Y = 14, SEPARATED_BAR_PX = 4, START_NOTE_PX = 260, CLICK_RADIUS_MS = 30_000;
 const DAY_MS = 86_400_000;
-const SPANS = [["10 min", 600_000], ["1 h", 3_600_000], ["24 h", DAY_MS]];
+const TIME_RANGES = [["10 min", 600_000], ["1 h", 3_600_000], ["24 h", DAY_MS]];
 
-/** One bar for each sample, as wide as the time that it is about. */
+/** Draws one bar for each sample, covering the time since the previous one. `x` converts a time to pixels. */
 function Bars({ samples, x }) {
-  const most = Math.max(1, ...samples.map(({ changes }) => changes));
-  return samples.slice(1).map(({ at, changes }, place) => {
-    const start = x(samples[place].at), width = x(at) - start, height = 2 + (BASE - TOP - 2) * Math.sqrt(changes / most);
-    return changes > 0 && html`<rect class="writes" x=${start} width=${Math.max(1, width - (width > GAP_PX ? 1 : 0))}
-      y=${BASE - height} height=${height}><title>${many(changes, "change")} until ${time(at)}</title></rect>`;
+  const changesMax = Math.max(1, ...samples.map(({ changes }) => changes));
+  return samples.slice(1).map(({ at, changes }, previousIndex) => {
+    const left = x(samples[previousIndex].at), width = x(at) - left, height = 2 + (AXIS_Y - BARS_TOP_Y - 2) * Math.sqrt(changes / changesMax);
+    return changes > 0 && html`<rect class="writes" x=${left} width=${Math.max(1, width - (width > SEPARATED_BAR_PX ? 1 : 0))}
+      y=${AXIS_Y - height} height=${height}><title>${pluralize(changes, "change")} until ${formatTime(at)}</title></rect>`;
   });
 }
 
 /**
- * `rows`: what happened, each with a mark at its time. `since` and `until`: the stretch that is looked at, in ms, or undefined.
- * `pick(from, to)` for another one. `programs`: the response of `usePrograms`, which covers a whole day.
+ * Draws the number of changes, with a dot for each of the history `entries`.
+ * - `programs` is the response of `usePrograms`, which covers a whole day.
+ * - `since` and `until` delimit the selected period in milliseconds, if there is one.
+ * - `onSelect(from, to)` is called when the user selects another period.
  */
-export function Band({ rows, programs, since, until, pick }) {
+export function ChangesChart({ entries, programs, since, until, onSelect }) {
   const [ref, width] = useWidth();
-  const [span, setSpan] = useState(SPANS[0][1]);
-  const to = useNow(5000), from = to - span;
+  const [rangeMs, setRangeMs] = useState(TIME_RANGES[0][1]);
+  const to = useNow(5000), from = to - rangeMs;
   const lastHour = useSamples().value?.samples ?? [];
-  const samples = span === DAY_MS && programs ? asSamples(programs) : lastHour;
-  const { x, handlers, stretch, hover } = useLine({
-    from, to, width, base: BASE, zoom: pick, pick: (at) => pick(at - AROUND_MS, Math.min(to, at + AROUND_MS)),
+  const samples = rangeMs === DAY_MS && programs ? asSamples(programs) : lastHour;
+  const { x, handlers, dragOverlay, hoverOverlay } = useTimeAxis({
+    from, to, width, axisY: AXIS_Y, onZoom: onSelect, onPick: (at) => onSelect(at - CLICK_RADIUS_MS, Math.min(to, at + CLICK_RADIUS_MS)),
   });
-  const began = samples.length > 0 ? x(samples[0].at) : 0;
+  const firstSampleX = samples.length > 0 ? x(samples[0].at) : 0;
   return html`
-    <div class="spans" role="group" aria-label="Time range">${SPANS.map(([text, ms]) => html`
-      <button key=${text} type="button" aria-pressed=${ms === span} onClick=${() => setSpan(ms)}>${text}</button>`)}</div>
+    <div class="spans" role="group" aria-label="Time range">${TIME_RANGES.map(([label, ms]) => html`
+      <button key=${label} type="button" aria-pressed=${ms === rangeMs} onClick=${() => setRangeMs(ms)}>${label}</button>`)}</div>
     <div class="timeline band" ref=${ref}>
       <svg width=${width} height=${HEIGHT} role="img" aria-label="Changes of all spaces over time" ...${handlers}>
-        ${since < until && html`<rect class="stretch" x=${x(since)} width=${Math.max(2, x(until) - x(since))} y="0" height=${BASE} />`}
-        ${stretch}
-        <${Ticks} from=${from} to=${to} x=${x} width=${width} top="0" base=${BASE} />
+        ${since < until && html`<rect class="stretch" x=${x(since)} width=${Math.max(2, x(until) - x(since))} y="0" height=${AXIS_Y} />`}
+        ${dragOverlay}
+        <${Ticks} from=${from} to=${to} x=${x} width=${width} top="0" axisY=${AXIS_Y} />
         <${Bars} samples=${samples} x=${x} />
-        <line class="floor" x1="0" x2=${width} y1=${BASE} y2=${BASE} />
-        ${rows.filter((one) => x(one.at) > 0).map((one) => html`
-          <circle class=${`is-${one.state}`} cx=${x(one.at)} cy="6" r="4"><title>${activityTitle(one)}</title></circle>`)}
-        ${began > NOTED_PX && html`<text x="0" y=${BASE - 6}>This node was started at ${time(samples[0].at)}.</text>`}
-        ${hover}
+        <line class="floor" x1="0" x2=${width} y1=${AXIS_Y} y2=${AXIS_Y} />
+        ${entries.filter((entry) => x(entry.at) > 0).map((entry) => html`
+          <circle class=${`is-${entry.state}`} cx=${x(entry.at)} cy="6" r="4"><title>${activityTitle(entry)}</title></circle>`)}
+        ${firstSampleX > START_NOTE_PX && html`<text x="0" y=${AXIS_Y - 6}>This node was started at ${formatTime(samples[0].at)}.</text>`}
+        ${hoverOverlay}
       </svg>
     </div>`;
 }

@@ -1,112 +1,112 @@
-// Which spaces were changed within some time, how often, by whom, and some of what differs: as `lastgood changed` tells it.
+// The search for changes in a period, like `lastgood changed`. It lists spaces, authors and example differences.
 import { html, useState } from "./html.js";
 import { get } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { clockText, count, exactTime, instantBefore, many, timeText } from "./format.js";
-import { Band } from "./band.js";
-import { Action, SpaceLinks, Waiting } from "./parts.js";
+import { formatTimeInput, formatCount, formatExactTime, instantBefore, pluralize, resolveTimeInput } from "./format.js";
+import { ChangesChart } from "./band.js";
+import { WriteButton, SpaceLinks, Loading } from "./parts.js";
 import { Programs, usePrograms } from "./programs.js";
-import { TakeBackBad } from "./selective.js";
-import { Fields } from "./state.js";
-import { Unusual } from "./unusual.js";
+import { SelectiveRollbackDialog } from "./selective.js";
+import { FieldChanges } from "./state.js";
+import { UnusualChanges } from "./unusual.js";
 
-const SHOWN = 20;
-const ms = (at) => at ? Date.parse(at) : clock.now();
+const SPACES_SHOWN = 20;
+const toMsOrNow = (at) => at ? Date.parse(at) : clock.now();
 
 /** A deleted space has no page to link to. */
-const Name = ({ one }) => html`${one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`}${
-  (one.deleted || one.restored) && html` <span class="dim">${one.deleted ? "deleted" : "restored"}</span>`}`;
+const SpaceName = ({ summary }) => html`${summary.deleted ? summary.space : html`<${SpaceLinks} spaces=${[summary]} />`}${
+  (summary.deleted || summary.restored) && html` <span class="dim">${summary.deleted ? "deleted" : "restored"}</span>`}`;
 
-const nameOf = (author) => author.program ?? author.by;
+const authorName = (author) => author.program ?? author.by;
 
 /** The instant before the first change of a program, which has one row for each of its tokens. Null if it is unknown. */
 function beforeFirstChange(authors, name) {
-  const times = authors.filter((author) => nameOf(author) === name).map(({ first }) => first);
+  const times = authors.filter((author) => authorName(author) === name).map(({ first }) => first);
   return times.length > 0 && times.every(Boolean) ? instantBefore(times.sort()[0]) : null;
 }
 
-const Author = ({ one, onExamine, onBack }) => html`<tr>
-  <th scope="row">${one.program ?? "unknown"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
-  <td class="number">${many(one.count, "change")}</td>
-  <td class="half" data-label="first"><time>${one.first ? exactTime(one.first, clock.now()) : "?"}</time></td>
-  <td class="half" data-label="last"><time>${one.last ? exactTime(one.last, clock.now()) : "?"}</time></td>
-  <td class="grow"><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
-  <td class="whole">${nameOf(one) && html`<button type="button" onClick=${() => onExamine(nameOf(one))}>Find unusual changes</button>${" "}
-    <${Action} onClick=${() => onBack(nameOf(one))}>Roll back …<//>`}</td>
+const AuthorRow = ({ author, onExamine, onRollBack }) => html`<tr>
+  <th scope="row">${author.program ?? "unknown"} ${author.by && html`<span class="dim">${author.by}</span>`}</th>
+  <td class="number">${pluralize(author.count, "change")}</td>
+  <td class="half" data-label="first"><time>${author.first ? formatExactTime(author.first, clock.now()) : "?"}</time></td>
+  <td class="half" data-label="last"><time>${author.last ? formatExactTime(author.last, clock.now()) : "?"}</time></td>
+  <td class="grow"><${SpaceName} summary=${author.example} /> <${FieldChanges} ...${author.example} /></td>
+  <td class="whole">${authorName(author) && html`<button type="button" onClick=${() => onExamine(authorName(author))}>Find unusual changes</button>${" "}
+    <${WriteButton} onClick=${() => onRollBack(authorName(author))}>Roll back …<//>`}</td>
 </tr>`;
 
-const Space = ({ one }) => html`<tr>
-  <th scope="row"><${Name} one=${one} /></th>
-  <td class="number">${many(one.count, "change")}</td>
-  <td class="grow"><${Fields} ...${one} /></td>
+const SpaceRow = ({ summary }) => html`<tr>
+  <th scope="row"><${SpaceName} summary=${summary} /></th>
+  <td class="number">${pluralize(summary.count, "change")}</td>
+  <td class="grow"><${FieldChanges} ...${summary} /></td>
 </tr>`;
 
-function Found({ since, until, prefix, onExamine, children }) {
-  const [by, setBy] = useState(null);  // whose changes are to be taken back; "" for all
-  const query = new URLSearchParams({ since, ...(until && { until }), prefix, limit: SHOWN });
-  const { value, problem, again } = useLoad((signal) => get(`v1/changes?${query}`, signal), [`${query}`]);
-  if (!value || problem) return html`<${Waiting} value=${value} problem=${problem} />`;
+function SearchResults({ since, until, prefix, onExamine, children }) {
+  const [rollbackAuthor, setRollbackAuthor] = useState(null);  // null: the dialog is closed; "": all authors
+  const query = new URLSearchParams({ since, ...(until && { until }), prefix, limit: SPACES_SHOWN });
+  const { value, problem, reload } = useLoad((signal) => get(`v1/changes?${query}`, signal), [`${query}`]);
+  if (!value || problem) return html`<${Loading} value=${value} problem=${problem} />`;
   const { authors, spaces, changed, seen, deleted } = value;
   const incomplete = Object.entries(value.incomplete ?? {});
   return html`
-    ${incomplete.slice(0, SHOWN).map(([space, reason]) => html`
+    ${incomplete.slice(0, SPACES_SHOWN).map(([space, reason]) => html`
       <p class="trouble" key=${space}>The result for ${space} is incomplete: ${reason}</p>`)}
-    ${incomplete.length > SHOWN && html`
-      <p class="trouble">The result is also incomplete for at least ${many(incomplete.length - SHOWN, "more space")}.</p>`}
-    <p><b>${many(value.count, "change")}</b> in ${count(changed)} of ${many(seen, "space")}${deleted > 0 && `, ${count(deleted)} of them deleted`}${" "}
-      ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Roll back …<//>`}</p>
+    ${incomplete.length > SPACES_SHOWN && html`
+      <p class="trouble">The result is also incomplete for at least ${pluralize(incomplete.length - SPACES_SHOWN, "more space")}.</p>`}
+    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}${deleted > 0 && `, ${formatCount(deleted)} of them deleted`}${" "}
+      ${changed > 0 && html`<${WriteButton} kind="main" onClick=${() => setRollbackAuthor("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
         <thead><tr><th>By</th><th class="number">Changes</th><th>First</th><th>Last</th><th>For example</th><th></th></tr></thead>
-        <tbody>${authors.map((one) => html`<${Author} key=${`${one.program} ${one.by}`} one=${one}
-          onExamine=${onExamine} onBack=${setBy} />`)}</tbody>
+        <tbody>${authors.map((author) => html`<${AuthorRow} key=${`${author.program} ${author.by}`} author=${author}
+          onExamine=${onExamine} onRollBack=${setRollbackAuthor} />`)}</tbody>
       </table></div>
       ${children}
       <div class="wide"><table class="changed">
         <thead><tr><th>Space</th><th class="number">Changes</th><th>Differences</th></tr></thead>
-        <tbody>${spaces.slice(0, SHOWN).map((one, place) => html`<${Space} key=${`${place} ${one.space}`} one=${one} />`)}</tbody>
+        <tbody>${spaces.slice(0, SPACES_SHOWN).map((summary, index) => html`<${SpaceRow} key=${`${index} ${summary.space}`} summary=${summary} />`)}</tbody>
       </table></div>
-      ${changed > SHOWN && html`<p class="dim">and ${many(changed - SHOWN, "more space")}</p>`}`}
-    ${by !== null && html`<${TakeBackBad} prefix=${prefix} since=${beforeFirstChange(authors, by) ?? since} by=${by} authors=${authors} onClose=${() => {
-      setBy(null);
-      again();
+      ${changed > SPACES_SHOWN && html`<p class="dim">and ${pluralize(changed - SPACES_SHOWN, "more space")}</p>`}`}
+    ${rollbackAuthor !== null && html`<${SelectiveRollbackDialog} prefix=${prefix} since=${beforeFirstChange(authors, rollbackAuthor) ?? since} by=${rollbackAuthor} authors=${authors} onClose=${() => {
+      setRollbackAuthor(null);
+      reload();
     }} />`}`;
 }
 
 /**
- * `since`, `until` and `prefix` describe the search, and `by` names the program that is being examined. They are part of the
- * URL, which `show(part)` changes. `rows`: the entries of the history.
+ * `since`, `until` and `prefix` describe the search, and `by` names the program that is being examined. They are part
+ * of the URL, which `updateQuery` changes. `entries` are the history entries to mark on the chart.
  */
-export function Changed({ since = "", until = "", prefix = "", by = "", rows, show }) {
+export function ChangeSearch({ since = "", until = "", prefix = "", by = "", entries, updateQuery }) {
   const programs = usePrograms();
-  const examine = (name) => show({ by: name });
-  const first = programs.value?.programs.find(({ program }) => program === by)?.first;
-  const unusual = by && (since || first) && html`<${Unusual} key=${by} by=${by} since=${since || instantBefore(first)} until=${until}
+  const examine = (name) => updateQuery({ by: name });
+  const firstChangeAt = programs.value?.programs.find(({ program }) => program === by)?.first;
+  const unusualChanges = by && (since || firstChangeAt) && html`<${UnusualChanges} key=${by} by=${by} since=${since || instantBefore(firstChangeAt)} until=${until}
     prefix=${prefix} onClose=${() => examine("")} />`;
-  const pick = (from, to) => show({
+  const selectPeriod = (from, to) => updateQuery({
     since: new Date(Math.floor(from / 1000) * 1000).toISOString(),
     until: to < clock.now() - 1000 ? new Date(Math.ceil(to / 1000) * 1000).toISOString() : "",
   });
-  const look = (event) => {
+  const submit = (event) => {
     event.preventDefault();
-    const asked = Object.fromEntries(new FormData(event.currentTarget));
-    const [from, to] = [[asked.since, since], [asked.until, until]].map(([text, was]) => timeText(text.trim(), clock.now(), was));
-    show({ since: from, until: to, prefix: asked.prefix.trim() });
+    const form = Object.fromEntries(new FormData(event.currentTarget));
+    const [from, to] = [[form.since, since], [form.until, until]].map(([text, initialMoment]) => resolveTimeInput(text.trim(), clock.now(), initialMoment));
+    updateQuery({ since: from, until: to, prefix: form.prefix.trim() });
   };
-  const field = (name, value, label, rest) => html`<label>${label} <input key=${`${name}${value}`} name=${name}
-    defaultValue=${value} size="11" autocomplete="off" spellcheck=${false} ...${rest} /></label>`;
+  const renderInput = (name, value, label, attributes) => html`<label>${label} <input key=${`${name}${value}`} name=${name}
+    defaultValue=${value} size="11" autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
   return html`<section class="changes-then" aria-label="Changes">
-    <${Band} rows=${rows} programs=${programs.value} since=${since && ms(since)} until=${since && ms(until)} pick=${pick} />
-    <form class="buttons" onSubmit=${look}>
+    <${ChangesChart} entries=${entries} programs=${programs.value} since=${since && toMsOrNow(since)} until=${since && toMsOrNow(until)} onSelect=${selectPeriod} />
+    <form class="buttons" onSubmit=${submit}>
       <span class="dim">Drag to select the period of the incident, or enter it:</span>
-      ${field("since", clockText(since, clock.now()), "from", { required: true, placeholder: "10:15" })}
-      ${field("until", clockText(until, clock.now()), "to", { placeholder: "now" })}
-      ${field("prefix", prefix, "name prefix", { placeholder: "all" })}
+      ${renderInput("since", formatTimeInput(since, clock.now()), "from", { required: true, placeholder: "10:15" })}
+      ${renderInput("until", formatTimeInput(until, clock.now()), "to", { placeholder: "now" })}
+      ${renderInput("prefix", prefix, "name prefix", { placeholder: "all" })}
       <button>Show changes</button>
-      ${since && html`<button type="button" onClick=${() => show({ since: "", until: "", prefix: "" })}>Close</button>`}
+      ${since && html`<button type="button" onClick=${() => updateQuery({ since: "", until: "", prefix: "" })}>Close</button>`}
     </form>
     ${since
-      ? html`<${Found} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix} onExamine=${examine}>${unusual}<//>`
-      : html`<${Programs} ...${programs} selected=${by} onSelect=${examine} />${unusual}`}
+      ? html`<${SearchResults} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix} onExamine=${examine}>${unusualChanges}<//>`
+      : html`<${Programs} ...${programs} selected=${by} onSelect=${examine} />${unusualChanges}`}
   </section>`;
 }

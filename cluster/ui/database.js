@@ -1,47 +1,47 @@
-// A SQLite database at one moment: the rows of its tables beside those of now, or what a query finds.
+// A SQLite database at one moment: its rows compared with the current ones, or the result of a query.
 import { html, useState } from "./html.js";
-import { ask, json, spacePath } from "./session.js";
+import { request, toJson, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { count, many } from "./format.js";
-import { Waiting } from "./parts.js";
-import { line } from "./tree.js";
+import { formatCount, pluralize } from "./format.js";
+import { Loading } from "./parts.js";
+import { truncate } from "./tree.js";
 
-const ROWS = 500, COMPARED = 10;
-const TABLES = "select name from sqlite_master where type = 'table' and name not glob 'sqlite_*' order by name";
-const COLUMNS = "select name, pk from pragma_table_info(?) order by pk";
-const quoted = (name) => `"${name.replaceAll('"', '""')}"`;
-const same = (a, b) => json(a) === json(b);
+const ROWS_MAX = 500, COMPARED_TABLES_MAX = 10;
+const TABLES_QUERY = "select name from sqlite_master where type = 'table' and name not glob 'sqlite_*' order by name";
+const COLUMNS_QUERY = "select name, pk from pragma_table_info(?) order by pk";
+const quoteIdentifier = (name) => `"${name.replaceAll('"', '""')}"`;
+const isEqual = (a, b) => toJson(a) === toJson(b);
 
-const sql = (space, at, query, signal, params = []) =>
-  ask("POST", spacePath(space, "/sql"), { signal, body: { query, params, limit: ROWS, at: at === "live" ? null : at } });
+const runQuery = (space, at, query, signal, params = []) =>
+  request("POST", spacePath(space, "/sql"), { signal, body: { query, params, limit: ROWS_MAX, at: at === "live" ? null : at } });
 
-/** `{columns, rows, more}` in order of the primary key, and `keys`, its columns; nothing where there is no such table. */
-async function rowsAt(space, at, table, signal) {
-  const columns = (await sql(space, at, COLUMNS, signal, [table])).rows;
-  if (!columns.length) return { columns: [], rows: [], more: false, keys: [] };
-  const keys = columns.filter(([, place]) => place).map(([name]) => name);
-  const order = keys.length ? ` order by ${keys.map(quoted)}` : "";
-  return { keys, ...await sql(space, at, `select * from ${quoted(table)}${order}`, signal) };
+/** Returns `{columns, keyColumns, rows, more}`, ordered by the primary key. A missing table has no columns. */
+async function loadRows(space, at, table, signal) {
+  const columns = (await runQuery(space, at, COLUMNS_QUERY, signal, [table])).rows;
+  if (!columns.length) return { columns: [], rows: [], more: false, keyColumns: [] };
+  const keyColumns = columns.filter(([, keyPosition]) => keyPosition).map(([name]) => name);
+  const orderBy = keyColumns.length ? ` order by ${keyColumns.map(quoteIdentifier)}` : "";
+  return { keyColumns, ...await runQuery(space, at, `select * from ${quoteIdentifier(table)}${orderBy}`, signal) };
 }
 
-const countAt = async (space, at, table, signal) =>
-  (await sql(space, at, `select count(*) from ${quoted(table)}`, signal)).rows[0][0];
+const countRows = async (space, at, table, signal) =>
+  (await runQuery(space, at, `select count(*) from ${quoteIdentifier(table)}`, signal)).rows[0][0];
 
 /**
- * The table then and now as one: `{columns, rows: [{then, now, sure}], counts, more}`, joined by the primary key. Of a long one
- * these are the first rows, and `counts` says how many there were then and are now. `sure`: a row that is on one side only
- * is not on the other, since later ones are on both.
+ * Compares a table at the moment `at` with its current content. Each of the returned `rows` has its values `then` and
+ * `now`, either of which may be absent. If `more` is set, only the first rows were loaded; for a past moment, `counts`
+ * then has the total numbers of rows as `[then, now]`.
  */
-async function compared(space, at, table, signal) {
-  const then = await rowsAt(space, at, table, signal);
-  const now = at === "live" ? then : await rowsAt(space, "live", table, signal);
+async function compareTable(space, at, table, signal) {
+  const then = await loadRows(space, at, table, signal);
+  const now = at === "live" ? then : await loadRows(space, "live", table, signal);
   const columns = [...new Set([...then.columns, ...now.columns])];
   const found = new Map();
   for (const [side, answer] of Object.entries({ then, now })) {
     const places = columns.map((name) => answer.columns.indexOf(name));
-    const key = then.keys.length ? then.keys.map((name) => answer.columns.indexOf(name)) : places;
+    const key = then.keyColumns.length ? then.keyColumns.map((name) => answer.columns.indexOf(name)) : places;
     for (const row of answer.rows) {
-      let name = json(key.map((place) => row[place]));
+      let name = toJson(key.map((place) => row[place]));
       while (found.get(name)?.[side]) name += "'";  // the same row twice, in a table without a key
       found.set(name, { ...found.get(name), [side]: places.map((place) => row[place]) });
     }
@@ -49,107 +49,107 @@ async function compared(space, at, table, signal) {
   const rows = [...found.values()], more = then.more || now.more;
   for (const side of ["then", "now"]) {
     const order = rows.filter((row) => row[side]);  // by the key
-    const last = then.keys.length ? order.findLastIndex((row) => row.then && row.now) : -1;
-    order.forEach((row, place) => row.sure = !more || place < last);
+    const last = then.keyColumns.length ? order.findLastIndex((row) => row.then && row.now) : -1;
+    order.forEach((row, place) => row.isAbsenceCertain = !more || place < last);
   }
-  const here = (side, name) => side.columns.length ? countAt(space, name, table, signal) : 0;
+  const here = (side, name) => side.columns.length ? countRows(space, name, table, signal) : 0;
   const counts = more && at !== "live" ? await Promise.all([here(then, at), here(now, "live")]) : null;
   return { columns, rows, counts, more };
 }
 
-const differs = ({ then, now, sure }) => then && now ? !same(then, now) : sure;
+const hasChanged = ({ then, now, isAbsenceCertain }) => then && now ? !isEqual(then, now) : isAbsenceCertain;
 
-/** How many rows differ from now, as `[[table, rows]]`; of a long table, and of many, so many at least: `more`. */
-export async function changedRows(space, at, signal) {
-  const lists = await Promise.all([at, "live"].map((one) => sql(space, one, TABLES, signal)));
-  const names = [...new Set(lists.flatMap(({ rows }) => rows.map(([name]) => name)))];
-  const found = [];
-  let more = names.length > COMPARED;
-  for (const table of names.slice(0, COMPARED)) {
-    const { rows, counts } = await compared(space, at, table, signal);
-    const changed = Math.max(rows.filter(differs).length, counts ? Math.abs(counts[0] - counts[1]) : 0);
+/** Returns `tables` as pairs of a name and a count. If `more` is set, not everything was compared. */
+export async function countChangedRows(space, at, signal) {
+  const tableLists = await Promise.all([at, "live"].map((moment) => runQuery(space, moment, TABLES_QUERY, signal)));
+  const tableNames = [...new Set(tableLists.flatMap(({ rows }) => rows.map(([name]) => name)))];
+  const changedTables = [];
+  let more = tableNames.length > COMPARED_TABLES_MAX;
+  for (const table of tableNames.slice(0, COMPARED_TABLES_MAX)) {
+    const { rows, counts } = await compareTable(space, at, table, signal);
+    const changedCount = Math.max(rows.filter(hasChanged).length, counts ? Math.abs(counts[0] - counts[1]) : 0);
     more ||= !!counts;
-    if (changed) found.push([table, changed]);
+    if (changedCount) changedTables.push([table, changedCount]);
   }
-  return { tables: found, more };
+  return { tables: changedTables, more };
 }
 
-const shown = (value) => value === undefined ? "" : value === null ? html`<span class="dim">null</span>` : line(String(value));
+const renderCell = (value) => value === undefined ? "" : value === null ? html`<span class="dim">null</span>` : truncate(String(value));
 
-/** One row, and what became of it. */
-function Row({ row: { then, now, sure } }) {
-  const changed = then && now && !same(then, now);
-  const sign = changed ? "changed" : !sure || (then && now) ? "" : then ? "gone" : "new";
-  return html`<tr class=${sign === "gone" ? "then" : ""}>
-    <td class="dim">${sign}</td>
-    ${(then ?? now).map((value, at) => changed && !same(value, now[at])
-      ? html`<td><span class="then">${shown(value)}</span> → ${shown(now[at])}</td>`
-      : html`<td>${shown(value)}</td>`)}
+/** Shows a row, and whether it has since been modified, deleted or inserted. */
+function Row({ row: { then, now, isAbsenceCertain } }) {
+  const isModified = then && now && !isEqual(then, now);
+  const status = isModified ? "changed" : !isAbsenceCertain || (then && now) ? "" : then ? "gone" : "new";
+  return html`<tr class=${status === "gone" ? "then" : ""}>
+    <td class="dim">${status}</td>
+    ${(then ?? now).map((value, column) => isModified && !isEqual(value, now[column])
+      ? html`<td><span class="then">${renderCell(value)}</span> → ${renderCell(now[column])}</td>`
+      : html`<td>${renderCell(value)}</td>`)}
   </tr>`;
 }
 
-const Rows = ({ columns, children }) => html`<div class="wide"><table class="rows">
+const RowTable = ({ columns, children }) => html`<div class="wide"><table class="rows">
   <thead><tr>${columns.map((name) => html`<th>${name}</th>`)}</tr></thead><tbody>${children}</tbody></table></div>`;
 
-function Table({ space, at, table, lvc }) {
-  const [all, setAll] = useState(at === "live");
-  const { value, problem } = useLoad((signal) => compared(space, at, table, signal), [space, at, table, lvc]);
-  if (!value) return html`<${Waiting} problem=${problem} />`;
-  const differ = value.rows.filter(differs);
-  const said = differ.length ? `${many(differ.length, "row")} changed since then` : "The same as now";
-  const rows = all ? value.rows : differ;
+function TableComparison({ space, at, table, lvc }) {
+  const [showsAll, setShowsAll] = useState(at === "live");
+  const { value, problem } = useLoad((signal) => compareTable(space, at, table, signal), [space, at, table, lvc]);
+  if (!value) return html`<${Loading} problem=${problem} />`;
+  const changedRows = value.rows.filter(hasChanged);
+  const summary = changedRows.length ? `${pluralize(changedRows.length, "row")} changed since then` : "The same as now";
+  const rows = showsAll ? value.rows : changedRows;
   return html`
-    ${at === "live" && value.more && html`<p class="dim">The first ${ROWS} rows</p>`}
+    ${at === "live" && value.more && html`<p class="dim">The first ${ROWS_MAX} rows</p>`}
     ${at !== "live" && html`<p>
       ${value.counts
-        ? `${many(value.counts[0], "row")} then, ${count(value.counts[1])} now. Of the first ${ROWS}: ${said.toLowerCase()}.`
-        : `${said}.`}
-      <label class="check"><input type="checkbox" checked=${all} onChange=${() => setAll(!all)} /> all rows</label></p>`}
-    ${rows.length > 0 && html`<${Rows} columns=${["", ...value.columns]}>
-      ${rows.map((row, place) => html`<${Row} key=${place} row=${row} />`)}<//>`}
-    ${all && !rows.length && html`<p class="dim">The table is empty.</p>`}`;
+        ? `${pluralize(value.counts[0], "row")} then, ${formatCount(value.counts[1])} now. Of the first ${ROWS_MAX}: ${summary.toLowerCase()}.`
+        : `${summary}.`}
+      <label class="check"><input type="checkbox" checked=${showsAll} onChange=${() => setShowsAll(!showsAll)} /> all rows</label></p>`}
+    ${rows.length > 0 && html`<${RowTable} columns=${["", ...value.columns]}>
+      ${rows.map((row, index) => html`<${Row} key=${index} row=${row} />`)}<//>`}
+    ${showsAll && !rows.length && html`<p class="dim">The table is empty.</p>`}`;
 }
 
-function Answer({ space, at, query }) {
-  const { value, problem } = useLoad((signal) => sql(space, at, query, signal), [space, at, query]);
-  if (!value || problem) return html`<${Waiting} problem=${problem} />`;
-  return html`<p class="dim">${value.more ? `The first ${ROWS} rows` : many(value.rows.length, "row")}</p>
-    <${Rows} columns=${value.columns}>
-      ${value.rows.map((row) => html`<tr>${row.map((one) => html`<td>${shown(one)}</td>`)}</tr>`)}<//>`;
+function QueryResult({ space, at, query }) {
+  const { value, problem } = useLoad((signal) => runQuery(space, at, query, signal), [space, at, query]);
+  if (!value || problem) return html`<${Loading} problem=${problem} />`;
+  return html`<p class="dim">${value.more ? `The first ${ROWS_MAX} rows` : pluralize(value.rows.length, "row")}</p>
+    <${RowTable} columns=${value.columns}>
+      ${value.rows.map((row) => html`<tr>${row.map((cell) => html`<td>${renderCell(cell)}</td>`)}</tr>`)}<//>`;
 }
 
-/** `lvc`: the version that the space has now. */
+/** `lvc` is the current version of the space. The rows are reloaded when it changes. */
 export function Database({ space, at, lvc }) {
-  const [picked, setPicked] = useState(null);
+  const [selectedTable, setSelectedTable] = useState(null);
   const [query, setQuery] = useState("");
-  const [runs, setRuns] = useState(0);  // the same query may have another answer now
-  const load = (signal) => Promise.all([...new Set([at, "live"])].map((one) => sql(space, one, TABLES, signal)));
+  const [runCount, setRunCount] = useState(0);  // makes an unchanged query run again
+  const load = (signal) => Promise.all([...new Set([at, "live"])].map((moment) => runQuery(space, moment, TABLES_QUERY, signal)));
   const { value, problem } = useLoad(load, [space, at, lvc]);
-  const names = [...new Set(value?.flatMap(({ rows }) => rows.map(([name]) => name)))];
-  const table = names.includes(picked) ? picked : names[0];
-  const pick = (name) => {
-    setPicked(name);
+  const tableNames = [...new Set(value?.flatMap(({ rows }) => rows.map(([name]) => name)))];
+  const table = tableNames.includes(selectedTable) ? selectedTable : tableNames[0];
+  const selectTable = (name) => {
+    setSelectedTable(name);
     setQuery("");
   };
-  const run = (event) => {
+  const submitQuery = (event) => {
     event.preventDefault();
     setQuery(new FormData(event.currentTarget).get("query").trim());
-    setRuns(runs + 1);
+    setRunCount(runCount + 1);
   };
   return html`<section aria-label="Database">
     <header>
       <h3>${at === "live" ? "Rows now" : "Rows then"}</h3>
-      ${names.map((name) => html`
-        <button key=${name} type="button" aria-pressed=${!query && name === table} onClick=${() => pick(name)}>${name}</button>`)}
-      <form onSubmit=${run}>
+      ${tableNames.map((name) => html`
+        <button key=${name} type="button" aria-pressed=${!query && name === table} onClick=${() => selectTable(name)}>${name}</button>`)}
+      <form onSubmit=${submitQuery}>
         <input name="query" type="search" placeholder="select …" aria-label="SQL query at that moment" size="24" />
         <button>Run</button>
       </form>
     </header>
-    <${Waiting} value=${value} problem=${problem} />
-    ${value && !names.length && !query && html`<p class="dim">The database has no tables.</p>`}
+    <${Loading} value=${value} problem=${problem} />
+    ${value && !tableNames.length && !query && html`<p class="dim">The database has no tables.</p>`}
     ${query
-      ? html`<${Answer} key=${runs} space=${space} at=${at} query=${query} />`
-      : table && html`<${Table} key=${table} space=${space} at=${at} table=${table} lvc=${lvc} />`}
+      ? html`<${QueryResult} key=${runCount} space=${space} at=${at} query=${query} />`
+      : table && html`<${TableComparison} key=${table} space=${space} at=${at} table=${table} lvc=${lvc} />`}
   </section>`;
 }

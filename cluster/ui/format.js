@@ -1,64 +1,67 @@
-// Numbers and times as people read them.
+// Formatting of numbers, times and authors, and parsing of the times that users enter.
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-export const count = (number) => Number(number).toLocaleString("en");
-export const many = (number, one, more = `${one}s`) => `${count(number)} ${Number(number) === 1 ? one : more}`;
+export const formatCount = (number) => Number(number).toLocaleString("en");
+export const pluralize = (number, singular, plural = `${singular}s`) => `${formatCount(number)} ${Number(number) === 1 ? singular : plural}`;
 
-export function size(number) {
-  if (number === null || number === undefined) return "–";
-  const unit = Math.min(UNITS.length - 1, Math.max(0, Math.floor(Math.log2(number || 1) / 10)));
-  const value = number / 1024 ** unit;
-  return `${unit && value < 100 ? value.toFixed(1) : Math.round(value)} ${UNITS[unit]}`;
+export function formatSize(bytes) {
+  if (bytes === null || bytes === undefined) return "–";
+  const unitIndex = Math.min(UNITS.length - 1, Math.max(0, Math.floor(Math.log2(bytes || 1) / 10)));
+  const value = bytes / 1024 ** unitIndex;
+  return `${unitIndex && value < 100 ? value.toFixed(1) : Math.round(value)} ${UNITS[unitIndex]}`;
 }
 
-/** `12:03:11`, with the date where it was another day. */
-export function time(at, now = Date.now()) {
+/** Returns a time such as `12:03:11`, preceded by the date unless it is today. */
+export function formatTime(at, now = Date.now()) {
   const moment = new Date(at);
-  const clock = moment.toLocaleTimeString("en-GB");
-  return moment.toDateString() === new Date(now).toDateString() ? clock : `${day(moment)} ${clock}`;
+  const timeOfDay = moment.toLocaleTimeString("en-GB");
+  return moment.toDateString() === new Date(now).toDateString() ? timeOfDay : `${formatDay(moment)} ${timeOfDay}`;
 }
 
-/** `12:03:11.250`, for a time that identifies a state: a typed whole second means the end of that second. */
-export const exactTime = (at, now) => `${time(at, now)}.${`${new Date(at).getMilliseconds()}`.padStart(3, "0")}`;
+/** Returns a time such as `12:03:11.250`. Only this identifies a state, because a whole second means its end. */
+export const formatExactTime = (at, now) => `${formatTime(at, now)}.${`${new Date(at).getMilliseconds()}`.padStart(3, "0")}`;
 
 /** The last moment that does not include a change made at that time. */
 export const instantBefore = (at) => new Date(Date.parse(at) - 1).toISOString();
 
-export const day = (moment) => moment.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+export const formatDay = (moment) => moment.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
 
-/** A moment in the address as the API takes it: `14:05` is the last time that it was so late here, unless it is a label.
-    `10m ago` is counted there. */
-export function momentText(at, now) {
-  const clock = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
-  if (!clock) return at;
+/**
+ * Converts a moment that the user entered to the form of the API. A time of day such as `14:05` becomes
+ * `14:05=TIMESTAMP`, which means the label of that name if it exists, and otherwise the latest occurrence of that time
+ * in the browser's time zone. Other moments, such as `10m ago`, are left for the node to resolve.
+ */
+export function resolveMoment(at, now) {
+  const timeOfDay = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
+  if (!timeOfDay) return at;
   const then = new Date(now);
-  const set = () => then.setHours(clock[1], clock[2], clock[3] ?? 0, (clock[4] ?? "").padEnd(3, "0"));
+  const set = () => then.setHours(timeOfDay[1], timeOfDay[2], timeOfDay[3] ?? 0, (timeOfDay[4] ?? "").padEnd(3, "0"));
   if (set() > now) then.setDate(then.getDate() - 1);
   set();
-  if (then.getHours() !== Number(clock[1])) return at;  // clocks were put forward over it: the node refuses it
-  const again = new Date(+then + 3600e3);  // where clocks were put back since
-  if (again <= now && again.getHours() === then.getHours()) then.setTime(+again);
-  if (clock[3] && !clock[4]) then.setTime(Math.min(+then + 999, now));  // a whole second means its end
+  if (then.getHours() !== Number(timeOfDay[1])) return at;  // clocks were put forward over it: the node refuses it
+  const hourLater = new Date(+then + 3600e3);  // where clocks were put back since
+  if (hourLater <= now && hourLater.getHours() === then.getHours()) then.setTime(+hourLater);
+  if (timeOfDay[3] && !timeOfDay[4]) then.setTime(Math.min(+then + 999, now));  // a whole second means its end
   return `${at}=${then.toISOString()}`;
 }
 
 /**
- * A time that somebody has typed, for the API: `14:05` as above, anything else as it is. `offered`: the moment that the field
- * began with. Unless the text was changed, that moment is returned as it is.
+ * Converts a time of day in an input field to a timestamp, and returns any other text unchanged. If the user has not
+ * edited the field, returns the `initialMoment` with which it was filled.
  */
-export function timeText(text, now, offered = "") {
-  if (text === clockText(offered, now)) return offered;
-  const named = momentText(text, now);
-  return named === text ? text : named.slice(text.length + 1);
+export function resolveTimeInput(text, now, initialMoment = "") {
+  if (text === formatTimeInput(initialMoment, now)) return initialMoment;
+  const resolved = resolveMoment(text, now);
+  return resolved === text ? text : resolved.slice(text.length + 1);
 }
 
-/** The other way round: a time (RFC 3339) of the last day as the clock showed it, anything else as it is. */
-export const clockText = (at, now) =>
-  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? exactTime(at, at) : at;
+/** Reverses `resolveTimeInput`: an RFC 3339 timestamp of the last 24 hours becomes a time of day. */
+export const formatTimeInput = (at, now) =>
+  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? formatExactTime(at, at) : at;
 
-/** `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min`, `5 d 1 h`. */
-export function duration(ms) {
+/** Returns a duration such as `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min` or `5 d 1 h`. */
+export function formatDuration(ms) {
   const seconds = Math.max(0, ms / 1000);
   if (seconds < 1) return `${seconds < 0.1 && seconds ? Math.round(seconds * 1000) + " ms" : seconds.toFixed(1) + " s"}`;
   if (seconds < 60) return `${Math.floor(seconds)} s`;
@@ -70,32 +73,32 @@ export function duration(ms) {
   return `${Math.floor(of / long)} ${names[0]}${rest ? ` ${rest} ${names[1]}` : ""}`;
 }
 
-/** `just now`, `17 s ago`, `4 min ago`: no more exactly than people ask. */
-export function ago(at, now) {
-  const ms = now - Date.parse(at);
-  return ms < 1000 ? "just now" : `${duration(ms).split(" ").slice(0, 2).join(" ")} ago`;
+/** Returns an age in its largest unit only, such as `just now`, `17 s ago` or `4 min ago`. */
+export function formatAgo(at, now) {
+  const elapsedMs = now - Date.parse(at);
+  return elapsedMs < 1000 ? "just now" : `${formatDuration(elapsedMs).split(" ").slice(0, 2).join(" ")} ago`;
 }
 
-const STEPS_S = [0.1, 0.5, 1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10800, 21600, 43200, 86400, 604800, 2592000];
+const TICK_STEPS_S = [0.1, 0.5, 1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10800, 21600, 43200, 86400, 604800, 2592000];
 
-/** Round moments between two, in ms, at most `most`, each with its text. */
-export function moments(from, to, most) {
-  const step = (STEPS_S.find((one) => (to - from) / 1000 / one <= most) ?? STEPS_S.at(-1)) * 1000;
-  const shift = new Date(to).getTimezoneOffset() * 60_000;
-  const found = [];
-  for (let at = Math.ceil((from - shift) / step) * step + shift; at <= to; at += step) {
+/** Returns `[timeMs, label]` for round local times between `from` and `to`, up to about `ticksMax` of them. */
+export function axisTicks(from, to, ticksMax) {
+  const stepMs = (TICK_STEPS_S.find((stepS) => (to - from) / 1000 / stepS <= ticksMax) ?? TICK_STEPS_S.at(-1)) * 1000;
+  const zoneOffsetMs = new Date(to).getTimezoneOffset() * 60_000;
+  const ticks = [];
+  for (let at = Math.ceil((from - zoneOffsetMs) / stepMs) * stepMs + zoneOffsetMs; at <= to; at += stepMs) {
     const moment = new Date(at);
-    const clock = moment.toLocaleTimeString("en-GB");
-    const text = step >= 86_400_000 ? day(moment) : step >= 60_000 ? clock.slice(0, 5) : clock;
-    found.push([at, step < 1000 ? `${clock}.${Math.floor(moment.getMilliseconds() / 100)}` : text]);
+    const timeOfDay = moment.toLocaleTimeString("en-GB");
+    const text = stepMs >= 86_400_000 ? formatDay(moment) : stepMs >= 60_000 ? timeOfDay.slice(0, 5) : timeOfDay;
+    ticks.push([at, stepMs < 1000 ? `${timeOfDay}.${Math.floor(moment.getMilliseconds() / 100)}` : text]);
   }
-  return found;
+  return ticks;
 }
 
-/** Who made a change: `ann (game-server 2.3.1, 10.0.0.7)`, as far as it is known. */
-export function author({ by, program, address }) {
-  const where = [program, address].filter(Boolean).join(", ");
-  return by && where ? `${by} (${where})` : by || where;
+/** Returns the known parts of an author, such as `ann (game-server 2.3.1, 10.0.0.7)`. `by` is the token's name. */
+export function formatAuthor({ by, program, address }) {
+  const origin = [program, address].filter(Boolean).join(", ");
+  return by && origin ? `${by} (${origin})` : by || origin;
 }
 
 /** The title of a history entry. The API keeps an older wording for rollbacks because released SDKs match it. */

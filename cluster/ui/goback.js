@@ -1,29 +1,30 @@
-// Going back to a moment: first what it would change, then the rollback itself.
+// The dialog that previews and performs the rollback of one space.
 import { html, useState } from "./html.js";
-import { ask, get, spacePath } from "./session.js";
+import { request, get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { many, size } from "./format.js";
-import { changedRows } from "./database.js";
-import { Cancel, Dialog, Moment, Outdated, Trouble, useChange } from "./parts.js";
+import { pluralize, formatSize } from "./format.js";
+import { countChangedRows } from "./database.js";
+import { CancelButton, Dialog, Moment, OutdatedPreview, ErrorMessage, useMutation } from "./parts.js";
 import { RepairHint, Warnings } from "./warnings.js";
 
-const FIELDS = 200, NAMED = 3;
+const FIELDS_MAX = 200, NAMES_SHOWN = 3;
 
-const rollback = (space, ref, body, options) => {
-  const to = ref.startsWith("lvc:") ? { lvc: Number(ref.slice(4)) } : { to: Number(ref) };
-  return ask("POST", spacePath(space, "/rollback"), { body: { ...to, ...body }, ...options });
+/** `ref` is `lvc:N` or a snapshot ID. */
+const postRollback = (space, ref, body, options) => {
+  const target = ref.startsWith("lvc:") ? { lvc: Number(ref.slice(4)) } : { to: Number(ref) };
+  return request("POST", spacePath(space, "/rollback"), { body: { ...target, ...body }, ...options });
 };
 
-/** What a rollback to `ref` would change; for tokens that may go back. */
-export const dryRun = (space, ref, signal) => rollback(space, ref, { dry_run: true }, { signal });
+/** Returns what a rollback to `ref` would change. It requires the write role. */
+export const dryRun = (space, ref, signal) => postRollback(space, ref, { dry_run: true }, { signal });
 
-/** What differs from now as people know it, `{fields}` or `{rows}`; nothing where the space holds something else. */
-async function changes(space, ref, signal) {
-  const query = new URLSearchParams({ from: ref, limit: FIELDS });
-  const ways = { fields: () => get(spacePath(space, `/state/diff?${query}`), signal), rows: () => changedRows(space, ref, signal) };
-  for (const [name, look] of Object.entries(ways)) {
+/** Returns the changes since `ref`: `{fields}` for a saved state, `{rows}` for a database, and otherwise `{}`. */
+async function loadDifferences(space, ref, signal) {
+  const query = new URLSearchParams({ from: ref, limit: FIELDS_MAX });
+  const loaders = { fields: () => get(spacePath(space, `/state/diff?${query}`), signal), rows: () => countChangedRows(space, ref, signal) };
+  for (const [kind, load] of Object.entries(loaders)) {
     try {
-      return { [name]: await look() };
+      return { [kind]: await load() };
     } catch (problem) {
       if (signal.aborted) throw problem;
     }
@@ -34,69 +35,74 @@ async function changes(space, ref, signal) {
 /** The target that undoes a rollback: the snapshot that the rollback left. */
 export const undoMoment = (snapshot) => ({ ref: `${snapshot}`, name: "the state before the rollback", isUndo: true });
 
-/** `moment`: `{ref, name, at, lvc}`. `onDone(answer)` after the rollback. */
-export function GoBack({ info, moment, onClose, onDone }) {
-  const [begun, setBegun] = useState(info);
-  const [written, setWritten] = useState(false);  // since this was opened: then what comes until the next press goes too
+/**
+ * Rolls the space described by `info` back to `moment` (see `findMoment`), and calls `onDone(response)`.
+ *
+ * If writes arrived after the preview, the first confirmation only refreshes it. The next one also rolls back any
+ * further writes, so that a busy writer cannot prevent the rollback.
+ */
+export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
+  const [previewedInfo, setPreviewedInfo] = useState(info);
+  const [wasOutdated, setWasOutdated] = useState(false);
   const load = async (signal) => {
-    const [dry, found] = await Promise.all([dryRun(info.name, moment.ref, signal), changes(info.name, moment.ref, signal)]);
-    return { ...dry, ...found };
+    const [report, differences] = await Promise.all([dryRun(info.name, moment.ref, signal), loadDifferences(info.name, moment.ref, signal)]);
+    return { ...report, ...differences };
   };
-  const dry = useLoad(load, [begun]);
-  const [busy, problem, run] = useChange();
-  const go = async (event) => {
+  const preview = useLoad(load, [previewedInfo]);
+  const [busy, problem, run] = useMutation();
+  const submit = async (event) => {
     event.preventDefault();
     const reason = new FormData(event.currentTarget).get("reason").trim() || null;
-    // Whoever else has gone back meanwhile made a new epoch: then this one is refused.
-    const body = { if: { epoch: begun.epoch, ...(!written && { lvc: begun.lvc }) }, reason };
-    const answer = await run(async (headers) => {
+    // The epoch condition rejects this rollback if another one has happened since the preview.
+    const body = { if: { epoch: previewedInfo.epoch, ...(!wasOutdated && { lvc: previewedInfo.lvc }) }, reason };
+    const response = await run(async (headers) => {
       try {
-        return await rollback(info.name, moment.ref, body, { headers });
-      } catch (refused) {
-        if (written || refused.code !== "conflict") throw refused;
-        const now = await get(spacePath(info.name));
-        if (now.epoch !== begun.epoch) throw refused;
-        setBegun(now);
-        setWritten(true);
+        return await postRollback(info.name, moment.ref, body, { headers });
+      } catch (error) {
+        if (wasOutdated || error.code !== "conflict") throw error;
+        const currentInfo = await get(spacePath(info.name));
+        if (currentInfo.epoch !== previewedInfo.epoch) throw error;
+        setPreviewedInfo(currentInfo);
+        setWasOutdated(true);
         return null;
       }
     });
-    if (answer) onDone(answer);
+    if (response) onDone(response);
   };
   return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${info.name}?` : `Roll back to ${moment.name}?`} onClose=${onClose}>
-    <form onSubmit=${go}>
+    <form onSubmit=${submit}>
       ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
-      <${Trouble} problem=${dry.problem} />
-      ${!dry.stale
-        ? html`<${Changes} dry=${dry.value} info=${begun} /><${Warnings} report=${dry.value} />`
-        : !dry.problem && html`<p class="dim">Loading preview …</p>`}
-      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open}
+      <${ErrorMessage} problem=${preview.problem} />
+      ${!preview.isStale
+        ? html`<${Preview} report=${preview.value} info=${previewedInfo} /><${Warnings} report=${preview.value} />`
+        : !preview.problem && html`<p class="dim">Loading preview …</p>`}
+      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
         placeholder="for the log and your colleagues" /></label>
-      ${written && html`<${Outdated} />`}
-      <${Trouble} problem=${problem}>${problem?.open && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+      ${wasOutdated && html`<${OutdatedPreview} />`}
+      <${ErrorMessage} problem=${problem}>${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
-        <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
-        <button class="danger" id="go" disabled=${dry.stale || busy}>
-          ${busy ? "Rolling back …" : problem?.open ? "Retry" : moment.isUndo ? "Undo" : "Roll back"}</button>
+        <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
+        <button class="danger" id="go" disabled=${preview.isStale || busy}>
+          ${busy ? "Rolling back …" : problem?.isOutcomeUnknown ? "Retry" : moment.isUndo ? "Undo" : "Roll back"}</button>
       </footer>
     </form>
   <//>`;
 }
 
-/** How many fields or rows would change, and the first of them. */
-function Counted({ fields, rows, pages_changed: pages }, info) {
-  if (!fields && !rows) return html`Up to <b>${size(pages * info.page_size)}</b> would change.`;
+/** Says how many fields or rows would change, and names the first few fields or tables. */
+function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
+  if (!fields && !rows) return html`Up to <b>${formatSize(pages * info.page_size)}</b> would change.`;
   const [all, more, what, named] = fields
     ? [fields.changes.length, fields.more, "field", fields.changes.map(({ path }) => path || "/")]
     : [rows.tables.reduce((sum, [, changed]) => sum + changed, 0), rows.more, "row", rows.tables.map(([table]) => table)];
-  const first = `${named.slice(0, NAMED).join(", ")}${named.length > NAMED ? ", …" : ""}`;
-  return html`${more && "At least "}<b>${many(all, what)}</b> would change${first && `${fields ? ":" : " in"} ${first}`}.`;
+  const first = `${named.slice(0, NAMES_SHOWN).join(", ")}${named.length > NAMES_SHOWN ? ", …" : ""}`;
+  return html`${more && "At least "}<b>${pluralize(all, what)}</b> would change${first && `${fields ? ":" : " in"} ${first}`}.`;
 }
 
-const Changes = ({ dry, info }) => html`<ul class="facts" id="dry-run">
-  <li>${Counted(dry, info)}</li>
-  ${dry.undone > 0 && html`<li>${many(dry.undone, "later change")} would be undone.</li>`}
-  ${dry.authors?.slice(0, NAMED).map((author) => html`<li>${many(author.count, "change")} by ${author.program ?? "others"}</li>`)}
-  ${dry.undone > 0 && html`<${RepairHint} />`}
+const Preview = ({ report, info }) => html`<ul class="facts" id="dry-run">
+  <li>${summarizeDifferences(report, info)}</li>
+  ${report.undone > 0 && html`<li>${pluralize(report.undone, "later change")} would be undone.</li>`}
+  ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`<li>${pluralize(author.count, "change")} by ${author.program ?? "others"}</li>`)}
+  ${report.undone > 0 && html`<${RepairHint} />`}
   <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

@@ -1,71 +1,77 @@
-// What happened: one stream over all spaces, each row with who, why, how much, and the way back.
+// The "What happened" view: the history of the whole cluster, with buttons that reverse its entries.
+//
+// The entries come from GET /v1/history. In each, `what` is the title, `spaces` counts the affected spaces, and `named`
+// lists the first few. `state` is a key of STATE_LABELS.
 import { html, useEffect, useState } from "./html.js";
-import { ask, follow, get, spacePath } from "./session.js";
+import { request, subscribe, get, spacePath } from "./session.js";
 import { clock, useLoad, useNow } from "./store.js";
-import { activityTitle, ago, author, count, day, duration, many } from "./format.js";
-import { Changed } from "./changed.js";
-import { health, warnings } from "./cluster.js";
-import { Action, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
+import { activityTitle, formatAgo, formatAuthor, formatCount, formatDay, formatDuration, pluralize } from "./format.js";
+import { ChangeSearch } from "./changed.js";
+import { clusterHealth, clusterWarnings } from "./cluster.js";
+import { WriteButton, SpaceLinks, ErrorMessage, useMutation, Loading } from "./parts.js";
 import { UndoRepair } from "./repair.js";
-import { TakeBack, UndoSpace } from "./undo.js";
+import { ReversalDialog, UndoSpace } from "./undo.js";
 
-const SHOWN = 50, MOST = 1000;
-const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
-const MARKS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
-const TELLING = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
+const INITIAL_ENTRIES = 50, ENTRIES_MAX = 1000;
+const FILTERS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
+const STATE_LABELS = { openUpdateCount: "in progress", done: "done", back: "rolled back", trouble: "fault" };
+const RELEVANT_EVENTS = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
 
-const time = (at) => new Date(at).toLocaleTimeString("en-GB");
+const formatTimeOfDay = (at) => new Date(at).toLocaleTimeString("en-GB");
 
-/** Its first spaces, each at the moment that leads back. */
-const Spaces = ({ named, spaces, state }) => spaces > 0 && html`<span>
-  ${named[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}<${SpaceLinks} spaces=${named} />
-  ${spaces > named.length && (named.length ? `and ${count(spaces - named.length)} more` : many(spaces, "space"))}</span>`;
+/** Links to the first few spaces of an entry, each at its state before the entry. */
+const AffectedSpaces = ({ named: listedSpaces, spaces: spaceCount, state }) => spaceCount > 0 && html`<span>
+  ${listedSpaces[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}<${SpaceLinks} spaces=${listedSpaces} />
+  ${spaceCount > listedSpaces.length && (listedSpaces.length ? `and ${formatCount(spaceCount - listedSpaces.length)} more` : pluralize(spaceCount, "space"))}</span>`;
 
-/** Restores those that this row tells of: a name may have been deleted again since. Gives the names that are not kept. */
-async function bringBack({ named, began, at }) {
-  const missing = [];
-  for (const { space } of named) {
-    const kept = await get(`v1/deleted?${new URLSearchParams({ prefix: space, limit: MOST })}`);
-    const one = kept.find(({ name, deleted }) => name === space && began <= deleted && deleted <= at);
-    if (one) await ask("POST", spacePath(space, "/restore"), { body: { uid: one.uid } });
-    else missing.push(space);
+/**
+ * Restores the spaces that an entry deleted, and returns the names of those that are no longer available. They are
+ * matched by the time of deletion, because another space of the same name may have been deleted since.
+ */
+async function restoreSpaces({ named: listedSpaces, began, at }) {
+  const missingNames = [];
+  for (const { space } of listedSpaces) {
+    const deletedSpaces = await get(`v1/deleted?${new URLSearchParams({ prefix: space, limit: ENTRIES_MAX })}`);
+    const match = deletedSpaces.find(({ name, deleted: deletedAt }) => name === space && began <= deletedAt && deletedAt <= at);
+    if (match) await request("POST", spacePath(space, "/restore"), { body: { uid: match.uid } });
+    else missingNames.push(space);
   }
-  return missing;
+  return missingNames;
 }
 
-/** Of deleted spaces, as long as they are kept. */
-function BringBack({ one }) {
-  const [busy, problem, run] = useChange();
-  const [missing, setMissing] = useState(null);
-  if (one.spaces > one.named.length) return html`<code>lastgood space restore</code>`;
-  const go = async () => setMissing(await run(() => bringBack(one)));
-  const told = missing?.length ? `Already restored or no longer retained: ${missing.join(", ")}` : "The spaces were restored.";
-  return html`<div>${missing ? told : html`<${Action} disabled=${busy} onClick=${go}>Restore<//>`}
-    <${Trouble} problem=${problem} /></div>`;
+/** Offers to restore deleted spaces. If the entry does not list all of them, it shows the command instead. */
+function RestoreButton({ entry }) {
+  const [busy, problem, run] = useMutation();
+  const [missingNames, setMissingNames] = useState(null);
+  if (entry.spaces > entry.named.length) return html`<code>lastgood space restore</code>`;
+  const restore = async () => setMissingNames(await run(() => restoreSpaces(entry)));
+  const message = missingNames?.length ? `Already restored or no longer retained: ${missingNames.join(", ")}` : "The spaces were restored.";
+  return html`<div>${missingNames ? message : html`<${WriteButton} disabled=${busy} onClick=${restore}>Restore<//>`}
+    <${ErrorMessage} problem=${problem} /></div>`;
 }
 
-function Row({ one, now, reversals, onReverse }) {
-  const took = Date.parse(one.at) - Date.parse(one.began);
-  const facts = [
-    author(one) && html`<span>by <b>${author(one)}</b></span>`,
-    html`<${Spaces} ...${one} />`,
-    one.undone > 0 && html`<span>${many(one.undone, "change")} undone</span>`,
-    took > 1000 && one.state !== "open" && one.kind !== "node" && html`<span>took ${duration(took)}</span>`,
+function EntryRow({ entry, now, reversals, onReverse }) {
+  const durationMs = Date.parse(entry.at) - Date.parse(entry.began);
+  const details = [
+    formatAuthor(entry) && html`<span>by <b>${formatAuthor(entry)}</b></span>`,
+    html`<${AffectedSpaces} ...${entry} />`,
+    entry.undone > 0 && html`<span>${pluralize(entry.undone, "change")} undone</span>`,
+    durationMs > 1000 && entry.state !== "open" && entry.kind !== "node" && html`<span>took ${formatDuration(durationMs)}</span>`,
   ].filter(Boolean);
   return html`<li class="happened">
-    <time datetime=${one.at} title=${one.at}>${time(one.at)} <span class="dim">${ago(one.at, now)}</span></time>
-    <span class=${`mark is-${one.state}`} role="img" aria-label=${MARKS[one.state] ?? one.state}></span>
+    <time datetime=${entry.at} title=${entry.at}>${formatTimeOfDay(entry.at)} <span class="dim">${formatAgo(entry.at, now)}</span></time>
+    <span class=${`mark is-${entry.state}`} role="img" aria-label=${STATE_LABELS[entry.state] ?? entry.state}></span>
     <div>
-      <h3>${activityTitle(one)}</h3>
-      ${one.reason && html`<p class="reason">${one.reason}</p>`}
-      <p class="facts dim">${facts}</p>
-      ${one.steps.length > 0 && html`<details><summary>${many(one.steps.length, "step")}</summary>
-        <ol>${one.steps.map((step) => html`<li><time>${time(step.at)}</time> ${step.what}
+      <h3>${activityTitle(entry)}</h3>
+      ${entry.reason && html`<p class="reason">${entry.reason}</p>`}
+      <p class="facts dim">${details}</p>
+      ${entry.steps.length > 0 && html`<details><summary>${pluralize(entry.steps.length, "step")}</summary>
+        <ol>${entry.steps.map((step) => html`<li><time>${formatTimeOfDay(step.at)}</time> ${step.what}
           ${step.by && html`<span class="dim"> by ${step.by}</span>`}</li>`)}</ol></details>`}
     </div>
     ${reversals.length > 0 && html`<div class="buttons">${reversals.map((reversal) => html`
-      <${Action} onClick=${() => onReverse(reversal)}>${reversal.label}<//>`)}</div>`}
-    ${one.kind === "deletion" && html`<${BringBack} one=${one} />`}
+      <${WriteButton} onClick=${() => onReverse(reversal)}>${reversal.label}<//>`)}</div>`}
+    ${entry.kind === "deletion" && html`<${RestoreButton} entry=${entry} />`}
   </li>`;
 }
 
@@ -77,7 +83,7 @@ function reversalsOf(entry, entries) {
   const isConfirmedUpdate = entry.state === "done" && entry.update;
   // A route is rolled back from its current state, so only its newest release qualifies.
   if (entry.service ? isConfirmedUpdate && isNewest(({ service }) => service === entry.service) : entry.undo || isConfirmedUpdate) {
-    return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: TakeBack, entry }] : [];
+    return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: ReversalDialog, entry }] : [];
   }
   const name = repairName(entry);
   if (name && isNewest((other) => repairName(other) === name && other.state === "done")) {
@@ -88,62 +94,61 @@ function reversalsOf(entry, entries) {
   }
   if (entry.kind !== "rollback" || !/ (was|were) rolled back$/.test(entry.what)) return [];
   const isInEffect = ({ space }) => isNewest(({ kind, named }) => kind === "rollback" && named.some((other) => other.space === space));
-  return entry.named.filter(isInEffect).map(({ space, back }) =>
-    ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, entry, space, back }));
+  return entry.named.filter(isInEffect).map(({ space, back: snapshot }) =>
+    ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, entry, space, snapshot }));
 }
 
-/** How it is now, in one line. `open`: the number of open updates. */
-function Now({ cluster, open }) {
-  const { kind, text } = health(cluster);
-  const away = cluster.nodes.filter((one) => one.reachable === false || one.state === "down").map((one) => one.id);
-  const said = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
-    : `Now: ${text}${away.length ? `, ${away.join(" and ")} can't be reached` : ""}`;
-  return html`<div class=${`now ${kind}`} role="status">${said}${open ? `, ${many(open, "update")} in progress` : ""}.
-    ${warnings(cluster).map((text) => html`<p key=${text}>${text}</p>`)}</div>`;
+function HealthSummary({ cluster, openUpdateCount }) {
+  const { kind, text } = clusterHealth(cluster);
+  const offlineIds = cluster.nodes.filter((node) => node.reachable === false || node.state === "down").map((node) => node.id);
+  const summary = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
+    : `Now: ${text}${offlineIds.length ? `, ${offlineIds.join(" and ")} can't be reached` : ""}`;
+  return html`<div class=${`now ${kind}`} role="status">${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.
+    ${clusterWarnings(cluster).map((warning) => html`<p key=${warning}>${warning}</p>`)}</div>`;
 }
 
-/** Asks this node alone, which tells what it knows also while there is no majority: that is when people come here. */
-export function Happened({ cluster, silent, underWay, show = "all", since, until, prefix, by, go }) {
-  const [most, setMost] = useState(SHOWN);
+/** Uses stale reads, because the history is needed most when the cluster has no quorum. */
+export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filter = "all", since, until, prefix, by, navigate }) {
+  const [limit, setLimit] = useState(INITIAL_ENTRIES);
   const now = useNow(5000);
-  const { value, problem, stale, again } = useLoad((signal) => get(`v1/history?limit=${most}&consistency=stale`, signal), [most], 5000);
-  const [asking, setAsking] = useState(null);
-  useEffect(() => follow((event) => (!event || TELLING.test(event.type)) && again()), []);
-  const rows = value?.filter((one) => show === "all" || one.state === show) ?? [];
-  const more = value && (stale || value.length === most);
-  const move = (part, replace) => {
-    const query = Object.entries({ show, since, until, prefix, by, ...part });
-    go("happened", Object.fromEntries(query.filter(([name, value]) => value && (name !== "show" || value !== "all"))), replace);
+  const { value: entries, problem, isStale, reload } = useLoad((signal) => get(`v1/history?limit=${limit}&consistency=stale`, signal), [limit], 5000);
+  const [activeReversal, setActiveReversal] = useState(null);
+  useEffect(() => subscribe((event) => (!event || RELEVANT_EVENTS.test(event.type)) && reload()), []);
+  const visibleEntries = entries?.filter((entry) => filter === "all" || entry.state === filter) ?? [];
+  const mayHaveMore = entries && (isStale || entries.length === limit);
+  const updateQuery = (changes, replace) => {
+    const query = Object.entries({ show: filter, since, until, prefix, by, ...changes });
+    navigate("happened", Object.fromEntries(query.filter(([name, value]) => value && (name !== "show" || value !== "all"))), replace);
   };
-  // Shown as one flat list: only then a row keeps what it says when a newer one comes above it.
-  let last = null;
-  const dated = rows.map((one) => {
-    const of = day(new Date(one.at)), fresh = of !== last;
-    last = of;
-    return { one, heading: fresh && (of === day(new Date(clock.now())) ? "Today" : of) };
+  // Headings and rows form one flat list, so that a row keeps its component state when another is inserted above it.
+  let previousDay = null;
+  const datedEntries = visibleEntries.map((entry) => {
+    const day = formatDay(new Date(entry.at)), isNewDay = day !== previousDay;
+    previousDay = day;
+    return { entry, heading: isNewDay && (day === formatDay(new Date(clock.now())) ? "Today" : day) };
   });
   return html`
     <header class="title">
       <h1>What happened</h1>
-      <div class="spans" role="group" aria-label="Shown">${KINDS.map(([name, text]) => html`
-        <button key=${name} type="button" aria-pressed=${name === show}
-          onClick=${() => move({ show: name }, true)}>${text}</button>`)}</div>
+      <div class="spans" role="group" aria-label="Shown">${FILTERS.map(([name, label]) => html`
+        <button key=${name} type="button" aria-pressed=${name === filter}
+          onClick=${() => updateQuery({ show: name }, true)}>${label}</button>`)}</div>
     </header>
-    ${cluster && value && !silent && html`<${Now} cluster=${cluster} open=${underWay} />`}
-    <${Changed} since=${since} until=${until} prefix=${prefix} by=${by} rows=${rows} show=${move} />
-    <${Waiting} value=${value} problem=${problem} />
-    ${value && !rows.some(({ kind }) => show !== "all" || kind !== "node") && html`<p class="dim">${show === "all"
+    ${cluster && entries && !isUnresponsive && html`<${HealthSummary} cluster=${cluster} openUpdateCount=${openUpdateCount} />`}
+    <${ChangeSearch} since=${since} until=${until} prefix=${prefix} by=${by} entries=${visibleEntries} updateQuery=${updateQuery} />
+    <${Loading} value=${entries} problem=${problem} />
+    ${entries && !visibleEntries.some(({ kind }) => filter !== "all" || kind !== "node") && html`<p class="dim">${filter === "all"
       ? html`Releases, updates and rollbacks of your <a href="#/spaces">spaces</a> will appear here, as will node failures.`
-      : `No matching activity${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
-    <ol class="stream">${dated.flatMap(({ one, heading }) => html`
+      : `No matching activity${mayHaveMore ? ` in the newest ${formatCount(entries.length)} entries` : ""}.`}</p>`}
+    <ol class="stream">${datedEntries.flatMap(({ entry, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
-      <${Row} key=${`${one.began}${one.what}`} one=${one} now=${now}
-        reversals=${reversalsOf(one, value)} onReverse=${setAsking} />`)}</ol>
-    ${more && (value.length < MOST
-      ? html`<button type="button" onClick=${() => setMost(Math.min(MOST, 2 * most))}>Earlier</button>`
-      : html`<p class="dim">Only the newest ${count(MOST)} entries are loaded.</p>`)}
-    ${asking && html`<${asking.dialog} ...${asking} onClose=${() => {
-      setAsking(null);
-      again();
+      <${EntryRow} key=${`${entry.began}${entry.what}`} entry=${entry} now=${now}
+        reversals=${reversalsOf(entry, entries)} onReverse=${setActiveReversal} />`)}</ol>
+    ${mayHaveMore && (entries.length < ENTRIES_MAX
+      ? html`<button type="button" onClick=${() => setLimit(Math.min(ENTRIES_MAX, 2 * limit))}>Earlier</button>`
+      : html`<p class="dim">Only the newest ${formatCount(ENTRIES_MAX)} entries are loaded.</p>`)}
+    ${activeReversal && html`<${activeReversal.dialog} ...${activeReversal} onClose=${() => {
+      setActiveReversal(null);
+      reload();
     }} />`}`;
 }

@@ -1,4 +1,4 @@
-// Preact with templates in place of a compiler, from `vendor/`.
+// Exports Preact together with htm, whose tagged templates replace JSX and need no build step.
 import htm from "./vendor/htm.js";
 import { h } from "./vendor/preact.js";
 

@@ -1,93 +1,93 @@
-// Keys and values: what each one is, what it was, and a way back to that.
+// The Keys view: the key-value store, with the history of each key and the option to restore an earlier value.
 import { html, useEffect, useState } from "./html.js";
-import { ask, follow, get } from "./session.js";
+import { request, subscribe, get } from "./session.js";
 import { useLoad } from "./store.js";
-import { many, size } from "./format.js";
-import { Action, Moment, Search, Sure, Trouble, useChange, Waiting } from "./parts.js";
+import { pluralize, formatSize } from "./format.js";
+import { WriteButton, Moment, SearchField, Confirmation, ErrorMessage, useMutation, Loading } from "./parts.js";
 
-const SHOWN = 200, CHARS = 60, CHANGES = 50;
-const COUNTED_PAGES = 3;  // of about 10,000 names each
-const bytesOf = (value) => Uint8Array.from(atob(value), (one) => one.charCodeAt(0));
-const textOf = (value) => new TextDecoder().decode(bytesOf(value));
-const short = (text) => text.length > CHARS ? `${text.slice(0, CHARS)}…` : text;
+const KEYS_SHOWN = 200, VALUE_CHARS_SHOWN = 60, CHANGES_SHOWN = 50;
+const COUNTED_PAGES_MAX = 3;  // a page has about 10,000 names
+const decodeBytes = (base64) => Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+const decodeText = (base64) => new TextDecoder().decode(decodeBytes(base64));
+const shorten = (text) => text.length > VALUE_CHARS_SHOWN ? `${text.slice(0, VALUE_CHARS_SHOWN)}…` : text;
 
-/** One page of keys, of about 1 MiB at most. Only an empty one says that there are no more. */
-const keys = async (query, signal) => (await get(`v1/keys?${new URLSearchParams(query)}`, signal)).entries;
+/** Loads up to about 1 MiB of keys. Only an empty page indicates the end of the list. */
+const loadKeyPage = async (query, signal) => (await get(`v1/keys?${new URLSearchParams(query)}`, signal)).entries;
 
-/** The first `entries` below a prefix, and the `total` of keys there; `more`: so many at least. */
-async function keysBelow(prefix, signal) {
-  const first = await keys({ prefix, after: "" }, signal);
-  let last = first, total = first.length;
-  for (let pages = 0; last.length && pages < COUNTED_PAGES; pages++) {
-    last = await keys({ prefix, only: "keys", after: last.at(-1).key }, signal);
-    total += last.length;
+/** Returns the first `entries` with a prefix, and their `total` number, which is a lower bound if `more` is set. */
+async function listKeys(prefix, signal) {
+  const firstPage = await loadKeyPage({ prefix, after: "" }, signal);
+  let page = firstPage, total = firstPage.length;
+  for (let pageCount = 0; page.length && pageCount < COUNTED_PAGES_MAX; pageCount++) {
+    page = await loadKeyPage({ prefix, only: "keys", after: page.at(-1).key }, signal);
+    total += page.length;
   }
-  return { entries: first.slice(0, SHOWN), total, more: last.length > 0 };
+  return { entries: firstPage.slice(0, KEYS_SHOWN), total, more: page.length > 0 };
 }
 
-/** The `past` of a key before the change `index`, newest first; `more`: earlier changes may be kept. */
-async function pastOf(key, index, signal, limit = CHANGES + 1) {
+/** Returns the changes of a key before `index`, newest first. If `more` is set, older ones may exist. */
+async function loadKeyHistory(key, index, signal, limit = CHANGES_SHOWN + 1) {
   try {
     const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, only: "key", limit })}`, signal);
-    return { past: changes.filter((one) => one.index < index), more: changes.length === limit };
+    return { earlierChanges: changes.filter((change) => change.index < index), more: changes.length === limit };
   } catch (problem) {
     if (problem.code !== "too_large" || limit === 1) throw problem;
-    return pastOf(key, index, signal, limit >> 1);
+    return loadKeyHistory(key, index, signal, limit >> 1);
   }
 }
 
 /** One key with its changes, newest first. */
-function Key({ entry, again }) {
+function KeyDetails({ entry, reload }) {
   const { key, value, flags, modify_index: index } = entry;
-  const changes = useLoad((signal) => pastOf(key, index, signal), [key, index]);
-  const [sure, setSure] = useState(null);
-  const [busy, problem, run] = useChange();
-  const go = () => run(async () => {
-    // Only if it still is what is shown: then it happens once at most.
-    await ask("POST", "v1/keys", { body: { steps: [{ verb: "cas", key, value: sure.value, flags: sure.flags, index }] } });
-    setSure(null);
-    await again();
+  const keyHistory = useLoad((signal) => loadKeyHistory(key, index, signal), [key, index]);
+  const [changeToRestore, setChangeToRestore] = useState(null);
+  const [busy, problem, run] = useMutation();
+  const restore = () => run(async () => {
+    // The compare-and-set requires the displayed index, so a retry cannot take effect twice.
+    await request("POST", "v1/keys", { body: { steps: [{ verb: "cas", key, value: changeToRestore.value, flags: changeToRestore.flags, index }] } });
+    setChangeToRestore(null);
+    await reload();
   });
-  const { past = [], more } = changes.value ?? {};
+  const { earlierChanges = [], more } = keyHistory.value ?? {};
   return html`<section class="route" aria-label=${key}>
-    <header><h2>${key}</h2> <span class="dim">${size(bytesOf(value).length)}${flags > 0 && ` · flags ${flags}`}</span></header>
-    <pre class="wide">${textOf(value)}</pre>
-    <${Waiting} value=${changes.value} problem=${changes.problem} />
-    <${Trouble} problem=${problem} />
-    ${past.length > 0 && html`<h3 class="past">Before</h3><div class="wide"><table><tbody>${past.map((one) => html`<tr key=${one.index}>
-      <td><${Moment} at=${one.at} /></td>
-      <td><code>${one.value === null ? "absent" : short(textOf(one.value))}</code></td>
-      <td>${one.value !== null && (sure === one
-        ? html`<div class="buttons"><${Sure} text="Restore this value?" go="Restore" kind="main" busy=${busy}
-            onNo=${() => setSure(null)} onGo=${go} /></div>`
-        : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Roll back to this …<//>`)}</td>
+    <header><h2>${key}</h2> <span class="dim">${formatSize(decodeBytes(value).length)}${flags > 0 && ` · flags ${flags}`}</span></header>
+    <pre class="wide">${decodeText(value)}</pre>
+    <${Loading} value=${keyHistory.value} problem=${keyHistory.problem} />
+    <${ErrorMessage} problem=${problem} />
+    ${earlierChanges.length > 0 && html`<h3 class="past">Before</h3><div class="wide"><table><tbody>${earlierChanges.map((change) => html`<tr key=${change.index}>
+      <td><${Moment} at=${change.at} /></td>
+      <td><code>${change.value === null ? "absent" : shorten(decodeText(change.value))}</code></td>
+      <td>${change.value !== null && (changeToRestore === change
+        ? html`<div class="buttons"><${Confirmation} text="Restore this value?" confirmLabel="Restore" kind="main" busy=${busy}
+            onCancel=${() => setChangeToRestore(null)} onConfirm=${restore} /></div>`
+        : html`<${WriteButton} disabled=${busy} onClick=${() => setChangeToRestore(change)}>Roll back to this …<//>`)}</td>
     </tr>`)}</tbody></table></div>`}
     ${more && html`<p class="dim">Earlier changes may be missing: only the newest are shown.</p>`}
   </section>`;
 }
 
-export function Keys({ prefix = "", at: picked, go }) {
+export function Keys({ prefix = "", at: selectedKey, navigate }) {
   const load = async (signal) => {
-    const [below, [entry]] = await Promise.all([keysBelow(prefix, signal), picked ? keys({ key: picked }, signal) : []]);
-    return { ...below, entry };
+    const [listing, [entry]] = await Promise.all([listKeys(prefix, signal), selectedKey ? loadKeyPage({ key: selectedKey }, signal) : []]);
+    return { ...listing, entry };
   };
-  const { value, problem, stale, again } = useLoad(load, [prefix, picked], 5000);
-  useEffect(() => follow((event) => (!event || /^(route|kv)\./.test(event.type)) && again()), []);
+  const { value, problem, isStale, reload } = useLoad(load, [prefix, selectedKey], 5000);
+  useEffect(() => subscribe((event) => (!event || /^(route|kv)\./.test(event.type)) && reload()), []);
   const { entries = [], total, more, entry } = value ?? {};
-  const link = (key) => `#/keys?${new URLSearchParams({ ...(prefix && { prefix }), at: key })}`;
+  const keyUrl = (key) => `#/keys?${new URLSearchParams({ ...(prefix && { prefix }), at: key })}`;
   return html`
     <header class="title">
       <h1>Keys</h1>
-      <${Search} text=${prefix} label="Key prefix" onSearch=${(wanted) => go("keys", wanted ? { prefix: wanted } : {}, true)} />
-      ${!stale && html`<span class="dim">${more && "at least "}${many(total, "key")}${
+      <${SearchField} text=${prefix} label="Key prefix" onSearch=${(newPrefix) => navigate("keys", newPrefix ? { prefix: newPrefix } : {}, true)} />
+      ${!isStale && html`<span class="dim">${more && "at least "}${pluralize(total, "key")}${
         total > entries.length && `, the first ${entries.length} are shown`}</span>`}
     </header>
-    <${Waiting} value=${value} problem=${problem} />
-    ${!stale && !entries.length && html`<p class="dim">No keys found. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
-    ${!stale && entry && html`<${Key} key=${entry.key} entry=${entry} again=${again} />`}
-    ${entries.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${stale}>
+    <${Loading} value=${value} problem=${problem} />
+    ${!isStale && !entries.length && html`<p class="dim">No keys found. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
+    ${!isStale && entry && html`<${KeyDetails} key=${entry.key} entry=${entry} reload=${reload} />`}
+    ${entries.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${isStale}>
       <thead><tr><th>Key</th><th>Value</th></tr></thead>
-      <tbody>${entries.map(({ key, value: held }) => html`<tr key=${key}>
-        <th scope="row"><a href=${link(key)} aria-current=${key === picked ? "true" : undefined}>${key}</a></th>
-        <td><code>${short(textOf(held))}</code></td></tr>`)}</tbody></table></div>`}`;
+      <tbody>${entries.map(({ key, value: base64 }) => html`<tr key=${key}>
+        <th scope="row"><a href=${keyUrl(key)} aria-current=${key === selectedKey ? "true" : undefined}>${key}</a></th>
+        <td><code>${shorten(decodeText(base64))}</code></td></tr>`)}</tbody></table></div>`}`;
 }

@@ -1,63 +1,63 @@
 // The history of a space as a list of links, newest first.
 import { html, useState } from "./html.js";
 import { clock } from "./store.js";
-import { author, exactTime, many, size } from "./format.js";
+import { formatAuthor, formatExactTime, pluralize, formatSize } from "./format.js";
 
-const SHOWN = 100;
-const REASONS = { requested: "", rollback: "taken before a rollback" };  // else in the API's own words
+const INITIAL_ROWS = 100;
+const SNAPSHOT_REASONS = { requested: "", rollback: "taken before a rollback" };  // other reasons are shown as the API names them
 
-/** What a row says: a name, more about it, and why. */
-const WORDS = {
-  snapshot: ({ one }) => [
-    one.label ? `@${one.label}` : `snapshot ${one.id}`,
+/** Each function returns the `[name, detail, note]` of a row from `historyRows`. */
+const DESCRIBE_BY_KIND = {
+  snapshot: ({ subject: snapshot }) => [
+    snapshot.label ? `@${snapshot.label}` : `snapshot ${snapshot.id}`,
     // A later row names its base by number, so a labelled snapshot shows its number too.
-    [one.label && `snapshot ${one.id}`, REASONS[one.reason] ?? one.reason.replace("_", " ")].filter(Boolean).join(", "),
-    one.base ? `${one.kind}: ${many(one.dirty_pages, "page")} changed since snapshot ${one.base}`
-      : `${one.kind}: ${many(one.pages, "page")}`,
+    [snapshot.label && `snapshot ${snapshot.id}`, SNAPSHOT_REASONS[snapshot.reason] ?? snapshot.reason.replace("_", " ")].filter(Boolean).join(", "),
+    snapshot.base ? `${snapshot.kind}: ${pluralize(snapshot.dirty_pages, "page")} changed since snapshot ${snapshot.base}`
+      : `${snapshot.kind}: ${pluralize(snapshot.pages, "page")}`,
   ],
-  rollback: ({ one }) => [
-    one.only ? "field rollback" : one.to_lvc === one.lvc - 1 ? "replaced" : `back to version ${one.to_lvc}`,
-    one.update ? "end of an update" : "",
-    [one.only && `only ${one.only}`, [author(one) && `by ${author(one)}`, one.reason].filter(Boolean).join(": ")].filter(Boolean).join(", "),
+  rollback: ({ subject: rollback }) => [
+    rollback.only ? "field rollback" : rollback.to_lvc === rollback.lvc - 1 ? "replaced" : `back to version ${rollback.to_lvc}`,
+    rollback.update ? "end of an update" : "",
+    [rollback.only && `only ${rollback.only}`, [formatAuthor(rollback) && `by ${formatAuthor(rollback)}`, rollback.reason].filter(Boolean).join(": ")].filter(Boolean).join(", "),
   ],
-  update: ({ one }) => [`update ${one.label}`, one.state, one.snapshot && `began with snapshot ${one.snapshot}`],
+  update: ({ subject: update }) => [`update ${update.label}`, update.state, update.snapshot && `began with snapshot ${update.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
   earliest: () => ["earlier states", "sampled"],
-  writes: ({ one, count, lvc }) => [
-    count > 1 ? many(count, "write") : `version ${lvc}`,
-    count > 1 ? `up to version ${lvc}` : one.at ? size(one.bytes) : "",
-    author(one) && `by ${author(one)}`,
+  writes: ({ subject: version, count, lvc }) => [
+    count > 1 ? pluralize(count, "write") : `version ${lvc}`,
+    count > 1 ? `up to version ${lvc}` : version.at ? formatSize(version.bytes) : "",
+    formatAuthor(version) && `by ${formatAuthor(version)}`,
   ],
 };
 
-/** Whether the row stands for that moment, alone or with others. */
-const holds = (row, { ref, lvc }) => row.ref === ref
+/** Returns whether a row refers to the moment, or represents a range of writes that includes it. */
+const containsMoment = (row, { ref, lvc }) => row.ref === ref
   || (row.kind === "writes" && ref.startsWith("lvc:") && lvc <= row.lvc && lvc > row.lvc - row.count);
 
-function Row({ row, link, current }) {
-  const [name, more, why] = WORDS[row.kind](row);
-  const inside = html`
+function Row({ row, momentUrl, current }) {
+  const [name, detail, note] = DESCRIBE_BY_KIND[row.kind](row);
+  const content = html`
     <span class=${`mark ${row.kind}`}></span>
     <span class="name">${name}</span>
-    <span class="dim more">${more}</span>
-    <time class="dim">${row.at ? exactTime(row.at, clock.now()) : ""}</time>
-    ${why && html`<span class="why">${why}</span>`}`;
+    <span class="dim more">${detail}</span>
+    <time class="dim">${row.at ? formatExactTime(row.at, clock.now()) : ""}</time>
+    ${note && html`<span class="why">${note}</span>`}`;
   return row.ref
-    ? html`<li><a href=${link(row.ref)} title=${`${name} ${more}`} aria-current=${current}>${inside}</a></li>`
-    : html`<li><span class="gone" title="This state is no longer retained">${inside}</span></li>`;
+    ? html`<li><a href=${momentUrl(row.ref)} title=${`${name} ${detail}`} aria-current=${current}>${content}</a></li>`
+    : html`<li><span class="gone" title="This state is no longer retained">${content}</span></li>`;
 }
 
-/** `picked`: the moment that is shown, null for now. */
-export function List({ rows, picked, info }) {
-  const [most, setMost] = useState(SHOWN);
-  const link = (ref) => `#/spaces/${encodeURIComponent(info.name)}${ref ? `?at=${ref}` : ""}`;
+/** `selected` is the displayed moment, or null for the current state. */
+export function HistoryList({ rows, selected, info }) {
+  const [limit, setLimit] = useState(INITIAL_ROWS);
+  const momentUrl = (ref) => `#/spaces/${encodeURIComponent(info.name)}${ref ? `?at=${ref}` : ""}`;
   return html`<nav class="history" aria-label="History">
     <ol>
-      <li><a href=${link(null)} aria-current=${picked ? undefined : "true"}>
+      <li><a href=${momentUrl(null)} aria-current=${selected ? undefined : "true"}>
         <span class="mark"></span><b>Now</b><span class="dim">version ${info.lvc}</span></a></li>
-      ${rows.slice(0, most).map((row) => html`
-        <${Row} key=${row.key} row=${row} link=${link} current=${picked && holds(row, picked) ? "true" : undefined} />`)}
+      ${rows.slice(0, limit).map((row) => html`
+        <${Row} key=${row.key} row=${row} momentUrl=${momentUrl} current=${selected && containsMoment(row, selected) ? "true" : undefined} />`)}
     </ol>
-    ${rows.length > most && html`<button type="button" onClick=${() => setMost(most + 2 * SHOWN)}>Earlier</button>`}
+    ${rows.length > limit && html`<button type="button" onClick=${() => setLimit(limit + 2 * INITIAL_ROWS)}>Earlier</button>`}
   </nav>`;
 }

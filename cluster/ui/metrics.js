@@ -1,4 +1,4 @@
-// What this node remembers of itself: the last hour, the golden triangle among it.
+// Polls the metric samples that this node retains for the last hour.
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
 

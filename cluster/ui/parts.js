@@ -1,98 +1,103 @@
-// Small pieces that every view uses.
+// Components and hooks that the views share.
 import { html, useEffect, useId, useRef, useState } from "./html.js";
-import { drawKey, may, session } from "./session.js";
+import { newIdempotencyKey, hasRole, session } from "./session.js";
 import { useNow, useStore } from "./store.js";
-import { ago, exactTime } from "./format.js";
+import { formatAgo, formatExactTime } from "./format.js";
 
-/** What went wrong, in the node's words. That it does not answer at all is told once, above every view. */
-export const Trouble = ({ problem, children }) =>
-  problem && (problem.open || problem.code !== "unreachable")
+/**
+ * Shows the message of a Problem. An unreachable node is reported once at the top of the page, so it is repeated here
+ * only if it leaves the outcome of a change unknown.
+ */
+export const ErrorMessage = ({ problem, children }) =>
+  problem && (problem.isOutcomeUnknown || problem.code !== "unreachable")
     && html`<p class="trouble" role="alert">${problem.message}${children}</p>`;
 
-/** Stands for what `useLoad` has not given yet. */
-export const Waiting = ({ value, problem }) =>
-  problem ? html`<${Trouble} problem=${problem} />` : value ? null : html`<p class="dim">Reading …</p>`;
+/** Shows the error of a `useLoad`, or a placeholder until its value arrives. */
+export const Loading = ({ value, problem }) =>
+  problem ? html`<${ErrorMessage} problem=${problem} />` : value ? null : html`<p class="dim">Reading …</p>`;
 
-/** A moment, as a clock shows it and how long ago. */
+/** Shows a time and how long ago it was. */
 export function Moment({ at }) {
   const now = useNow();
-  return html`<time datetime=${at} title=${at}>${exactTime(at, now)} <span class="dim">${ago(at, now)}</span></time>`;
+  return html`<time datetime=${at} title=${at}>${formatExactTime(at, now)} <span class="dim">${formatAgo(at, now)}</span></time>`;
 }
 
-/** Links to spaces, `[{space, back}]`, each at the moment `back` if it has one. */
-export const SpaceLinks = ({ spaces }) => spaces.map(({ space, back }, at) => html`
-  <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${back ? `?at=${back}` : ""}`}>${space}</a>${at < spaces.length - 1 && ","}</span>${" "}`);
+/** Links to spaces, given as `{space, back}`. The optional `back` is the API's name for the moment to open. */
+export const SpaceLinks = ({ spaces }) => spaces.map(({ space, back: moment }, index) => html`
+  <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${moment ? `?at=${moment}` : ""}`}>${space}</a>${index < spaces.length - 1 && ","}</span>${" "}`);
 
-/** The field for the `text` that a list is searched for. It follows the address, which links and Back change too. */
-export const Search = ({ text, label, onSearch, onEnter, ...rest }) => html`
+/** A controlled search input. Its `text` comes from the URL, which links and the Back button can also change. */
+export const SearchField = ({ text, label, onSearch, onEnter, ...attributes }) => html`
   <form role="search" onSubmit=${(event) => {
     event.preventDefault();
     onEnter?.();
   }}>
     <input type="search" value=${text} onInput=${({ currentTarget }) => onSearch(currentTarget.value)} placeholder=${`${label} …`}
-      aria-label=${label} autocomplete="off" spellcheck=${false} ...${rest} /></form>`;
+      aria-label=${label} autocomplete="off" spellcheck=${false} ...${attributes} /></form>`;
 
-/** Says that a rollback was not made, because its preview was no longer true. */
-export const Outdated = () => html`<p class="trouble" role="alert">
+/** Reports that a rollback was not performed, because its preview was outdated. */
+export const OutdatedPreview = () => html`<p class="trouble" role="alert">
   Nothing was rolled back yet, because new writes arrived after the preview. If you confirm again, all writes up to that moment are rolled back.</p>`;
 
-/** Why changes are not for this token; undefined if they are. */
-export function useRefusal() {
+/** Returns the reason why the token may not write, or undefined if it may. */
+export function useReadOnlyReason() {
   const { name, role } = useStore(session);
-  return may("write") ? undefined : `Needs a token with the role write; ${name} has ${role}.`;
+  return hasRole("write") ? undefined : `Needs a token with the role write; ${name} has ${role}.`;
 }
 
-/** A button for who may write. Others see why it does not work for them. */
-export function Action({ kind = "", disabled, children, ...rest }) {
-  const why = useRefusal();
-  return html`<button type="button" class=${kind} disabled=${disabled || !!why} title=${why} ...${rest}>${children}</button>`;
+/** A button that requires the write role. Without that role, it is disabled and its tooltip gives the reason. */
+export function WriteButton({ kind = "", disabled, children, ...attributes }) {
+  const readOnlyReason = useReadOnlyReason();
+  return html`<button type="button" class=${kind} disabled=${disabled || !!readOnlyReason} title=${readOnlyReason} ...${attributes}>${children}</button>`;
 }
 
-/** Closes a dialog. That stops no change that was sent. */
-export const Cancel = ({ sent, onClose }) => html`<button type="button" onClick=${onClose}>${sent ? "Close" : "Cancel"}</button>`;
+/** Closes a dialog. It is labelled "Close" once the request `wasSent`, because that cannot be cancelled. */
+export const CancelButton = ({ wasSent, onClose }) => html`<button type="button" onClick=${onClose}>${wasSent ? "Close" : "Cancel"}</button>`;
 
-/** In place of buttons: what one of them would do, and whether to do it. */
-export const Sure = ({ text, go, kind, busy, onNo, onGo }) => html`<span>${text}</span>
-  <button type="button" onClick=${onNo}>No</button>
-  <${Action} kind=${kind} disabled=${busy} onClick=${onGo}>${go}<//>`;
+/** An inline confirmation prompt, which replaces the button that opened it. */
+export const Confirmation = ({ text, confirmLabel, kind, busy, onCancel, onConfirm }) => html`<span>${text}</span>
+  <button type="button" onClick=${onCancel}>No</button>
+  <${WriteButton} kind=${kind} disabled=${busy} onClick=${onConfirm}>${confirmLabel}<//>`;
 
-/** A window in front of the page. `onClose` also for Escape and, unless `isPersistent`, for a click outside. */
+/** A modal dialog. Escape calls `onClose`, and so does a click outside unless `isPersistent` is set. */
 export function Dialog({ title, onClose, isPersistent, children }) {
   const ref = useRef(null);
-  const id = useId();
+  const titleId = useId();
   useEffect(() => {
-    const before = document.activeElement;
+    const previouslyFocused = document.activeElement;
     ref.current.showModal();
-    return () => before?.focus();
+    return () => previouslyFocused?.focus();
   }, []);
-  const outside = (event) => event.target === ref.current && !isPersistent && onClose();
-  return html`<dialog ref=${ref} aria-labelledby=${id} onClose=${onClose} onClick=${outside}>
-    <div class="inside"><h2 id=${id}>${title}</h2>${children}</div>
+  const closeOnBackdropClick = (event) => event.target === ref.current && !isPersistent && onClose();
+  return html`<dialog ref=${ref} aria-labelledby=${titleId} onClose=${onClose} onClick=${closeOnBackdropClick}>
+    <div class="inside"><h2 id=${titleId}>${title}</h2>${children}</div>
   </dialog>`;
 }
 
 /**
- * One change at a time: `[busy, problem, run]`. `run(change)` calls `change(headers)` with an idempotency key, which stays
- * the same while it is not known whether the change has happened.
+ * Tracks one modifying request at a time, and returns `[busy, problem, run]`.
+ *
+ * `run(mutate)` returns the result of `mutate(headers)`, or null if it throws. The headers contain an idempotency key,
+ * which is reused for as long as the outcome is unknown.
  */
-export function useChange() {
-  const [state, set] = useState({ busy: false, problem: null });
-  const key = useRef(null);
-  const run = async (change) => {
-    set({ busy: true, problem: null });
-    const repeated = key.current !== null;
-    key.current ??= drawKey();
-    let done = null, problem = null;
+export function useMutation() {
+  const [state, setState] = useState({ busy: false, problem: null });
+  const idempotencyKey = useRef(null);
+  const run = async (mutate) => {
+    setState({ busy: true, problem: null });
+    const isRetry = idempotencyKey.current !== null;
+    idempotencyKey.current ??= newIdempotencyKey();
+    let response = null, problem = null;
     try {
-      done = await change({ "Idempotency-Key": key.current });
-    } catch (refused) {
-      problem = refused;
-      // A node that is busy or has no leader has not looked whether the first try has happened.
-      if (repeated && (problem.status === 429 || problem.status >= 500)) problem.open = true;
+      response = await mutate({ "Idempotency-Key": idempotencyKey.current });
+    } catch (error) {
+      problem = error;
+      // A node that is overloaded or has no leader has not checked whether the first attempt took effect.
+      if (isRetry && (problem.status === 429 || problem.status >= 500)) problem.isOutcomeUnknown = true;
     }
-    if (!problem?.open) key.current = null;
-    set({ busy: false, problem });
-    return done;
+    if (!problem?.isOutcomeUnknown) idempotencyKey.current = null;
+    setState({ busy: false, problem });
+    return response;
   };
   return [state.busy, state.problem, run];
 }

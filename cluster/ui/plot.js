@@ -1,39 +1,42 @@
-// A line over time. It gets its colours from the style sheet, so they follow dark mode.
+// A line chart over time. Its colours come from the style sheet, so they follow dark mode.
 import { html, useState } from "./html.js";
-import { moments, time } from "./format.js";
-import { TICK_PX, useWidth } from "./timeline.js";
+import { axisTicks, formatTime } from "./format.js";
+import { TICK_SPACING_PX, useWidth } from "./timeline.js";
 
-const HEIGHT = 110, FOOT = 18, TOP = 18, LEAST_MS = 60_000;
+const HEIGHT = 110, BOTTOM_MARGIN = 18, TOP_MARGIN = 18, PERIOD_MIN_MS = 60_000;
 
-/** `points`: `[atMs, value or null]`, in order. `text(value)`: how a value is written. `top`: the least upper end. */
-export function Plot({ title, points, text, top, note }) {
+/**
+ * `points` are `[timeMs, value]` in chronological order, where the value may be null. `format` converts a value to
+ * text. The vertical axis extends at least to `scaleMin`.
+ */
+export function Plot({ title, points, format, scaleMin, note }) {
   const [ref, width] = useWidth();
-  const [hover, setHover] = useState(null);
-  const to = points.at(-1)?.[0] ?? Date.now(), from = Math.min(to - LEAST_MS, points[0]?.[0] ?? to);
-  const known = points.filter(([, value]) => value !== null && value !== undefined);
-  const most = Math.max(top, ...known.map(([, value]) => value));
+  const [hoverMs, setHoverMs] = useState(null);
+  const to = points.at(-1)?.[0] ?? Date.now(), from = Math.min(to - PERIOD_MIN_MS, points[0]?.[0] ?? to);
+  const measuredPoints = points.filter(([, value]) => value !== null && value !== undefined);
+  const scaleTop = Math.max(scaleMin, ...measuredPoints.map(([, value]) => value));
   const x = (at) => ((at - from) / (to - from)) * width;
-  const y = (value) => HEIGHT - FOOT - (value / most) * (HEIGHT - FOOT - TOP);
-  const nearer = (best, one) => Math.abs(one[0] - hover) < Math.abs(best[0] - hover) ? one : best;
-  const shown = hover && known.length ? known.reduce(nearer) : known.at(-1);
-  const value = shown ? text(shown[1]) : "–";
-  const move = ({ clientX, currentTarget }) =>
-    setHover(from + ((clientX - currentTarget.getBoundingClientRect().x) / width) * (to - from));
-  const path = known.map(([at, one], place) => `${place ? "L" : "M"}${x(at).toFixed(1)} ${y(one).toFixed(1)}`).join("");
-  const ticks = moments(from, to, width / TICK_PX).filter(([at]) => x(at) > TICK_PX / 4 && x(at) < width - TICK_PX / 4);
+  const y = (value) => HEIGHT - BOTTOM_MARGIN - (value / scaleTop) * (HEIGHT - BOTTOM_MARGIN - TOP_MARGIN);
+  const nearer = (best, one) => Math.abs(one[0] - hoverMs) < Math.abs(best[0] - hoverMs) ? one : best;
+  const highlighted = hoverMs && measuredPoints.length ? measuredPoints.reduce(nearer) : measuredPoints.at(-1);
+  const caption = highlighted ? format(highlighted[1]) : "–";
+  const trackPointer = ({ clientX, currentTarget }) =>
+    setHoverMs(from + ((clientX - currentTarget.getBoundingClientRect().x) / width) * (to - from));
+  const path = measuredPoints.map(([at, value], index) => `${index ? "L" : "M"}${x(at).toFixed(1)} ${y(value).toFixed(1)}`).join("");
+  const ticks = axisTicks(from, to, width / TICK_SPACING_PX).filter(([at]) => x(at) > TICK_SPACING_PX / 4 && x(at) < width - TICK_SPACING_PX / 4);
   return html`<figure class="plot">
-    <figcaption>${title} <b>${value}</b> <span class="dim">${shown && hover ? time(shown[0]) : note}</span></figcaption>
+    <figcaption>${title} <b>${caption}</b> <span class="dim">${highlighted && hoverMs ? formatTime(highlighted[0]) : note}</span></figcaption>
     <div ref=${ref}>
-      <svg width=${width} height=${HEIGHT} role="img" aria-label=${`${title}: ${value}`}
-        onPointerMove=${move} onPointerLeave=${() => setHover(null)}>
-        ${ticks.map(([at, name]) => html`<g>
-          <line class="tick" x1=${x(at)} x2=${x(at)} y1=${TOP} y2=${HEIGHT - FOOT} />
-          <text x=${x(at)} y=${HEIGHT - 4} text-anchor="middle">${name}</text></g>`)}
-        <line class="tick" x1="0" x2=${width} y1=${TOP} y2=${TOP} />
-        <text x="0" y=${TOP - 5}>${text(most)}</text>
-        <line class="floor" x1="0" x2=${width} y1=${HEIGHT - FOOT} y2=${HEIGHT - FOOT} />
+      <svg width=${width} height=${HEIGHT} role="img" aria-label=${`${title}: ${caption}`}
+        onPointerMove=${trackPointer} onPointerLeave=${() => setHoverMs(null)}>
+        ${ticks.map(([at, label]) => html`<g>
+          <line class="tick" x1=${x(at)} x2=${x(at)} y1=${TOP_MARGIN} y2=${HEIGHT - BOTTOM_MARGIN} />
+          <text x=${x(at)} y=${HEIGHT - 4} text-anchor="middle">${label}</text></g>`)}
+        <line class="tick" x1="0" x2=${width} y1=${TOP_MARGIN} y2=${TOP_MARGIN} />
+        <text x="0" y=${TOP_MARGIN - 5}>${format(scaleTop)}</text>
+        <line class="floor" x1="0" x2=${width} y1=${HEIGHT - BOTTOM_MARGIN} y2=${HEIGHT - BOTTOM_MARGIN} />
         <path class="line" d=${path} />
-        ${shown && html`<circle cx=${x(shown[0])} cy=${y(shown[1])} r="3" />`}
+        ${highlighted && html`<circle cx=${x(highlighted[0])} cy=${y(highlighted[1])} r="3" />`}
       </svg>
     </div>
   </figure>`;

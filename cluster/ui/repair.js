@@ -1,9 +1,9 @@
 // Undoes a repair like `lastgood repair NAME --undo`. The nodes do the work, one page of spaces per request.
 import { html, useEffect, useState } from "./html.js";
-import { ask, session } from "./session.js";
-import { count, many } from "./format.js";
+import { request, session } from "./session.js";
+import { formatCount, pluralize } from "./format.js";
 import { Dialog, SpaceLinks } from "./parts.js";
-import { Fields } from "./state.js";
+import { FieldChanges } from "./state.js";
 
 const EXAMPLES_SHOWN = 20, SKIPPED_SHOWN = 1000;
 const EMPTY_REPORT = { seen: 0, total: 0, changed: 0, earlier: 0, skipped: [], examples: [], warnings: [], next: null };
@@ -19,23 +19,23 @@ const withPage = (report, page) => ({
   next: page.next,
 });
 
-const shellWord = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 function Command({ name, add = [], ignore_deleted: ignoresDeleted }) {
-  const options = [...add.map((path) => ` --add ${shellWord(path)}`), ignoresDeleted ? " --ignore-deleted" : ""].join("");
+  const options = [...add.map((path) => ` --add ${shellQuote(path)}`), ignoresDeleted ? " --ignore-deleted" : ""].join("");
   return html`<p>This command previews the undo; omit <code>--dry-run</code> to apply it:</p>
     <p><code class="command">lastgood repair ${name} --undo${options} --dry-run</code></p>`;
 }
 
 /** Requests one page whenever `run` advances, until the last page or an error. Closing the dialog therefore stops it. */
-function useRun(name, options) {
+function useUndoRun(name, options) {
   const [run, setRun] = useState({ isPreview: true, report: EMPTY_REPORT });
   const isBusy = !!run && !run.isComplete && !run.problem;
   useEffect(() => {
     if (!isBusy) return undefined;
     let isCurrent = true;
     const body = { ...options, dry_run: run.isPreview, cursor: run.report.next };
-    ask("POST", `v1/repairs/${encodeURIComponent(name)}/undo`, { body })
+    request("POST", `v1/repairs/${encodeURIComponent(name)}/undo`, { body })
       .then((page) => ({ report: withPage(run.report, page), isComplete: !page.next }))
       .catch((problem) => ({ problem }))
       .then((outcome) => isCurrent && setRun({ ...run, ...outcome }));
@@ -50,34 +50,34 @@ function useRun(name, options) {
   };
 }
 
-function Report({ report: { total, changed, earlier, skipped, examples, warnings }, isPreview }) {
-  const verb = isPreview ? "The repair would be undone" : skipped.length && changed ? "Partly undone: the repair was undone" : "The repair was undone";
-  const unaffected = total - changed - earlier - skipped.length;
+function Report({ report: { total, changed, earlier: alreadyUndone, skipped, examples, warnings }, isPreview }) {
+  const outcome = isPreview ? "The repair would be undone" : skipped.length && changed ? "Partly undone: the repair was undone" : "The repair was undone";
+  const unaffected = total - changed - alreadyUndone - skipped.length;
   return html`<div id=${isPreview ? "dry-run" : "undone"}>
     <p role="status" class=${isPreview ? "" : skipped.length ? "warning" : "good"}>
-      <b>${verb} in ${count(changed)} of ${many(total, "space")}.</b>
-      ${earlier > 0 && ` It was already undone in ${many(earlier, "space")}.`}
-      ${unaffected > 0 && ` Deleted or with nothing to undo: ${many(unaffected, "space")}.`}</p>
+      <b>${outcome} in ${formatCount(changed)} of ${pluralize(total, "space")}.</b>
+      ${alreadyUndone > 0 && ` It was already undone in ${pluralize(alreadyUndone, "space")}.`}
+      ${unaffected > 0 && ` Deleted or with nothing to undo: ${pluralize(unaffected, "space")}.`}</p>
     ${skipped.length + warnings.length > 0 && html`<ul class="warnings">
-      ${skipped.length > 0 && html`<li class="warning"><b>${many(skipped.length, "space")} ${isPreview && "would be "}skipped:</b>
+      ${skipped.length > 0 && html`<li class="warning"><b>${pluralize(skipped.length, "space")} ${isPreview && "would be "}skipped:</b>
         <ul class="facts">
           ${skipped.slice(0, SKIPPED_SHOWN).map(([space, reason]) => html`<li>${space}: ${reason}</li>`)}
-          ${skipped.length > SKIPPED_SHOWN && html`<li>and ${count(skipped.length - SKIPPED_SHOWN)} more</li>`}
+          ${skipped.length > SKIPPED_SHOWN && html`<li>and ${formatCount(skipped.length - SKIPPED_SHOWN)} more</li>`}
         </ul></li>`}
-      ${warnings.length > 0 && html`<li class="warning"><b>${many(warnings.length, "warning")}:</b>
+      ${warnings.length > 0 && html`<li class="warning"><b>${pluralize(warnings.length, "warning")}:</b>
         <ul class="facts">${warnings.map((warning) => html`<li>${warning}</li>`)}</ul></li>`}
     </ul>`}
     ${changed > 0 && html`<ul class="mended">
-      ${examples.map((example) => html`<li key=${example.space}><${SpaceLinks} spaces=${[example]} /> <${Fields} ...${example} /></li>`)}
-      ${changed > examples.length && html`<li class="dim">and ${many(changed - examples.length, "more space")}</li>`}
+      ${examples.map((example) => html`<li key=${example.space}><${SpaceLinks} spaces=${[example]} /> <${FieldChanges} ...${example} /></li>`)}
+      ${changed > examples.length && html`<li class="dim">and ${pluralize(changed - examples.length, "more space")}</li>`}
     </ul>`}
   </div>`;
 }
 
 function UndoInCluster({ name, onClose }) {
   const [options, setOptions] = useState({ add: [], ignore_deleted: false });
-  const { isPreview = true, isComplete, isBusy, report, problem, start, retry, discard } = useRun(name, options);
-  const edit = ({ currentTarget: { elements } }) => {
+  const { isPreview = true, isComplete, isBusy, report, problem, start, retry, discard } = useUndoRun(name, options);
+  const updateOptions = ({ currentTarget: { elements } }) => {
     const add = elements.add.value.split(",").map((path) => path.trim()).filter(Boolean);
     setOptions({ add, ignore_deleted: elements.ignore_deleted.checked });
     discard();
@@ -88,7 +88,7 @@ function UndoInCluster({ name, onClose }) {
   };
   const isUndoing = isBusy && !isPreview;
   return html`<${Dialog} title=${`Undo the repair ${name}${isPreview ? "?" : ""}`} onClose=${onClose} isPersistent=${isUndoing}>
-    <form onSubmit=${preview} onInput=${edit}>
+    <form onSubmit=${preview} onInput=${updateOptions}>
       <fieldset hidden=${!isPreview}>
         <p>Only the repaired fields are restored. Later changes are kept.</p>
         <label><span>Counters, for which only the repair's delta is reversed (<code>--add</code>)</span>
@@ -96,18 +96,18 @@ function UndoInCluster({ name, onClose }) {
         <div class="back"><label><input type="checkbox" name="ignore_deleted" /> Ignore deleted spaces (<code>--ignore-deleted</code>)</label></div>
       </fieldset>
       ${isBusy && html`<p class="dim" role="status">${isPreview ? "Loading preview …" : "Undoing; keep this page open …"}
-        ${report.seen > 0 && ` ${count(report.seen)} of ${many(report.total, "space")}`}</p>`}
+        ${report.seen > 0 && ` ${formatCount(report.seen)} of ${pluralize(report.total, "space")}`}</p>`}
       ${isComplete && html`<${Report} report=${report} isPreview=${isPreview} />`}
       ${problem && html`<p class="trouble" role="alert">${problem.message}</p>
         <p>${isPreview ? "The preview failed, and nothing was changed." : html`<b>The undo may be incomplete.</b> It is confirmed for ${
-          many(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
+          pluralize(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
         <${Command} name=${name} ...${options} />`}
       <footer>
         <button type="button" onClick=${onClose}>${isPreview ? "Cancel" : isUndoing ? "Stop" : "Close"}</button>
         ${!report && html`<button class="main">Show what would change</button>`}
         ${problem && html`<button type="button" class="main" onClick=${retry}>Retry</button>`}
         ${isComplete && isPreview && html`<button type="button" class="danger" id="go" key="go" disabled=${!report.changed}
-          onClick=${() => start({ isPreview: false })}>Undo in ${many(report.changed, "space")}</button>`}
+          onClick=${() => start({ isPreview: false })}>Undo in ${pluralize(report.changed, "space")}</button>`}
         ${isComplete && !isPreview && report.skipped.length > 0 && html`<button>Preview the rest</button>`}
       </footer>
     </form>

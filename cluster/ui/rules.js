@@ -1,81 +1,87 @@
-// Routes as keys hold them: which version's rules are in force, and the changes of them. `lastgood route` writes the same.
-const KEY = /^route\/([^/]*)\/(?:(current|spaces|release)|([^/]*)\/rules)$/;
+// Parses routes from their keys, and builds the transaction steps that change them, as `lastgood route` does.
+const ROUTE_KEY = /^route\/([^/]*)\/(?:(current|spaces|release)|([^/]*)\/rules)$/;
 
-const decode = (value) => new TextDecoder().decode(Uint8Array.from(atob(value), (one) => one.charCodeAt(0)));
-const encode = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
+const decodeBase64 = (value) => new TextDecoder().decode(Uint8Array.from(atob(value), (character) => character.charCodeAt(0)));
+const encodeBase64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
 /**
- * Routes in the order of their services: `version` names the `rules` in force, null if there are none. `spaces`: how those
- * begin that move with it, null if none do. `release`: the newest one, as `noted` by the change of that index.
+ * Groups key-value entries into one route per service:
+ * - `version` is the current version, and `currentEntry` is the key that stores it.
+ * - `rules` are the rules of that version, or null. `rulesEntries` has the keys of all retained rules by version.
+ * - `spaces` is the name prefix of the spaces that move with the route, or null.
+ * - `release` is the record of the newest release, or null. `releaseIndex` is the index of its key.
  */
 export function readRoutes(entries) {
-  const found = new Map();
+  const entriesByService = new Map();
   for (const entry of entries) {
-    const [, service, part, version] = KEY.exec(entry.key) ?? [];
+    const [, service, part, version] = ROUTE_KEY.exec(entry.key) ?? [];
     if (service === undefined) continue;
-    if (!found.has(service)) found.set(service, { service, kept: new Map(), parts: {} });
-    if (part) found.get(service).parts[part] = entry;
-    else found.get(service).kept.set(version, entry);
+    if (!entriesByService.has(service)) entriesByService.set(service, { service, rulesEntries: new Map(), parts: {} });
+    if (part) entriesByService.get(service).parts[part] = entry;
+    else entriesByService.get(service).rulesEntries.set(version, entry);
   }
-  return [...found.values()].filter(({ parts }) => parts.current).map(({ service, kept, parts }) => {
-    const { current, spaces, release } = parts, version = decode(current.value), entry = kept.get(version);
+  return [...entriesByService.values()].filter(({ parts }) => parts.current).map(({ service, rulesEntries, parts }) => {
+    const { current: currentEntry, spaces, release } = parts, version = decodeBase64(currentEntry.value), rulesEntry = rulesEntries.get(version);
     return {
-      service, kept, current, version,
-      rules: entry ? JSON.parse(decode(entry.value)) : null,
-      spaces: spaces ? decode(spaces.value) : null,
-      release: release ? JSON.parse(decode(release.value)) : null,
-      noted: release?.modify_index,
+      service, rulesEntries, currentEntry, version,
+      rules: rulesEntry ? JSON.parse(decodeBase64(rulesEntry.value)) : null,
+      spaces: spaces ? decodeBase64(spaces.value) : null,
+      release: release ? JSON.parse(decodeBase64(release.value)) : null,
+      releaseIndex: release?.modify_index,
     };
   });
 }
 
-/** The version whose rules were in force before, undefined if they are not kept. */
-export const before = ({ rules, kept }) => kept.has(rules.previous) ? rules.previous : undefined;
+/** Returns the previous version of a route, or undefined if its rules are no longer retained. */
+export const previousVersion = ({ rules, rulesEntries }) => rulesEntries.has(rules.previous) ? rules.previous : undefined;
 
-/** No cohort leads to one of these versions. */
-const without = (rules, versions) =>
+/** Removes the cohorts that are routed to any of these versions. */
+const withoutCohortsFor = (rules, versions) =>
   ({ ...rules, cohorts: rules.cohorts?.filter(({ target }) => !versions.includes(target)) });
 
-/** The versions that users meet who belong to no cohort. */
-const met = ({ default: all, weights = [] }) => [all, ...weights.map(({ target }) => target)];
+/** Returns the versions that serve users outside all cohorts. */
+const publicVersions = ({ default: defaultVersion, weights = [] }) => [defaultVersion, ...weights.map(({ target }) => target)];
 
-const change = ({ key, modify_index: index }, text) => ({ verb: "cas", key, index, value: encode(text) });
+const compareAndSetStep = ({ key, modify_index: index }, text) => ({ verb: "cas", key, index, value: encodeBase64(text) });
 
-/** Steps that write rules if the route is still the one that was read. */
-const written = ({ version, current, kept }, rules) => [
-  { verb: "check-index", key: current.key, index: current.modify_index },
-  change(kept.get(version), JSON.stringify(rules)),
+/** Returns steps that replace the rules, provided that the route has not changed since it was read. */
+const writeRulesSteps = ({ version, currentEntry, rulesEntries }, rules) => [
+  { verb: "check-index", key: currentEntry.key, index: currentEntry.modify_index },
+  compareAndSetStep(rulesEntries.get(version), JSON.stringify(rules)),
 ];
 
-export const weighted = (route, weight, percent) => written(route, {
+export const setWeightSteps = (route, weight, percent) => writeRulesSteps(route, {
   ...route.rules,
-  weights: route.rules.weights.map((one) => one === weight ? { ...one, percent } : one),
+  weights: route.rules.weights.map((other) => other === weight ? { ...other, percent } : other),
 });
 
-export function promoted(route) {
+export function promotionSteps(route) {
   const [{ target }] = route.rules.weights;
-  return written(route, without({ ...route.rules, default: target, weights: undefined }, [target]));
+  return writeRulesSteps(route, withoutCohortsFor({ ...route.rules, default: target, weights: undefined }, [target]));
 }
 
-/** The note of the newest release gives way to `release`, unless somebody has changed it. */
-const renoted = ({ service, noted: index = 0 }, release, key = `route/${service}/release`) =>
-  release ? [change({ key, modify_index: index }, JSON.stringify(release))]
+/** Returns steps that replace the release record, or delete it if `release` is false. They fail if it has changed. */
+const replaceReleaseSteps = ({ service, releaseIndex: index = 0 }, release, key = `route/${service}/release`) =>
+  release ? [compareAndSetStep({ key, modify_index: index }, JSON.stringify(release))]
   : index ? [{ verb: "check-index", key, index }, { verb: "delete", key }] : [];
 
-/** Testers go back too. `earlier`: updates of the releases that led to the version before, which can be taken back next. */
-export function wentBack(route, earlier = []) {
-  const { current, kept, rules } = route;
-  const version = before({ kept, rules }), entry = kept.get(version), old = JSON.parse(decode(entry.value));
-  const back = without(old, met(rules).filter((one) => !met(old).includes(one)));
-  const same = back.cohorts?.length === old.cohorts?.length;
-  const { key, modify_index: index } = entry;
-  const release = earlier.length > 0 && { version, update: earlier.at(-1), percent: 100, ended: true, before: earlier.slice(0, -1) };
+/**
+ * Returns steps that roll a route back to its previous version. Cohorts, such as testers, also leave the withdrawn
+ * versions. `earlierUpdates` are the updates of the preceding releases, which can be rolled back next.
+ */
+export function rollbackSteps(route, earlierUpdates = []) {
+  const { currentEntry, rulesEntries, rules } = route;
+  const version = previousVersion({ rulesEntries, rules }), rulesEntry = rulesEntries.get(version), previousRules = JSON.parse(decodeBase64(rulesEntry.value));
+  const restoredRules = withoutCohortsFor(previousRules, publicVersions(rules).filter((target) => !publicVersions(previousRules).includes(target)));
+  const areRulesUnchanged = restoredRules.cohorts?.length === previousRules.cohorts?.length;
+  const { key, modify_index: index } = rulesEntry;
+  const release = earlierUpdates.length > 0 && { version, update: earlierUpdates.at(-1), percent: 100, ended: true, before: earlierUpdates.slice(0, -1) };
   return [
-    change(current, version),
-    same ? { verb: "check-index", key, index } : change(entry, JSON.stringify(back)),
-    ...renoted(route, release),
+    compareAndSetStep(currentEntry, version),
+    areRulesUnchanged ? { verb: "check-index", key, index } : compareAndSetStep(rulesEntry, JSON.stringify(restoredRules)),
+    ...replaceReleaseSteps(route, release),
   ];
 }
 
-/** The release waits, for that reason; null: it goes on. */
-export const noted = (route, paused) => renoted(route, { ...route.release, paused });
+/** Returns steps that pause the release for this reason, or resume it if the reason is null. */
+export const pauseSteps = (route, reason) => replaceReleaseSteps(route, { ...route.release, paused: reason });

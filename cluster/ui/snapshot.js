@@ -1,23 +1,23 @@
-// Taking a snapshot of a space, with a label if one likes.
+// The button and dialog that take a snapshot of a space, with an optional label.
 import { html, useState } from "./html.js";
-import { ask, spacePath } from "./session.js";
-import { Action, Dialog, Trouble, useChange } from "./parts.js";
+import { request, spacePath } from "./session.js";
+import { WriteButton, Dialog, ErrorMessage, useMutation } from "./parts.js";
 
 export function TakeSnapshot({ space }) {
-  const [open, setOpen] = useState(false);
-  const [busy, problem, run] = useChange();
-  const take = async (event) => {
+  const [isOpen, setIsOpen] = useState(false);
+  const [busy, problem, run] = useMutation();
+  const submit = async (event) => {
     event.preventDefault();
     const label = new FormData(event.currentTarget).get("label").trim() || null;
-    if (await run((headers) => ask("POST", spacePath(space, "/snapshots"), { body: { label }, headers }))) setOpen(false);
+    if (await run((headers) => request("POST", spacePath(space, "/snapshots"), { body: { label }, headers }))) setIsOpen(false);
   };
-  return html`<${Action} onClick=${() => setOpen(true)}>Take a snapshot …<//>
-    ${open && html`<${Dialog} title="Take a snapshot" onClose=${() => setOpen(false)}>
-      <form onSubmit=${take}>
+  return html`<${WriteButton} onClick=${() => setIsOpen(true)}>Take a snapshot …<//>
+    ${isOpen && html`<${Dialog} title="Take a snapshot" onClose=${() => setIsOpen(false)}>
+      <form onSubmit=${submit}>
         <label>Label <input name="label" maxlength="128" autocomplete="off" placeholder="before-v2.3.1" /></label>
-        <${Trouble} problem=${problem} />
+        <${ErrorMessage} problem=${problem} />
         <footer>
-          <button type="button" onClick=${() => setOpen(false)}>Cancel</button>
+          <button type="button" onClick=${() => setIsOpen(false)}>Cancel</button>
           <button class="main" disabled=${busy}>Take snapshot</button>
         </footer>
       </form>

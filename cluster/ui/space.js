@@ -1,158 +1,159 @@
-// One space as a time line: click a moment, see what was there, go back.
+// The view of one space. The user selects a moment in its history, inspects the content, and can roll back to it.
 import { html, useEffect, useState } from "./html.js";
-import { get, may, spacePath } from "./session.js";
+import { get, hasRole, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { count, duration, many, momentText, size } from "./format.js";
+import { formatCount, formatDuration, pluralize, resolveMoment, formatSize } from "./format.js";
 import { Content } from "./content.js";
-import { GoBack, undoMoment } from "./goback.js";
-import { lineage, LISTED, momentOf, rows, useHistory, versionAt, writesSince } from "./history.js";
-import { List } from "./list.js";
-import { Action, Moment, Trouble, Waiting } from "./parts.js";
+import { SpaceRollbackDialog, undoMoment } from "./goback.js";
+import { survivalTest, PAGE_LIMIT, findMoment, historyRows, useHistory, versionAt, countWritesSince } from "./history.js";
+import { HistoryList } from "./list.js";
+import { WriteButton, Moment, ErrorMessage, Loading } from "./parts.js";
 import { TakeSnapshot } from "./snapshot.js";
 import { Timeline } from "./timeline.js";
-import { openUpdates, UpdateRow } from "./updates.js";
+import { filterOpen, UpdateRow } from "./updates.js";
 import { Warnings } from "./warnings.js";
 
-const SPANS = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d", 86400e3]];
-const LEAST_MS = 1000;
+const TIME_RANGES = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d", 86400e3]];
+const PERIOD_MIN_MS = 1000;
 
-/** `at`: what the address picks, as the API names moments. */
-export function Space({ name, at, go }) {
-  const { value, problem, closer, beside } = useHistory(name);
-  const [asking, setAsking] = useState(null);
-  const [done, setDone] = useState(null);
-  const loaded = value !== null;
-  const wanted = at?.startsWith("lvc:") ? Number(at.slice(4)) : null;
+/** `at` is the moment that the URL selects, in any form that the API accepts. */
+export function Space({ name, at, navigate }) {
+  const { value: history, problem, loadPeriod, loadAround } = useHistory(name);
+  const [rollbackTarget, setRollbackTarget] = useState(null);
+  const [lastRollback, setLastRollback] = useState(null);
+  const isLoaded = history !== null;
+  const requestedLvc = at?.startsWith("lvc:") ? Number(at.slice(4)) : null;
   useEffect(() => {
-    if (loaded && wanted) beside(wanted);
-  }, [name, wanted, loaded]);
-  const near = loaded ? momentOf(at, value) : null;
-  // What is older than the undo window is looked up by itself, and so is a time.
-  const past = useLoad((signal) => loaded && at && !near ? pastMoment(value.info, at, signal) : null, [name, at, loaded && !near]);
-  if (!loaded) {
+    if (isLoaded && requestedLvc) loadAround(requestedLvc);
+  }, [name, requestedLvc, isLoaded]);
+  const cachedMoment = isLoaded ? findMoment(at, history) : null;
+  // The node resolves any moment that is not in the loaded history, such as a time or an archived version.
+  const lookup = useLoad((signal) => isLoaded && at && !cachedMoment ? lookUpMoment(history.info, at, signal) : null, [name, at, isLoaded && !cachedMoment]);
+  if (!isLoaded) {
     return html`<h1>${name}</h1>
-      <${Waiting} problem=${problem} />
+      <${Loading} problem=${problem} />
       ${problem && html`<p><a href="#/spaces">All spaces</a></p>`}`;
   }
-  const { info } = value;
-  const listed = rows(value);
-  const picked = near ?? (at && past.value?.asked === at ? past.value : null);  // not the one that was picked before
-  const gone = at && !picked && past.problem;
-  const pick = (ref) => go(`spaces/${name}`, ref ? { at: ref } : {});
-  const pickVersion = (lvc) => pick(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
-  const step = (by) => pickVersion((picked?.lvc ?? info.lvc) + by);
+  const { info } = history;
+  const rows = historyRows(history);
+  const selected = cachedMoment ?? (at && lookup.value?.requested === at ? lookup.value : null);  // not the one that was picked before
+  const lookupProblem = at && !selected && lookup.problem;
+  const select = (ref) => navigate(`spaces/${name}`, ref ? { at: ref } : {});
+  const selectVersion = (lvc) => select(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
+  const stepVersion = (delta) => selectVersion((selected?.lvc ?? info.lvc) + delta);
   // Right after a rollback, its response is newer than `info`.
-  const newest = done?.answer.epoch > info.epoch ? { ...info, epoch: done.answer.epoch, lvc: done.answer.lvc } : info;
-  const back = (answer) => {
-    setAsking(null);
-    setDone({ answer, moment: asking });
-    pick(null);
+  const newestInfo = lastRollback?.response.epoch > info.epoch ? { ...info, epoch: lastRollback.response.epoch, lvc: lastRollback.response.lvc } : info;
+  const finishRollback = (response) => {
+    setRollbackTarget(null);
+    setLastRollback({ response, moment: rollbackTarget });
+    select(null);
   };
   return html`
     <header class="title">
       <h1>${name}</h1>
       ${info.state !== "active" && html`<span class="badge warn">${info.state.replace("_", " ")}</span>`}
-      <span class="dim">version ${info.lvc} · ${size(info.size)} · ${
-        value.snapshots.length === LISTED && "the newest "}${many(value.snapshots.length, "snapshot")}</span>
+      <span class="dim">version ${info.lvc} · ${formatSize(info.size)} · ${
+        history.snapshots.length === PAGE_LIMIT && "the newest "}${pluralize(history.snapshots.length, "snapshot")}</span>
       <span class="space"></span>
       <${TakeSnapshot} space=${name} />
     </header>
-    <${Dirty} ...${value} />
-    <${Trouble} problem=${problem} />
-    ${openUpdates(value.updates).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
-    ${done && html`<${Done} info=${info} ...${done} onUndo=${() => setAsking(undoMoment(done.answer.left_snapshot))}
-      onClose=${() => setDone(null)} />`}
-    <${Line} value=${value} listed=${listed} picked=${picked} closer=${closer} step=${step}
-      pick=${(atMs) => {
-        const one = versionAt(value.known, atMs);
-        if (one || atMs < Date.parse(value.earliest)) pickVersion(one?.lvc ?? info.undo_from_lvc);
-        else pick(new Date(atMs).toISOString());
+    <${BaselineProgress} ...${history} />
+    <${ErrorMessage} problem=${problem} />
+    ${filterOpen(history.updates).map((update) => html`<${UpdateRow} key=${update.id} update=${update} />`)}
+    ${lastRollback && html`<${RollbackResult} info=${info} ...${lastRollback} onUndo=${() => setRollbackTarget(undoMoment(lastRollback.response.left_snapshot))}
+      onClose=${() => setLastRollback(null)} />`}
+    <${ZoomableTimeline} history=${history} rows=${rows} selected=${selected} loadPeriod=${loadPeriod} onStep=${stepVersion}
+      onPick=${(atMs) => {
+        const version = versionAt(history.versions, atMs);
+        if (version || atMs < Date.parse(history.earliest)) selectVersion(version?.lvc ?? info.undo_from_lvc);
+        else select(new Date(atMs).toISOString());
       }} />
     <div class="split">
-      <${List} rows=${listed} picked=${picked} info=${info} />
+      <${HistoryList} rows=${rows} selected=${selected} info=${info} />
       <div class="then">
         <header class="moment">
-          <button type="button" aria-label="One version earlier" onClick=${() => step(-1)}
-            disabled=${(picked?.lvc ?? info.lvc) <= info.undo_from_lvc}>‹</button>
-          <button type="button" aria-label="One version later" onClick=${() => step(1)} disabled=${!picked}>›</button>
-          ${picked
-            ? html`<${Picked} moment=${picked} onNow=${() => pick(null)} onBack=${() => setAsking(picked)} />`
-            : html`<h2>Now</h2><span class="dim">${gone?.other ? gone.message : gone ? "The selected moment is no longer retained."
+          <button type="button" aria-label="One version earlier" onClick=${() => stepVersion(-1)}
+            disabled=${(selected?.lvc ?? info.lvc) <= info.undo_from_lvc}>‹</button>
+          <button type="button" aria-label="One version later" onClick=${() => stepVersion(1)} disabled=${!selected}>›</button>
+          ${selected
+            ? html`<${SelectedMoment} moment=${selected} onNow=${() => select(null)} onRollBack=${() => setRollbackTarget(selected)} />`
+            : html`<h2>Now</h2><span class="dim">${lookupProblem?.isOtherSpace ? lookupProblem.message : lookupProblem ? "The selected moment is no longer retained."
               : "Select a moment on the timeline or in the list to compare it or roll back to it."}</span>`}
         </header>
-        <${Content} key=${picked?.ref ?? "live"} space=${name} at=${picked?.ref ?? "live"} lvc=${info.lvc}
-          length=${picked ? picked.bytes : info.size} />
+        <${Content} key=${selected?.ref ?? "live"} space=${name} at=${selected?.ref ?? "live"} lvc=${info.lvc}
+          length=${selected ? selected.bytes : info.size} />
       </div>
     </div>
-    ${asking && html`<${GoBack} info=${newest} moment=${asking} onClose=${() => setAsking(null)} onDone=${back} />`}`;
+    ${rollbackTarget && html`<${SpaceRollbackDialog} info=${newestInfo} moment=${rollbackTarget} onClose=${() => setRollbackTarget(null)} onDone=${finishRollback} />`}`;
 }
 
-/** The counters that make the next baseline due, beside their thresholds. */
-function Dirty({ info, snapshots, turned }) {
+/** Shows the counters that trigger the next baseline snapshot, and their thresholds. */
+function BaselineProgress({ info, snapshots, rollbacks }) {
   const { baseline, policy } = info;
   if (!baseline) return html`<p class="dim" id="dirty">No baseline yet: automatic snapshots begin after the first snapshot.</p>`;
-  const percent = (share) => `${Math.round(100 * share)} %`;
-  const kept = snapshots.find((one) => one.id === baseline);
+  const formatPercent = (ratio) => `${Math.round(100 * ratio)} %`;
+  const baselineSnapshot = snapshots.find((snapshot) => snapshot.id === baseline);
   return html`<p class="dim" id="dirty">Since the baseline, snapshot ${baseline}:${" "}
-    ${count(info.baseline_dirty_pages)} of ${many(info.pages, "page")} changed (${percent(info.dirty_ratio)})${
-    kept && ` in ${many(writesSince(turned, info.lvc, kept.lvc), "version")}`}.${" "}
-    The next is due at <span class="whole">${percent(policy.dirty_ratio)}</span> and at least ${many(policy.dirty_pages_min, "page")},${" "}
-    or at ${many(policy.lvc_delta, "version")}.</p>`;
+    ${formatCount(info.baseline_dirty_pages)} of ${pluralize(info.pages, "page")} changed (${formatPercent(info.dirty_ratio)})${
+    baselineSnapshot && ` in ${pluralize(countWritesSince(rollbacks, info.lvc, baselineSnapshot.lvc), "version")}`}.${" "}
+    The next is due at <span class="whole">${formatPercent(policy.dirty_ratio)}</span> and at least ${pluralize(policy.dirty_pages_min, "page")},${" "}
+    or at ${pluralize(policy.lvc_delta, "version")}.</p>`;
 }
 
-/** As `momentOf` has them, with what was `asked`. */
-async function pastMoment({ name, created }, asked, signal) {
-  const moment = momentText(asked, clock.now());
+/** Resolves a moment on the node. The result has the fields of `findMoment`, plus the `requested` text. */
+async function lookUpMoment({ name, created }, requested, signal) {
+  const moment = resolveMoment(requested, clock.now());
   const { lvc, at, size: bytes } = await get(spacePath(name, `/moment?${new URLSearchParams({ at: moment })}`), signal);
-  // A time means the space that had the name then. The same version of this space is another state.
+  // A time refers to the space that had this name then. If that was an earlier space, its version number does not apply
+  // to this one.
   if (!/^(lvc:|@|update:|\d+$)/.test(moment) && Date.parse(at ?? moment) < Date.parse(created)) {
-    throw Object.assign(new Error("Another space had this name then."), { other: true });
+    throw Object.assign(new Error("Another space had this name then."), { isOtherSpace: true });
   }
-  return { asked, ref: `lvc:${lvc}`, lvc, at: at ?? (/^\d{4}-.*T/.test(asked) ? asked : null), name: `version ${lvc}`, bytes };
+  return { requested, ref: `lvc:${lvc}`, lvc, at: at ?? (/^\d{4}-.*T/.test(requested) ? requested : null), name: `version ${lvc}`, bytes };
 }
 
-/** The time line with the stretch that it shows. */
-function Line({ value: { info, known, turned }, listed, picked, closer, ...does }) {
-  const [span, setSpan] = useState({});  // {ms} up to the end, {from, to}, or all
-  // From the oldest moment that one can go back to, until now.
-  const there = [...listed.filter((one) => one.ref), ...known.values()].filter((one) => one.at);
-  const end = clock.now(), oldest = Math.min(end, ...there.map((one) => Date.parse(one.at)));
-  const to = span.to ?? end, from = span.from ?? (span.ms ? end - span.ms : Math.min(oldest, end - LEAST_MS));
+/** The timeline, with buttons that select its time range. */
+function ZoomableTimeline({ history: { info, versions, rollbacks }, rows, selected, loadPeriod, ...handlers }) {
+  const [range, setRange] = useState({});  // {ms} for a period that ends now, {from, to}, or {} for everything
+  // The full range starts at the oldest moment to which the space can be rolled back.
+  const retainedMoments = [...rows.filter((item) => item.ref), ...versions.values()].filter((item) => item.at);
+  const now = clock.now(), oldest = Math.min(now, ...retainedMoments.map((item) => Date.parse(item.at)));
+  const to = range.to ?? now, from = range.from ?? (range.ms ? now - range.ms : Math.min(oldest, now - PERIOD_MIN_MS));
   const margin = (to - from) / 50;
   const zoom = (start, stop, ms) => {
-    setSpan(ms ? { ms } : { from: start, to: stop });
-    closer(start, stop);
+    setRange(ms ? { ms } : { from: start, to: stop });
+    loadPeriod(start, stop);
   };
-  const spans = SPANS.filter(([, ms]) => ms < end - oldest);
-  const all = !span.ms && !span.from;
+  const rangeChoices = TIME_RANGES.filter(([, ms]) => ms < now - oldest);
+  const showsAll = !range.ms && !range.from;
   return html`
     <div class="spans" role="group" aria-label="Time range">
-      ${spans.map(([text, ms]) => html`
-        <button key=${text} type="button" aria-pressed=${ms === span.ms}
-          onClick=${() => zoom(end - ms, end, ms)}>${text}</button>`)}
-      ${(spans.length > 0 || !all) && html`
-        <button type="button" aria-pressed=${all} onClick=${() => setSpan({})}>all</button>`}
+      ${rangeChoices.map(([label, ms]) => html`
+        <button key=${label} type="button" aria-pressed=${ms === range.ms}
+          onClick=${() => zoom(now - ms, now, ms)}>${label}</button>`)}
+      ${(rangeChoices.length > 0 || !showsAll) && html`
+        <button type="button" aria-pressed=${showsAll} onClick=${() => setRange({})}>all</button>`}
     </div>
-    <${Timeline} from=${from - margin} to=${to + margin} known=${known} rows=${listed} lives=${lineage(turned, info.lvc)}
-      picked=${picked} zoom=${zoom} ...${does} />`;
+    <${Timeline} from=${from - margin} to=${to + margin} versions=${versions} rows=${rows} survives=${survivalTest(rollbacks, info.lvc)}
+      selected=${selected} onZoom=${zoom} ...${handlers} />`;
 }
 
-function Picked({ moment, onNow, onBack }) {
+function SelectedMoment({ moment, onNow, onRollBack }) {
   return html`<h2>${moment.name}</h2>
     ${moment.at && html`<${Moment} at=${moment.at} />`}
     <span class="space"></span>
-    ${!may("write") && html`<span class="dim">This token is read-only.</span>`}
+    ${!hasRole("write") && html`<span class="dim">This token is read-only.</span>`}
     <button type="button" onClick=${onNow}>Now</button>
-    <${Action} kind="main" id="go-back" onClick=${onBack}>Roll back to here …<//>`;
+    <${WriteButton} kind="main" id="go-back" onClick=${onRollBack}>Roll back to here …<//>`;
 }
 
-function Done({ info, answer, moment, onUndo, onClose }) {
-  const took = answer.took_ms ? ` in ${duration(answer.took_ms)}` : "";
+function RollbackResult({ info, response, moment, onUndo, onClose }) {
+  const durationText = response.took_ms ? ` in ${formatDuration(response.took_ms)}` : "";
   return html`<p class="good" role="status" id="done">
-    Back at ${moment.name}: ${many(answer.undone ?? answer.from_lvc - answer.to_lvc, "change")} undone${took}.${" "}
+    Back at ${moment.name}: ${pluralize(response.undone ?? response.from_lvc - response.to_lvc, "change")} undone${durationText}.${" "}
     The replaced state is${" "}
-    <a href=${`#/spaces/${info.name}?at=${answer.left_snapshot}`}>snapshot ${answer.left_snapshot}</a>.${" "}
-    ${!moment.isUndo && html`<${Action} onClick=${onUndo}>Undo …<//> `}
+    <a href=${`#/spaces/${info.name}?at=${response.left_snapshot}`}>snapshot ${response.left_snapshot}</a>.${" "}
+    ${!moment.isUndo && html`<${WriteButton} onClick=${onUndo}>Undo …<//> `}
     <button type="button" onClick=${onClose} aria-label="Close">×</button></p>
-    <${Warnings} report=${answer} />`;
+    <${Warnings} report=${response} />`;
 }

@@ -1,89 +1,89 @@
-// All spaces: search inside their names, in an order of one's choice, page by page.
+// The Spaces view: a paginated list that can be sorted, and searched by any part of a name.
 import { html, useEffect, useState } from "./html.js";
-import { follow, get } from "./session.js";
+import { subscribe, get } from "./session.js";
 import { useLoad } from "./store.js";
-import { count, many, size } from "./format.js";
-import { Action, Moment, Search, Trouble, useChange, Waiting } from "./parts.js";
-import { TakeBackBad } from "./selective.js";
+import { formatCount, pluralize, formatSize } from "./format.js";
+import { WriteButton, Moment, SearchField, ErrorMessage, useMutation, Loading } from "./parts.js";
+import { SelectiveRollbackDialog } from "./selective.js";
 
-const LISTED = 50, NAMES = 1000, RANKED = 1000;  // by size or change the node knows no more
+const PAGE_SIZE = 50, NAMES_PER_REQUEST = 1000, RANKED_SPACES_MAX = 1000;  // the node sorts only this many by size or last change
 
-const Row = ({ one }) => html`<tr>
-  <th scope="row"><a href=${`#/spaces/${encodeURIComponent(one.name)}`}>${one.name}</a>${" "}
-    ${one.state !== "active" && html`<span class="badge warn">${one.state.replace("_", " ")}</span>`}</th>
-  <td>${one.changed ? html`<${Moment} at=${one.changed} />`
-    : html`<span class="dim" title=${`created ${one.created}`}>${one.lvc ? "long ago" : "not yet"}</span>`}</td>
-  <td class="number">${size(one.size)}</td>
-  <td class="number spare">${one.lvc}</td>
+const Row = ({ space }) => html`<tr>
+  <th scope="row"><a href=${`#/spaces/${encodeURIComponent(space.name)}`}>${space.name}</a>${" "}
+    ${space.state !== "active" && html`<span class="badge warn">${space.state.replace("_", " ")}</span>`}</th>
+  <td>${space.changed ? html`<${Moment} at=${space.changed} />`
+    : html`<span class="dim" title=${`created ${space.created}`}>${space.lvc ? "long ago" : "not yet"}</span>`}</td>
+  <td class="number">${formatSize(space.size)}</td>
+  <td class="number spare">${space.lvc}</td>
 </tr>`;
 
-/** The head of a column that the list can be put in order by. */
-const Sorted = ({ by, sort, pick, kind, children }) => html`
-  <th class=${kind} aria-sort=${by !== sort ? undefined : by === "name" ? "ascending" : "descending"}>
-    <button type="button" onClick=${() => pick(by)}>${children}</button></th>`;
+const SortableHeader = ({ column, sort, onSort, kind, children }) => html`
+  <th class=${kind} aria-sort=${column !== sort ? undefined : column === "name" ? "ascending" : "descending"}>
+    <button type="button" onClick=${() => onSort(column)}>${children}</button></th>`;
 
-const None = ({ text }) => text
+const EmptyMessage = ({ text }) => text
   ? html`<p class="dim">No space has “${text}” in its name.</p>`
   : html`<p>There are no spaces yet. Create one with <code>lastgood space create lobby</code>, or from Python with${" "}
       <code>await store.space("lobby", create=True)</code>.</p>`;
 
-/** All spaces that a search has found, as a rollback names them: by the text if their names begin with it. */
-async function chosen(text) {
+/** Selects all results of a search for a rollback: by `{prefix}` if all names begin with the text, or by `{names}`. */
+async function loadRollbackScope(text) {
   const names = [];
-  for (let found = null; text && (!found || (found.spaces.length && names.length < found.count));) {
-    found = await get(`v1/catalogue?${new URLSearchParams({ contains: text, from: names.length, limit: NAMES })}`);
-    names.push(...found.spaces.map(({ name }) => name));
+  for (let page = null; text && (!page || (page.spaces.length && names.length < page.count));) {
+    page = await get(`v1/catalogue?${new URLSearchParams({ contains: text, from: names.length, limit: NAMES_PER_REQUEST })}`);
+    names.push(...page.spaces.map(({ name }) => name));
   }
   return names.every((name) => name.startsWith(text)) ? { prefix: text } : { names };
 }
 
-/** `text`: what names have in them; addresses of 0.2 say `prefix`. `from`: place of the first one that is shown. */
-export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, go }) {
-  const first = Math.max(0, Number(from) || 0);
-  const query = new URLSearchParams({ contains: text, sort, from: first, limit: LISTED });
-  const { value, problem, stale, again } = useLoad((signal) => get(`v1/catalogue?${query}`, signal), [`${query}`], 5000);
-  const [entered, setEntered] = useState(false);  // Enter waits for the answer to what was typed
+/** `text` is the search text, which URLs from release 0.2 call `prefix`. `from` is the offset of the page. */
+export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, navigate }) {
+  const offset = Math.max(0, Number(from) || 0);
+  const query = new URLSearchParams({ contains: text, sort, from: offset, limit: PAGE_SIZE });
+  const { value, problem, isStale, reload } = useLoad((signal) => get(`v1/catalogue?${query}`, signal), [`${query}`], 5000);
+  // Enter opens the best match, but only once the results for the typed text have arrived.
+  const [isEnterPending, setEnterPending] = useState(false);
   useEffect(() => {
-    if (!entered || stale) return;
-    const one = value.spaces.find(({ name }) => name === text) ?? value.spaces[0];
-    setEntered(false);
-    if (one) go(`spaces/${encodeURIComponent(one.name)}`);
-  }, [entered, stale]);
-  useEffect(() => follow((event) => (!event || /^(space|spaces|rollback|update)\./.test(event.type)) && again()), []);
-  const show = (part, replace) => {
-    const { text: wanted, sort: by, from: place } = { text, sort, from: 0, ...part };
-    go("spaces", { ...(wanted && { text: wanted }), ...(by !== "name" && { sort: by }), ...(place > 0 && { from: place }) }, replace);
+    if (!isEnterPending || isStale) return;
+    const space = value.spaces.find(({ name }) => name === text) ?? value.spaces[0];
+    setEnterPending(false);
+    if (space) navigate(`spaces/${encodeURIComponent(space.name)}`);
+  }, [isEnterPending, isStale]);
+  useEffect(() => subscribe((event) => (!event || /^(space|spaces|rollback|update)\./.test(event.type)) && reload()), []);
+  const updateQuery = (changes, replace) => {
+    const { text: searchText, sort: column, from: newOffset } = { text, sort, from: 0, ...changes };
+    navigate("spaces", { ...(searchText && { text: searchText }), ...(column !== "name" && { sort: column }), ...(newOffset > 0 && { from: newOffset }) }, replace);
   };
-  const search = (wanted) => {
-    setEntered(false);
-    show({ text: wanted.trim() }, true);
+  const search = (searchText) => {
+    setEnterPending(false);
+    updateQuery({ text: searchText.trim() }, true);
   };
-  const [asking, setAsking] = useState(null);
-  const [busy, refused, run] = useChange();
-  const sorted = { sort, pick: (by) => show({ sort: by }) };
-  const last = first + (value?.spaces.length ?? 0);
+  const [rollbackScope, setRollbackScope] = useState(null);
+  const [busy, scopeProblem, run] = useMutation();
+  const sortProps = { sort, onSort: (column) => updateQuery({ sort: column }) };
+  const endOffset = offset + (value?.spaces.length ?? 0);
   return html`
     <header class="title">
       <h1>Spaces</h1>
-      <${Search} text=${text} label="Search by name" onSearch=${search} onEnter=${() => setEntered(true)} autofocus />
-      ${!stale && value.count > 0 && html`<span class="dim">${many(value.count, "space")}${
-        value.count > value.spaces.length && last > first && `, showing ${count(first + 1)} to ${count(last)}`}</span>
-        <${Action} disabled=${busy} onClick=${async () => setAsking(await run(() => chosen(text)))}>Roll back …<//>`}
+      <${SearchField} text=${text} label="Search by name" onSearch=${search} onEnter=${() => setEnterPending(true)} autofocus />
+      ${!isStale && value.count > 0 && html`<span class="dim">${pluralize(value.count, "space")}${
+        value.count > value.spaces.length && endOffset > offset && `, showing ${formatCount(offset + 1)} to ${formatCount(endOffset)}`}</span>
+        <${WriteButton} disabled=${busy} onClick=${async () => setRollbackScope(await run(() => loadRollbackScope(text)))}>Roll back …<//>`}
     </header>
-    <${Waiting} value=${value} problem=${problem} />
-    <${Trouble} problem=${refused} />
-    ${asking && html`<${TakeBackBad} ...${asking} onClose=${() => setAsking(null)} />`}
-    ${!stale && value.count === 0 && html`<${None} text=${text} />`}
-    ${value?.spaces.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${stale}>
+    <${Loading} value=${value} problem=${problem} />
+    <${ErrorMessage} problem=${scopeProblem} />
+    ${rollbackScope && html`<${SelectiveRollbackDialog} ...${rollbackScope} onClose=${() => setRollbackScope(null)} />`}
+    ${!isStale && value.count === 0 && html`<${EmptyMessage} text=${text} />`}
+    ${value?.spaces.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${isStale}>
       <thead><tr>
-        <${Sorted} by="name" ...${sorted}>Name<//><${Sorted} by="changed" ...${sorted}>Last change<//>
-        <${Sorted} by="size" kind="number" ...${sorted}>Size<//>
+        <${SortableHeader} column="name" ...${sortProps}>Name<//><${SortableHeader} column="changed" ...${sortProps}>Last change<//>
+        <${SortableHeader} column="size" kind="number" ...${sortProps}>Size<//>
         <th class="number spare">Version</th></tr></thead>
-      <tbody>${value.spaces.map((one) => html`<${Row} key=${one.name} one=${one} />`)}</tbody>
+      <tbody>${value.spaces.map((space) => html`<${Row} key=${space.name} space=${space} />`)}</tbody>
     </table></div>`}
     <nav class="pages" aria-label="Pages">
-      ${first > 0 && html`<button type="button" onClick=${() => show({ from: first - LISTED })}>Previous</button>`}
-      ${value?.count > last && last > first && (sort === "name" || last < RANKED) && html`
-        <button type="button" onClick=${() => show({ from: first + LISTED })}>Next</button>`}
+      ${offset > 0 && html`<button type="button" onClick=${() => updateQuery({ from: offset - PAGE_SIZE })}>Previous</button>`}
+      ${value?.count > endOffset && endOffset > offset && (sort === "name" || endOffset < RANKED_SPACES_MAX) && html`
+        <button type="button" onClick=${() => updateQuery({ from: offset + PAGE_SIZE })}>Next</button>`}
     </nav>`;
 }

@@ -1,92 +1,97 @@
-// Values that several parts of the page follow, and hooks around them.
+// Observable values that components share, the hook that loads data, and the node's clock.
 import { useEffect, useReducer, useRef, useState } from "./html.js";
 
-export function store(value) {
-  const heard = new Set();
+export function createStore(value) {
+  const listeners = new Set();
   return {
     get value() { return value; },
-    set(part) {
-      value = { ...value, ...part };
-      for (const tell of [...heard]) tell();
+    set(changes) {
+      value = { ...value, ...changes };
+      for (const listener of [...listeners]) listener();
     },
-    listen(tell) {
-      heard.add(tell);
-      return () => heard.delete(tell);
+    listen(listener) {
+      listeners.add(listener);
+      return () => listeners.delete(listener);
     },
   };
 }
 
-export function useStore(one) {
-  const [, draw] = useReducer((count) => count + 1, 0);
-  const { value } = one;
+export function useStore(store) {
+  const [, rerender] = useReducer((count) => count + 1, 0);
+  const { value } = store;
   useEffect(() => {
-    if (one.value !== value) draw();  // it changed before anybody listened
-    return one.listen(draw);
-  }, [one]);
+    if (store.value !== value) rerender();  // it changed between the render and this effect
+    return store.listen(rerender);
+  }, [store]);
   return value;
 }
 
-const AGAIN_MS = 2000;  // after an outage, of which no part of the page is to go on telling
+const RETRY_MS = 2000;  // short, so that error messages disappear soon after an outage
 
 /**
- * What `load(signal)` gives, asked for anew when `deps` change, every `everyMs` while the page is seen, and by `again()`,
- * which is done when that is there. So is what no node could answer.
- * The last value stays until the next one is there, and beside a `problem`. `stale`: there is none for these `deps` yet.
+ * Returns `{value, problem, isStale, reload}` for the result of `load(signal)`.
+ *
+ * It loads again when `deps` change, every `intervalMs` while the page is visible, after any error other than a 4xx
+ * response, and on `reload()`, whose promise resolves when that load has finished. For the same `deps`, at most one
+ * load runs and one is queued.
+ *
+ * The previous value remains during a load and after an error. `isStale` means that no value has been loaded for the
+ * current `deps` yet.
  */
-export function useLoad(load, deps, everyMs = 0) {
-  const [{ loadedFor, ...found }, set] = useState({ value: null, problem: null, loadedFor: null });
-  const again = useRef(() => {});
+export function useLoad(load, deps, intervalMs = 0) {
+  const [{ loadedDeps, ...outcome }, setState] = useState({ value: null, problem: null, loadedDeps: null });
+  const reload = useRef(() => {});
   useEffect(() => {
-    const gone = new AbortController();
-    let timer = 0, running = null, next = null;
-    const once = async () => {
-      let pauseMs = everyMs;
+    const controller = new AbortController();
+    let timer = 0, runningLoad = null, queuedLoad = null;
+    const loadOnce = async () => {
+      let delayMs = intervalMs;
       try {
-        const value = await load(gone.signal);
-        if (!gone.signal.aborted) set({ value, problem: null, loadedFor: deps });
+        const value = await load(controller.signal);
+        if (!controller.signal.aborted) setState({ value, problem: null, loadedDeps: deps });
       } catch (problem) {
-        if (!gone.signal.aborted) set((last) => ({ ...last, problem }));
-        if (!(problem.status >= 400 && problem.status < 500)) pauseMs = AGAIN_MS;
+        if (!controller.signal.aborted) setState((previous) => ({ ...previous, problem }));
+        if (!(problem.status >= 400 && problem.status < 500)) delayMs = RETRY_MS;
       }
-      if (pauseMs && !next && !gone.signal.aborted) timer = setTimeout(() => document.hidden ? sleep() : run(), pauseMs);
+      if (delayMs && !queuedLoad && !controller.signal.aborted) timer = setTimeout(() => document.hidden ? loadWhenVisible() : queueLoad(), delayMs);
     };
-    const run = () => {
+    const queueLoad = () => {
       clearTimeout(timer);
-      next ??= Promise.resolve(running).then(() => {
-        next = null;
-        return gone.signal.aborted ? null : running = once();
+      queuedLoad ??= Promise.resolve(runningLoad).then(() => {
+        queuedLoad = null;
+        return controller.signal.aborted ? null : runningLoad = loadOnce();
       });
-      return next;
+      return queuedLoad;
     };
-    const sleep = () => document.addEventListener("visibilitychange", run, { once: true, signal: gone.signal });
-    again.current = run;
-    run();
+    const loadWhenVisible = () => document.addEventListener("visibilitychange", queueLoad, { once: true, signal: controller.signal });
+    reload.current = queueLoad;
+    queueLoad();
     return () => {
       clearTimeout(timer);
-      gone.abort();
+      controller.abort();
     };
   }, deps);
-  const stale = !loadedFor?.every((one, place) => Object.is(one, deps[place]));
-  return { ...found, stale, again: () => again.current() };
+  const isStale = !loadedDeps?.every((dependency, index) => Object.is(dependency, deps[index]));
+  return { ...outcome, isStale, reload: () => reload.current() };
 }
 
-/** The time in ms as the node's clock has it, anew every `everyMs`. */
-export function useNow(everyMs = 1000) {
-  const [now, set] = useState(clock.now());
+/** Returns the node's time in milliseconds, and updates it every `intervalMs`. */
+export function useNow(intervalMs = 1000) {
+  const [now, setNow] = useState(clock.now());
   useEffect(() => {
-    const timer = setInterval(() => set(clock.now()), everyMs);
+    const timer = setInterval(() => setNow(clock.now()), intervalMs);
     return () => clearInterval(timer);
-  }, [everyMs]);
+  }, [intervalMs]);
   return now;
 }
 
-/** The node's clock: deadlines are its times, and the browser's clock may be wrong. */
+/** An estimate of the node's clock. Deadlines refer to that clock, and the browser's may be wrong. */
 export const clock = {
-  ahead: 0,
-  now: () => Date.now() + clock.ahead,
-  /** `date`: the header of an answer that took `tookMs`. It has whole seconds, so small differences count as none. */
-  heard(date, tookMs) {
-    const ahead = Date.parse(date) + 500 - (Date.now() - tookMs / 2);
-    if (Number.isFinite(ahead)) clock.ahead = Math.abs(ahead) < 1500 ? 0 : ahead;
+  offsetMs: 0,
+  now: () => Date.now() + clock.offsetMs,
+  /** The Date header has a resolution of one second, so small offsets are ignored. */
+  synchronize(dateHeader, latencyMs) {
+    const offsetMs = Date.parse(dateHeader) + 500 - (Date.now() - latencyMs / 2);
+    if (Number.isFinite(offsetMs)) clock.offsetMs = Math.abs(offsetMs) < 1500 ? 0 : offsetMs;
   },
 };

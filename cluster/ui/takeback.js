@@ -1,64 +1,71 @@
-// Rollbacks of many spaces: each has a preview, and what is confirmed is what is done.
-// An update that was confirmed is taken back: its spaces, and the route that it moved, as `Routes.take_back` does it.
-// So is a rollback of many spaces, by its `undo`.
+// Previews and performs rollbacks of many spaces. This includes the undo of such a rollback, and the reversal of a
+// confirmed update together with its route, as in the SDK's `Routes.take_back`.
+//
+// A preview is `{body, report}`: the body of POST /v1/rollbacks, and the response to its dry run. In a report, `made`
+// counts the spaces that were created since the target moment, and `without` lists those that are skipped.
 import { useState } from "./html.js";
-import { ask, get, session } from "./session.js";
-import { useChange } from "./parts.js";
-import { readRoutes, wentBack } from "./rules.js";
+import { request, get, session } from "./session.js";
+import { useMutation } from "./parts.js";
+import { readRoutes, rollbackSteps } from "./rules.js";
 
-const COUNTS = ["changed", "writes", "made", "restored"];
+const COMPARED_COUNTS = ["changed", "writes", "made", "restored"];
 
-const refusal = (text) => Object.assign(new Error(text), { status: 409 });  // `useLoad` does not ask again
+const permanentError = (message) => Object.assign(new Error(message), { status: 409 });  // `useLoad` does not retry it
 
-/** What the request would do to spaces. It changes nothing, so a failure leaves no outcome open. */
-export async function preview({ fence, steps, ...target }, signal) {
+/**
+ * Returns the report of a dry run, which omits the route's `fence` and `steps`. It changes nothing, so its errors are
+ * stripped of `isOutcomeUnknown`.
+ */
+export async function previewRollback({ fence, steps, ...target }, signal) {
   try {
-    return await ask("POST", "v1/rollbacks", { body: { ...target, dry_run: true }, signal });
+    return await request("POST", "v1/rollbacks", { body: { ...target, dry_run: true }, signal });
   } catch ({ message, status }) {
     throw Object.assign(new Error(message), { status });
   }
 }
 
-async function routeBack({ update, service }, signal) {
+async function planRouteRollback({ update, service }, signal) {
   const [route] = readRoutes((await get(`v1/keys?prefix=route/${service}/`, signal)).entries);
-  if (route?.release?.update !== update) throw refusal(`The route of ${service} has changed since.`);
-  return { fence: route.spaces, steps: wentBack(route, route.release.before) };
+  if (route?.release?.update !== update) throw permanentError(`The route of ${service} has changed since.`);
+  return { fence: route.spaces, steps: rollbackSteps(route, route.release.before) };
 }
 
 /**
- * `one`: a row of the history. Gives `{found, asked}`: what would be undone, and the request that does it, all at once or
- * nothing. It is made only here, so that a repeat is the same request.
+ * Returns the preview for atomically reversing a history entry. The body is built only here, so that a retry sends an
+ * identical request.
  */
-export async function wouldTakeBack(one, signal) {
-  if (session.value.fleet && one.service && !one.undo) {  // a node would name a command that leaves the route as it is
-    throw refusal(`This concerns all clusters of the fleet. Use: lastgood route rollback ${one.service} --spaces`);
+export async function previewReversal(entry, signal) {
+  // The node would reject this too, but would suggest a command that does not roll back the route.
+  if (session.value.fleet && entry.service && !entry.undo) {
+    throw permanentError(`This concerns all clusters of the fleet. Use: lastgood route rollback ${entry.service} --spaces`);
   }
-  const target = one.undo ? { to: one.undo, only: one.only } : { update: one.update, keep_new: true };
-  const asked = { ...target, ...(one.service && await routeBack(one, signal)) };
-  return { asked, found: await preview(asked, signal) };
+  const target = entry.undo ? { to: entry.undo, only: entry.only } : { update: entry.update, keep_new: true };
+  const body = { ...target, ...(entry.service && await planRouteRollback(entry, signal)) };
+  return { body, report: await previewRollback(body, signal) };
 }
 
 /**
- * Keeps a rollback to its preview `dry`, `{asked, found}`. `confirm(reason)` gives the node's answer, or null.
+ * Makes a rollback match its preview. `confirm(reason)` returns the node's response, or null.
  *
- * If the preview lists all its spaces, the request names these. Else the preview is made again first, and if it differs, it
- * becomes `found`, with `outdated`, and nothing is done. That happens only once, or a busy writer could keep the rollback off.
+ * If the preview lists all affected spaces, the request is restricted to them. Otherwise the dry run is repeated first.
+ * If its counts differ, nothing is rolled back: it replaces `report`, and `isOutdated` is set. That happens only once,
+ * so that a busy writer cannot prevent the rollback.
  */
-export function useRollback(dry) {
-  const [busy, problem, run] = useChange();
-  const [newer, setNewer] = useState(null);  // {of, found}
-  const outdated = newer?.of === dry;
-  const found = outdated ? newer.found : dry?.found;
+export function useRollback(preview) {
+  const [busy, problem, run] = useMutation();
+  const [refreshed, setRefreshed] = useState(null);  // a newer `report`, and the `preview` to which it belongs
+  const isOutdated = refreshed?.preview === preview;
+  const report = isOutdated ? refreshed.report : preview?.report;
   const confirm = (reason) => run(async (headers) => {
-    const names = found.changed > 0 && found.spaces?.length === found.changed && found.spaces.map(({ space }) => space);
-    if (!names && !outdated && !problem?.open) {  // a repeat would find its own effect
-      const now = await preview(dry.asked);
-      if (COUNTS.some((name) => now[name] !== found[name])) {
-        setNewer({ of: dry, found: now });
+    const names = report.changed > 0 && report.spaces?.length === report.changed && report.spaces.map(({ space }) => space);
+    if (!names && !isOutdated && !problem?.isOutcomeUnknown) {  // a repeat would find its own effect
+      const currentReport = await previewRollback(preview.body);
+      if (COMPARED_COUNTS.some((name) => currentReport[name] !== report[name])) {
+        setRefreshed({ preview, report: currentReport });
         return null;
       }
     }
-    return ask("POST", "v1/rollbacks", { body: { ...dry.asked, ...(names && { names }), reason }, headers });
+    return request("POST", "v1/rollbacks", { body: { ...preview.body, ...(names && { names }), reason }, headers });
   });
-  return { found, outdated, confirm, busy, problem, run };
+  return { report, isOutdated, confirm, busy, problem, run };
 }

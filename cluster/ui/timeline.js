@@ -1,149 +1,152 @@
-// The time line of a space: how much was written when, with snapshots, updates and rollbacks. A click picks a moment.
+// The timeline of a space: its writes, snapshots, updates and rollbacks. A click selects a moment.
+// Throughout this module, `x` is the function that converts a time to a horizontal position in pixels.
 import { html, useEffect, useRef, useState } from "./html.js";
-import { moments, time } from "./format.js";
+import { axisTicks, formatTime } from "./format.js";
 
-const HEIGHT = 132, LANE = 18, BASE = 108, TOP = 40, COLUMN = 4, LETTER_PX = 6.5, DRAWN_PX = 12, NOTE_PX = 70, FOOT = 16;
-export const TICK_PX = 90;
-const KEYS = { ArrowLeft: -1, ArrowRight: 1, PageUp: -10, PageDown: 10 };
+const HEIGHT = 132, MARKER_Y = 18, AXIS_Y = 108, BARS_TOP_Y = 40, COLUMN_PX = 4, LETTER_PX = 6.5, DRAG_MIN_PX = 12, HOVER_LABEL_PX = 70, TICK_LABEL_OFFSET_PX = 16;
+export const TICK_SPACING_PX = 90;
+const VERSION_STEP_BY_KEY = { ArrowLeft: -1, ArrowRight: 1, PageUp: -10, PageDown: 10 };
 
-/** The width of an element in pixels, as it changes. */
+/** Returns a ref to attach to an element, and the element's current width in pixels. */
 export function useWidth() {
   const ref = useRef(null);
-  const [width, set] = useState(0);
+  const [width, setWidth] = useState(0);
   useEffect(() => {
-    const watch = new ResizeObserver(([one]) => set(Math.floor(one.contentRect.width)));
-    watch.observe(ref.current);
-    return () => watch.disconnect();
+    const observer = new ResizeObserver(([entry]) => setWidth(Math.floor(entry.contentRect.width)));
+    observer.observe(ref.current);
+    return () => observer.disconnect();
   }, []);
   return [ref, width];
 }
 
-/** Writes for each column of pixels. A sample stands for all versions since the one before. */
-function columns(known, x, width, lives) {
-  const found = new Map();
-  let before = null;
-  for (const one of [...known.values()].sort((a, b) => a.lvc - b.lvc)) {
-    const stands = before ? one.lvc - before.lvc : 1;
-    const last = Math.floor(x(one.at) / COLUMN), first = stands > 1 ? Math.floor(x(before.at) / COLUMN) : last;
-    for (let column = Math.max(0, first); column <= Math.min(width / COLUMN, last); column++) {
-      const held = found.get(column) ?? { column, writes: 0, lives: false };
-      found.set(column, { column, writes: held.writes + stands / (last - first + 1), lives: held.lives || lives(one.lvc) });
+/** Distributes the writes over columns. Each sampled version represents all versions since the previous sample. */
+function computeBars(versions, x, width, survives) {
+  const barsByColumn = new Map();
+  let previous = null;
+  for (const version of [...versions.values()].sort((a, b) => a.lvc - b.lvc)) {
+    const writeCount = previous ? version.lvc - previous.lvc : 1;
+    const lastColumn = Math.floor(x(version.at) / COLUMN_PX), firstColumn = writeCount > 1 ? Math.floor(x(previous.at) / COLUMN_PX) : lastColumn;
+    for (let column = Math.max(0, firstColumn); column <= Math.min(width / COLUMN_PX, lastColumn); column++) {
+      const bar = barsByColumn.get(column) ?? { column, writes: 0, survives: false };
+      barsByColumn.set(column, { column, writes: bar.writes + writeCount / (lastColumn - firstColumn + 1), survives: bar.survives || survives(version.lvc) });
     }
-    before = one;
+    previous = version;
   }
-  return [...found.values()];
+  return [...barsByColumn.values()];
 }
 
-function Writes({ known, x, width, lives }) {
-  const bars = columns(known, x, width, lives);
-  const most = Math.max(1, ...bars.map((one) => one.writes));
-  return bars.map((one) => {
-    const height = 2 + (BASE - TOP - 2) * Math.sqrt(one.writes / most);
-    return html`<rect class=${one.lives ? "writes" : "writes undone"} x=${one.column * COLUMN} width=${COLUMN - 1}
-      y=${BASE - height} height=${height} />`;
+function Writes({ versions, x, width, survives }) {
+  const bars = computeBars(versions, x, width, survives);
+  const writesMax = Math.max(1, ...bars.map((bar) => bar.writes));
+  return bars.map((bar) => {
+    const height = 2 + (AXIS_Y - BARS_TOP_Y - 2) * Math.sqrt(bar.writes / writesMax);
+    return html`<rect class=${bar.survives ? "writes" : "writes undone"} x=${bar.column * COLUMN_PX} width=${COLUMN_PX - 1}
+      y=${AXIS_Y - height} height=${height} />`;
   });
 }
 
-function Update({ one, x, width }) {
-  const start = x(one.opened), stop = one.ended ? x(one.ended) : width;
-  return html`<rect class=${`update ${one.state}`} x=${start} width=${Math.max(3, stop - start)}
-    y=${LANE} height=${BASE - LANE}><title>update ${one.label}: ${one.state}</title></rect>`;
+function Update({ update, x, width }) {
+  const startX = x(update.opened), endX = update.ended ? x(update.ended) : width;
+  return html`<rect class=${`update ${update.state}`} x=${startX} width=${Math.max(3, endX - startX)}
+    y=${MARKER_Y} height=${AXIS_Y - MARKER_Y}><title>update ${update.label}: ${update.state}</title></rect>`;
 }
 
-/** An arrow back to the time of the version whose content came back. */
-function Rollback({ one, known, x }) {
-  const back = known.get(one.to_lvc);
-  const stop = back ? Math.max(0, x(back.at)) : x(one.at) - 14;
-  return html`<g class=${one.only ? "rollback field" : "rollback"}>
-    <title>${one.only ? `rollback of only ${one.only}` : `rollback to version ${one.to_lvc}`}</title>
-    <path d=${`M${x(one.at)} ${BASE} V${LANE + 4} H${stop} m5 -4 l-5 4 l5 4`} /></g>`;
+/** Draws an arrow from a rollback to the version that it restored. */
+function Rollback({ rollback, versions, x }) {
+  const target = versions.get(rollback.to_lvc);
+  const endX = target ? Math.max(0, x(target.at)) : x(rollback.at) - 14;
+  return html`<g class=${rollback.only ? "rollback field" : "rollback"}>
+    <title>${rollback.only ? `rollback of only ${rollback.only}` : `rollback to version ${rollback.to_lvc}`}</title>
+    <path d=${`M${x(rollback.at)} ${AXIS_Y} V${MARKER_Y + 4} H${endX} m5 -4 l-5 4 l5 4`} /></g>`;
 }
 
-/** With as much of the label as fits before `next`; all of it is in the list. */
-function Snapshot({ one, next, x }) {
-  const start = x(one.created), room = Math.floor((next - start - 20) / LETTER_PX), label = one.label ?? "";
-  const text = label.length <= room ? label : room > 3 ? `${label.slice(0, room - 1)}…` : "";
-  return html`<g class="snapshot"><title>snapshot ${one.id} ${label}</title>
-    <line x1=${start} x2=${start} y1=${LANE - 4} y2=${BASE} />
-    <path d=${`M${start} ${LANE - 10} l5 5 l-5 5 l-5 -5z`} />
-    <text x=${start + 8} y=${LANE - 1}>${text}</text></g>`;
+/** Draws a snapshot with as much of its label as fits before `nextX`. */
+function Snapshot({ snapshot, nextX, x }) {
+  const startX = x(snapshot.created), charsMax = Math.floor((nextX - startX - 20) / LETTER_PX), label = snapshot.label ?? "";
+  const text = label.length <= charsMax ? label : charsMax > 3 ? `${label.slice(0, charsMax - 1)}…` : "";
+  return html`<g class="snapshot"><title>snapshot ${snapshot.id} ${label}</title>
+    <line x1=${startX} x2=${startX} y1=${MARKER_Y - 4} y2=${AXIS_Y} />
+    <path d=${`M${startX} ${MARKER_Y - 10} l5 5 l-5 5 l-5 -5z`} />
+    <text x=${startX + 8} y=${MARKER_Y - 1}>${text}</text></g>`;
 }
 
-const anchor = (at, width, room) => at < room ? "start" : at > width - room ? "end" : "middle";
+const textAnchor = (position, width, margin) => position < margin ? "start" : position > width - margin ? "end" : "middle";
 
-/** Round moments as lines from `top` to `base`, with their texts below. */
-export const Ticks = ({ from, to, x, width, top, base }) => moments(from, to, Math.max(2, width / TICK_PX)).map(([at, text]) => html`<g>
-  <line class="tick" x1=${x(at)} x2=${x(at)} y1=${top} y2=${base} />
-  <text x=${x(at)} y=${base + FOOT} text-anchor=${anchor(x(at), width, 30)}>${text}</text></g>`);
+/** Draws labelled vertical lines at round times. */
+export const Ticks = ({ from, to, x, width, top, axisY }) => axisTicks(from, to, Math.max(2, width / TICK_SPACING_PX)).map(([at, text]) => html`<g>
+  <line class="tick" x1=${x(at)} x2=${x(at)} y1=${top} y2=${axisY} />
+  <text x=${x(at)} y=${axisY + TICK_LABEL_OFFSET_PX} text-anchor=${textAnchor(x(at), width, 30)}>${text}</text></g>`);
 
 /**
- * A line of `width` pixels from `from` to `to` in ms, and what a pointer does on it: `pick(atMs)` for a click, `zoom(from, to)`
- * for a stretch that is drawn over it. `handlers` are for the element, `stretch` is to lie below all else and `hover` above.
+ * Maps the period between `from` and `to` (in milliseconds) to `width` pixels, and handles the pointer. A click calls
+ * `onPick(atMs)`, and a drag calls `onZoom(from, to)`. Attach `handlers` to the SVG element, and draw `dragOverlay`
+ * below the content and `hoverOverlay` above it.
  */
-export function useLine({ from, to, width, base, pick, zoom }) {
-  const [hover, setHover] = useState(null);
-  const [drawn, setDrawn] = useState(null);  // where a stretch was begun
+export function useTimeAxis({ from, to, width, axisY, onPick, onZoom }) {
+  const [hoverMs, setHoverMs] = useState(null);
+  const [dragStartMs, setDragStartMs] = useState(null);
   const x = (at) => (((typeof at === "string" ? Date.parse(at) : at) - from) / (to - from)) * width;
-  const where = ({ clientX, currentTarget }) => {
-    const share = (clientX - currentTarget.getBoundingClientRect().x) / width;
-    return from + Math.min(1, Math.max(0, share)) * (to - from);
+  const pointerTime = ({ clientX, currentTarget }) => {
+    const fraction = (clientX - currentTarget.getBoundingClientRect().x) / width;
+    return from + Math.min(1, Math.max(0, fraction)) * (to - from);
   };
-  const begin = (event) => {
-    event.currentTarget.setPointerCapture(event.pointerId);  // a stretch may end beside the line
-    setDrawn(where(event));
+  const startDrag = (event) => {
+    event.currentTarget.setPointerCapture(event.pointerId);  // a drag may end outside the element
+    setDragStartMs(pointerTime(event));
   };
-  const release = (event) => {
-    const at = where(event);
-    if (drawn && Math.abs(x(at) - x(drawn)) > DRAWN_PX) zoom(Math.min(at, drawn), Math.max(at, drawn));
-    else pick(at);
-    setDrawn(null);
+  const finishDrag = (event) => {
+    const at = pointerTime(event);
+    if (dragStartMs && Math.abs(x(at) - x(dragStartMs)) > DRAG_MIN_PX) onZoom(Math.min(at, dragStartMs), Math.max(at, dragStartMs));
+    else onPick(at);
+    setDragStartMs(null);
   };
-  const leave = () => {
-    setHover(null);
-    setDrawn(null);
+  const resetPointer = () => {
+    setHoverMs(null);
+    setDragStartMs(null);
   };
-  const late = x(hover) > width - NOTE_PX;
+  const isNearRightEdge = x(hoverMs) > width - HOVER_LABEL_PX;
   return {
     x,
-    handlers: { onPointerDown: begin, onPointerUp: release, onPointerMove: (event) => setHover(where(event)), onPointerLeave: leave },
-    stretch: drawn && hover && html`
-      <rect class="stretch" x=${Math.min(x(drawn), x(hover))} width=${Math.abs(x(hover) - x(drawn))} y="0" height=${base} />`,
-    hover: hover && html`<g class="hover">
-      <line x1=${x(hover)} x2=${x(hover)} y1="0" y2=${base} />
-      <text x=${x(hover) + (late ? -6 : 6)} y=${base - 6} text-anchor=${late ? "end" : "start"}>${time(hover)}</text></g>`,
+    handlers: { onPointerDown: startDrag, onPointerUp: finishDrag, onPointerMove: (event) => setHoverMs(pointerTime(event)), onPointerLeave: resetPointer },
+    dragOverlay: dragStartMs && hoverMs && html`
+      <rect class="stretch" x=${Math.min(x(dragStartMs), x(hoverMs))} width=${Math.abs(x(hoverMs) - x(dragStartMs))} y="0" height=${axisY} />`,
+    hoverOverlay: hoverMs && html`<g class="hover">
+      <line x1=${x(hoverMs)} x2=${x(hoverMs)} y1="0" y2=${axisY} />
+      <text x=${x(hoverMs) + (isNearRightEdge ? -6 : 6)} y=${axisY - 6} text-anchor=${isNearRightEdge ? "end" : "start"}>${formatTime(hoverMs)}</text></g>`,
   };
 }
 
 /**
- * From `from` to `to` in ms. `known` versions and `rows` as history.js has them; `lives(lvc)`: whether no rollback has undone
- * it; `picked`: a moment or null. `pick(atMs)` for a click, `zoom(from, to)` for a stretch drawn over it, `step(by)` for keys.
+ * `versions` comes from `useHistory`, and `rows` from `historyRows`. `survives(lvc)` is false if a rollback has undone
+ * that version. `selected` is a moment or null. The arrow and page keys call `onStep(versionDelta)`; see `useTimeAxis`
+ * for the other properties.
  */
-export function Timeline({ from, to, known, rows, lives, picked, pick, zoom, step }) {
+export function Timeline({ from, to, versions, rows, survives, selected, onPick, onZoom, onStep }) {
   const [ref, width] = useWidth();
-  const { x, handlers, stretch, hover } = useLine({ from, to, width, base: BASE, pick, zoom });
-  const of = (kind) => rows.filter((one) => one.kind === kind).map(({ one }) => one);
-  const snapshots = of("snapshot").filter((one) => x(one.created) >= 0).reverse();
-  const key = (event) => {
-    if (!(event.key in KEYS)) return;
-    step(KEYS[event.key]);
+  const { x, handlers, dragOverlay, hoverOverlay } = useTimeAxis({ from, to, width, axisY: AXIS_Y, onPick, onZoom });
+  const subjectsOf = (kind) => rows.filter((row) => row.kind === kind).map(({ subject: row }) => row);
+  const snapshots = subjectsOf("snapshot").filter((snapshot) => x(snapshot.created) >= 0).reverse();
+  const handleKey = (event) => {
+    if (!(event.key in VERSION_STEP_BY_KEY)) return;
+    onStep(VERSION_STEP_BY_KEY[event.key]);
     event.preventDefault();
   };
   return html`<div class="timeline" ref=${ref}>
     <svg width=${width} height=${HEIGHT} role="slider" tabindex="0" aria-label="Moment of the space"
-      aria-valuemin=${from} aria-valuemax=${to} aria-valuenow=${picked?.at ? Date.parse(picked.at) : to}
-      aria-valuetext=${picked ? `${picked.name}, ${picked.at ? time(picked.at) : "the oldest"}` : "now"}
-      onKeyDown=${key} ...${handlers}>
-      ${stretch}
-      <${Ticks} from=${from} to=${to} x=${x} width=${width} top=${LANE} base=${BASE} />
-      ${of("update").map((one) => html`<${Update} one=${one} x=${x} width=${width} />`)}
-      <${Writes} known=${known} x=${x} width=${width} lives=${lives} />
-      <line class="floor" x1="0" x2=${width} y1=${BASE} y2=${BASE} />
-      ${of("rollback").map((one) => html`<${Rollback} one=${one} known=${known} x=${x} />`)}
-      ${snapshots.map((one, place) => html`
-        <${Snapshot} one=${one} next=${snapshots[place + 1] ? x(snapshots[place + 1].created) : width} x=${x} />`)}
-      ${hover}
-      ${picked?.at && html`<g class="picked">
-        <line x1=${x(picked.at)} x2=${x(picked.at)} y1="0" y2=${BASE} /><circle cx=${x(picked.at)} cy=${BASE} r="5" /></g>`}
+      aria-valuemin=${from} aria-valuemax=${to} aria-valuenow=${selected?.at ? Date.parse(selected.at) : to}
+      aria-valuetext=${selected ? `${selected.name}, ${selected.at ? formatTime(selected.at) : "the oldest"}` : "now"}
+      onKeyDown=${handleKey} ...${handlers}>
+      ${dragOverlay}
+      <${Ticks} from=${from} to=${to} x=${x} width=${width} top=${MARKER_Y} axisY=${AXIS_Y} />
+      ${subjectsOf("update").map((update) => html`<${Update} update=${update} x=${x} width=${width} />`)}
+      <${Writes} versions=${versions} x=${x} width=${width} survives=${survives} />
+      <line class="floor" x1="0" x2=${width} y1=${AXIS_Y} y2=${AXIS_Y} />
+      ${subjectsOf("rollback").map((rollback) => html`<${Rollback} rollback=${rollback} versions=${versions} x=${x} />`)}
+      ${snapshots.map((snapshot, index) => html`
+        <${Snapshot} snapshot=${snapshot} nextX=${snapshots[index + 1] ? x(snapshots[index + 1].created) : width} x=${x} />`)}
+      ${hoverOverlay}
+      ${selected?.at && html`<g class="picked">
+        <line x1=${x(selected.at)} x2=${x(selected.at)} y1="0" y2=${AXIS_Y} /><circle cx=${x(selected.at)} cy=${AXIS_Y} r="5" /></g>`}
     </svg>
   </div>`;
 }

@@ -1,53 +1,54 @@
-// What this node copies from others or sends them, streams of clients, and the copies that other nodes get.
+// The Transfers view: this node's snapshot transfers and client streams, and the transfers that other nodes receive.
 import { html, useEffect } from "./html.js";
-import { follow, get } from "./session.js";
+import { subscribe, get } from "./session.js";
 import { useLoad } from "./store.js";
-import { duration, size } from "./format.js";
-import { consoleOf, others } from "./cluster.js";
-import { Moment, Waiting } from "./parts.js";
+import { formatDuration, formatSize } from "./format.js";
+import { consoleUrl, otherNodes } from "./cluster.js";
+import { Moment, Loading } from "./parts.js";
 
-const KINDS = { done: "good", failed: "bad", retrying: "warn" };
+const BADGE_CLASS_BY_STATE = { done: "good", failed: "bad", retrying: "warn" };
 
-function Transfer({ one }) {
-  const share = one.total_bytes ? one.done_bytes / one.total_bytes : Number(one.state === "done");
+function TransferRow({ transfer }) {
+  const progress = transfer.total_bytes ? transfer.done_bytes / transfer.total_bytes : Number(transfer.state === "done");
   return html`<tr>
-    <th scope="row" class="whole">${one.direction === "in" ? "↓" : "↑"} ${one.purpose} ${one.node && `on ${one.node}`}</th>
-    <td>${one.peer}</td>
-    <td><span class=${`badge ${KINDS[one.state] ?? ""}`}>${one.state}</span> ${one.reason}</td>
-    <td><progress value=${share} aria-label="Progress"></progress> ${size(one.done_bytes)} of ${size(one.total_bytes)}</td>
-    <td class="number">${one.state === "running" ? `${size(one.rate_bytes_per_s)}/s` : "–"}
-      ${one.limit_bytes_per_s && html` <span class="dim">of ${size(one.limit_bytes_per_s)}/s</span>`}</td>
-    <td class="number">${one.eta_s === null ? "–" : duration(one.eta_s * 1000)}</td>
-    <td><${Moment} at=${one.started} /></td>
+    <th scope="row" class="whole">${transfer.direction === "in" ? "↓" : "↑"} ${transfer.purpose} ${transfer.node && `on ${transfer.node}`}</th>
+    <td>${transfer.peer}</td>
+    <td><span class=${`badge ${BADGE_CLASS_BY_STATE[transfer.state] ?? ""}`}>${transfer.state}</span> ${transfer.reason}</td>
+    <td><progress value=${progress} aria-label="Progress"></progress> ${formatSize(transfer.done_bytes)} of ${formatSize(transfer.total_bytes)}</td>
+    <td class="number">${transfer.state === "running" ? `${formatSize(transfer.rate_bytes_per_s)}/s` : "–"}
+      ${transfer.limit_bytes_per_s && html` <span class="dim">of ${formatSize(transfer.limit_bytes_per_s)}/s</span>`}</td>
+    <td class="number">${transfer.eta_s === null ? "–" : formatDuration(transfer.eta_s * 1000)}</td>
+    <td><${Moment} at=${transfer.started} /></td>
   </tr>`;
 }
 
-/** Those of this node, followed. */
+/** Loads the transfers of this node and keeps them up to date. */
 export function useTransfers() {
-  const { value, problem, again } = useLoad((signal) => get("v1/transfers", signal), [], 1000);
-  useEffect(() => follow((event) => (!event || event.type.startsWith("transfer.")) && again()), []);
+  const { value, problem, reload } = useLoad((signal) => get("v1/transfers", signal), [], 1000);
+  useEffect(() => subscribe((event) => (!event || event.type.startsWith("transfer.")) && reload()), []);
   return { value, problem };
 }
 
-export const Streams = ({ rows }) => html`<div class="wide"><table>
+export const TransferTable = ({ rows }) => html`<div class="wide"><table>
   <thead><tr><th>What</th><th>Peer</th><th>State</th><th>Progress</th><th class="number">Rate</th>
     <th class="number">Left</th><th>Began</th></tr></thead>
-  <tbody>${rows.map((one) => html`<${Transfer} key=${`${one.id} ${one.direction}`} one=${one} />`)}</tbody>
+  <tbody>${rows.map((transfer) => html`<${TransferRow} key=${`${transfer.id} ${transfer.direction}`} transfer=${transfer} />`)}</tbody>
 </table></div>`;
 
 export function Transfers({ cluster }) {
-  const { value, problem } = useTransfers();
-  const elsewhere = others(cluster);
-  const copies = (cluster?.nodes ?? [])
-    .filter(({ copy }) => copy && !value?.some((own) => own.id === copy.id && own.direction === "in"))
-    .map((one) => ({ ...one.copy, node: one.id }));
-  const rows = value && [...copies, ...value];
+  const { value: localTransfers, problem } = useTransfers();
+  const peers = otherNodes(cluster);
+  // In a node's status, `copy` is the snapshot transfer that it is receiving.
+  const remoteTransfers = (cluster?.nodes ?? [])
+    .filter(({ copy: transfer }) => transfer && !localTransfers?.some((local) => local.id === transfer.id && local.direction === "in"))
+    .map((node) => ({ ...node.copy, node: node.id }));
+  const rows = localTransfers && [...remoteTransfers, ...localTransfers];
   return html`<h1>Transfers</h1>
-    <${Waiting} value=${value} problem=${problem} />
+    <${Loading} value=${localTransfers} problem=${problem} />
     ${rows?.length === 0 && html`<p class="dim">
       This node has had no transfers in the last ten minutes. Transfers for joining nodes, <code>lastgood send</code> and${" "}
       <code>lastgood backup run</code> appear here.</p>`}
-    ${rows?.length > 0 && html`<${Streams} rows=${rows} />`}
-    ${elsewhere.length > 0 && html`<p class="dim">Streams and finished transfers on other nodes:${" "}
-      ${elsewhere.map((one) => html`<a href=${consoleOf(one, "transfers")}>${one.id}</a> `)}</p>`}`;
+    ${rows?.length > 0 && html`<${TransferTable} rows=${rows} />`}
+    ${peers.length > 0 && html`<p class="dim">Streams and finished transfers on other nodes:${" "}
+      ${peers.map((node) => html`<a href=${consoleUrl(node, "transfers")}>${node.id}</a> `)}</p>`}`;
 }

@@ -1,38 +1,38 @@
-// A JSON value as a tree that opens where one clicks. Everything in it is text that users wrote.
+// Shows a JSON value as an expandable tree. Its content comes from users, and must be rendered only as text.
 import { html, useState } from "./html.js";
-import { json } from "./session.js";
-import { many } from "./format.js";
+import { toJson } from "./session.js";
+import { pluralize } from "./format.js";
 
-const OPEN_MAX = 12, OPEN_DEPTH = 3, SHOWN = 100, TEXT_MAX = 2000;
+const EXPANDED_CHILDREN_MAX = 12, EXPANDED_DEPTH = 3, INITIAL_CHILDREN = 100, LEAF_CHARS_MAX = 2000;
 
-const isTree = (value) => typeof value === "object" && value !== null && !JSON.isRawJSON?.(value);
+const isContainer = (value) => typeof value === "object" && value !== null && !JSON.isRawJSON?.(value);
 
-export const line = (text, most = 120) => text.length > most ? `${text.slice(0, most)}…` : text;
+export const truncate = (text, charsMax = 120) => text.length > charsMax ? `${text.slice(0, charsMax)}…` : text;
 
-/** A value in one line, at most `most` characters. */
-export const brief = (value, most) =>
-  line(["string", "object"].includes(typeof value) ? json(value) : String(value), most);
+/** Formats a value on one line, truncated after `charsMax` characters. */
+export const formatValue = (value, charsMax) =>
+  truncate(["string", "object"].includes(typeof value) ? toJson(value) : String(value), charsMax);
 
 const Name = ({ name }) => name !== undefined && html`<span class="key">${name}</span> `;
 
 export function Tree({ value, name, depth = 0 }) {
-  if (isTree(value)) return html`<${Branch} value=${value} name=${name} depth=${depth} />`;
-  return html`<div class="leaf"><${Name} name=${name} />${brief(value, TEXT_MAX)}</div>`;
+  if (isContainer(value)) return html`<${Branch} value=${value} name=${name} depth=${depth} />`;
+  return html`<div class="leaf"><${Name} name=${name} />${formatValue(value, LEAF_CHARS_MAX)}</div>`;
 }
 
 function Branch({ value, name, depth }) {
-  const list = Array.isArray(value);
-  const names = list ? value : Object.keys(value);  // of a long list only those that are shown are made
-  const [open, setOpen] = useState(depth === 0 || (depth < OPEN_DEPTH && names.length <= OPEN_MAX));
-  const [most, setMost] = useState(SHOWN);
-  const shown = names.slice(0, most).map((one, at) => list ? at : one);
-  const toggled = ({ target, currentTarget }) => target === currentTarget && setOpen(currentTarget.open);
-  return html`<details open=${open} onToggle=${toggled}>
-    <summary><${Name} name=${name} /><span class="dim">${many(names.length, list ? "item" : "field")}</span></summary>
-    ${open && html`<div class="inner">
-      ${shown.map((key) => html`<${Tree} key=${key} value=${value[key]} name=${key} depth=${depth + 1} />`)}
-      ${names.length > most && html`
-        <button type="button" onClick=${() => setMost(10 * most)}>${many(names.length - most, "more", "more")}</button>`}
+  const isArray = Array.isArray(value);
+  const members = isArray ? value : Object.keys(value);  // avoids creating a key for every item of a long array
+  const [isOpen, setIsOpen] = useState(depth === 0 || (depth < EXPANDED_DEPTH && members.length <= EXPANDED_CHILDREN_MAX));
+  const [limit, setLimit] = useState(INITIAL_CHILDREN);
+  const visibleKeys = members.slice(0, limit).map((member, index) => isArray ? index : member);
+  const handleToggle = ({ target, currentTarget }) => target === currentTarget && setIsOpen(currentTarget.open);
+  return html`<details open=${isOpen} onToggle=${handleToggle}>
+    <summary><${Name} name=${name} /><span class="dim">${pluralize(members.length, isArray ? "item" : "field")}</span></summary>
+    ${isOpen && html`<div class="inner">
+      ${visibleKeys.map((key) => html`<${Tree} key=${key} value=${value[key]} name=${key} depth=${depth + 1} />`)}
+      ${members.length > limit && html`
+        <button type="button" onClick=${() => setLimit(10 * limit)}>${pluralize(members.length - limit, "more", "more")}</button>`}
     </div>`}
   </details>`;
 }

@@ -2,9 +2,9 @@
 import { html, useEffect, useRef, useState } from "./html.js";
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
-import { count } from "./format.js";
-import { Action, SpaceLinks, Trouble } from "./parts.js";
-import { TakeBackBad } from "./selective.js";
+import { formatCount } from "./format.js";
+import { WriteButton, SpaceLinks, ErrorMessage } from "./parts.js";
+import { SelectiveRollbackDialog } from "./selective.js";
 
 const Example = ({ space, lvc, before, after }) => html`
   <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} /><span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
@@ -22,23 +22,23 @@ function FieldTable({ comparison, onPreview }) {
     <tbody>${rows.map((row) => html`<tr key=${`${row.path} ${row.change}`}>
       <th scope="row"><code>${row.path}</code></th>
       <td class="whole">${row.change}</td>
-      <td class="number half" data-label=${comparison.by}><b>${count(row.saves)}</b></td>
-      ${hasBaseline && html`<td class="number half" data-label=${baseline}>${count(row.baseline_saves)}</td>`}
+      <td class="number half" data-label=${comparison.by}><b>${formatCount(row.saves)}</b></td>
+      ${hasBaseline && html`<td class="number half" data-label=${baseline}>${formatCount(row.baseline_saves)}</td>`}
       <td class="grow">${row.example && html`<${Example} ...${row.example} />`}</td>
-      <td>${(row.where || comparison.before) && html`<${Action} onClick=${() => onPreview(row)}>Preview rollback …<//>`}</td>
+      <td>${(row.where || comparison.before) && html`<${WriteButton} onClick=${() => onPreview(row)}>Preview rollback …<//>`}</td>
     </tr>`)}</tbody>
   </table>`;
 }
 
 /** Examines the saves `by` a program in a period. */
-export function Unusual({ by, since, until, prefix, onClose }) {
+export function UnusualChanges({ by, since, until, prefix, onClose }) {
   // The query is fixed, because `since` advances for a program that has run for more than a day.
   const [query] = useState(() => new URLSearchParams({ changed_by: by, since, ...(until && { until }), prefix }));
   const { value: comparison, problem } = useLoad((signal) => get(`v1/changes/fields?${query}`, signal), []);
-  const [previewed, setPreviewed] = useState(null);
+  const [suggestion, setSuggestion] = useState(null);
   const preview = (row) => {
     const isWholeState = row.path === "*" && !row.where;  // a rollback of only `*` would not restore lost members
-    setPreviewed({ ...row, path: isWholeState ? "" : row.path, savedEarlier: comparison.saved_earlier });
+    setSuggestion({ ...row, path: isWholeState ? "" : row.path, savedEarlier: comparison.saved_earlier });
   };
   const section = useRef(null);
   useEffect(() => {
@@ -47,14 +47,14 @@ export function Unusual({ by, since, until, prefix, onClose }) {
   return html`<section id="unusual" aria-label="Unusual changes" ref=${section}>
     <header><h2>Unusual changes by ${by}</h2><span class="space"></span>
       <button type="button" onClick=${onClose} aria-label="Close">×</button></header>
-    <${Trouble} problem=${problem} />
+    <${ErrorMessage} problem=${problem} />
     ${!comparison && !problem && html`<p class="dim">Comparing saves …</p>`}
     ${comparison && html`
       <p>${comparison.summary}</p>
       <${FieldTable} comparison=${comparison} onPreview=${preview} />
       ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`<code>${path}</code> `)}</p>`}
       ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
-    ${previewed && html`<${TakeBackBad} prefix=${prefix} since=${comparison.before ?? ""} by=${by}
-      suggested=${previewed} onClose=${() => setPreviewed(null)} />`}
+    ${suggestion && html`<${SelectiveRollbackDialog} prefix=${prefix} since=${comparison.before ?? ""} by=${by}
+      suggestion=${suggestion} onClose=${() => setSuggestion(null)} />`}
   </section>`;
 }

@@ -1,5 +1,5 @@
-# With docker-compose.yml, for the partition experiment (python -m lastgood_server.chaos.transfer_cuts.compose): a journal that is soon gone,
-# and installs that take long enough to be cut.
+# Overrides docker-compose.yml for the partition experiment (`make compose-partition`). The small journal forces a
+# lagging node to use a snapshot transfer, and the rate limit makes that transfer slow enough to interrupt.
 x-node: &node
   environment:
     LASTGOOD_JOURNAL_BYTES_MAX: "25165824"

@@ -9,7 +9,7 @@ fi
 node=$1 pod=lastgood-maintenance
 shift
 kubectl() { command kubectl --namespace "$NAMESPACE" "$@"; }
-of_nodes() { kubectl get statefulset lastgood --output "jsonpath={.spec.template.spec.$1}"; }
+node_pod_spec() { kubectl get statefulset lastgood --output "jsonpath={.spec.template.spec.$1}"; }
 
 kubectl get persistentvolumeclaim "data-$node" >/dev/null
 kubectl create --filename - >&2 <<END
@@ -21,9 +21,9 @@ spec:
   terminationGracePeriodSeconds: 0
   automountServiceAccountToken: false
   enableServiceLinks: false
-  securityContext: $(of_nodes securityContext)
-  imagePullSecrets: $(of_nodes imagePullSecrets)
-  tolerations: $(of_nodes tolerations)
+  securityContext: $(node_pod_spec securityContext)
+  imagePullSecrets: $(node_pod_spec imagePullSecrets)
+  tolerations: $(node_pod_spec tolerations)
   affinity:
     podAffinity: # while the node's pod exists, its volume is on that machine
       preferredDuringSchedulingIgnoredDuringExecution:
@@ -33,9 +33,9 @@ spec:
             labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: $node}}
   containers:
     - name: maintenance
-      image: $(of_nodes 'containers[0].image')
+      image: $(node_pod_spec 'containers[0].image')
       command: [sleep, infinity]
-      securityContext: $(of_nodes 'containers[0].securityContext')
+      securityContext: $(node_pod_spec 'containers[0].securityContext')
       volumeMounts: [{name: data, mountPath: /data}, {name: tmp, mountPath: /tmp}]
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: data-$node}}

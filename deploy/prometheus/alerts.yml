@@ -5,7 +5,7 @@
 groups:
   - name: lastgood
     rules:
-      # ---------------------------------------------------------------- the golden triangle
+      # ---------------------------------------------------------------- snapshots, rollbacks and memory
       # A snapshot is a single log entry. Above 0.5 s, it takes longer than a leader election.
       - alert: LastgoodSnapshotsSlow
         expr: >-
@@ -90,7 +90,7 @@ groups:
           description: >-
             If a majority agrees, the node replaces its state with theirs. Test its memory. If its log contains
             audit.no_majority, compare the nodes manually. See docs/troubleshooting.md#files-are-damaged
-      # Two weeks: time for a renewal in working hours.
+      # Two weeks leave enough time to renew the certificate during working hours.
       - alert: LastgoodCertificateExpires
         expr: lastgood_tls_certificate_expires_seconds > 0 and lastgood_tls_certificate_expires_seconds - time() < 14 * 86400
         for: 10m

@@ -1,4 +1,5 @@
-# For the nodes of docker-compose.yml. Elsewhere change the targets and where the CA and a token of role `read` are.
+# Scrapes the nodes of docker-compose.yml. For another cluster, change the targets, and the paths of the CA certificate
+# and of a token with the `read` role.
 global: {scrape_interval: 15s, evaluation_interval: 15s}
 rule_files: [alerts.yml]
 scrape_configs:

@@ -1,6 +1,7 @@
-"""The room as a service: `python -m examples.arena_server.service --endpoints URL --folder DIR`.
+"""Serves a game room: `python -m examples.arena_server.service --endpoints URL --folder DIR`.
 
-`Room.run` makes 20 ticks a second with `lastgood.hotswap.Host`, which keeps the state in an arena. All else is HTTP.
+`Room.run` executes 20 ticks per second with `lastgood.hotswap.Host`, which keeps the state in an arena. The rest of
+this module handles HTTP and WebSocket connections.
 """
 
 from __future__ import annotations
@@ -26,68 +27,66 @@ import lastgood
 from examples.arena_server import world
 from lastgood import hotswap
 
-HERE: Final = Path(__file__).parent
+EXAMPLE_DIRECTORY: Final = Path(__file__).parent
 TICK_S: Final = 0.05
 LIMITS: Final = hotswap.Limits(probation_ticks=40, tick_s=0.25)
-PAGES_MAX: Final = 32
+SPECTATORS_MAX: Final = 32
 UNSENT_BYTES_MAX: Final = 16 * 1024
-SHOWN: Final = np.dtype([("tick", "<u4"), ("x", "<i2"), ("y", "<i2"), ("gold", "<i4")])
-"""A player as clients see it. `x` -1: an empty row."""
+CLIENT_ROW: Final = np.dtype([("tick", "<u4"), ("x", "<i2"), ("y", "<i2"), ("gold", "<i4")])
+"""The form in which a player is sent to clients. An `x` of -1 marks an empty slot."""
 
 Step = Literal[-1, 0, 1]
 
 
-def head_of(size: int) -> bytes:
-    """Returns the header of a binary WebSocket message of a server."""
+def frame_header(size: int) -> bytes:
+    """Returns the header of an unmasked binary WebSocket frame with `size` bytes of payload."""
     if size < 126:
         return bytes((0x82, size))
     return b"\x82\x7e" + size.to_bytes(2, "big") if size < 65_536 else b"\x82\x7f" + size.to_bytes(8, "big")
 
 
 class Room:
-    """The game, and who is connected to it."""
+    """Runs the game, and serves its players and spectators."""
 
-    def __init__(self, host: hotswap.Host, rules: Path) -> None:
+    def __init__(self, host: hotswap.Host, rules_path: Path) -> None:
         self.host = host
-        self.rules = rules
-        """The version that a restart begins with."""
+        self.rules_path = rules_path
+        """A copy of the current version's source, which is loaded after a restart."""
         self.players: dict[int, asyncio.Transport] = {}
-        self.pages: dict[int, asyncio.Transport] = {}
+        self.spectators: dict[int, asyncio.Transport] = {}
         self.steps: world.Steps = {}
         self.events = deque[str](maxlen=12)
 
     async def run(self) -> None:
-        """Makes ticks until it is cancelled."""
-        due = time.monotonic()
+        """Executes ticks until it is cancelled."""
+        next_tick_at = time.monotonic()
         while True:
-            await asyncio.sleep(due - time.monotonic())
-            due = max(due, time.monotonic() - TICK_S) + TICK_S  # a late tick is made up for, a second one is not
+            await asyncio.sleep(next_tick_at - time.monotonic())
+            next_tick_at = max(next_tick_at, time.monotonic() - TICK_S) + TICK_S  # catches up by at most one tick
             steps, self.steps = self.steps, {}
             await self.host.tick(list(self.players), steps)
-            self.show()
+            self.broadcast_state()
 
-    def show(self) -> None:
-        """Sends each player its row, and the pages all rows, ten times a second."""
-        head, players = world.arrays(self.host.state)
-        shown = np.zeros(world.SLOTS, SHOWN)
-        shown["tick"], shown["gold"] = head["tick"], players["gold"]
-        shown["x"], shown["y"] = np.where(players["key"] == 0, -1, players["x"]), players["y"]
-        rows, size = shown.tobytes(), SHOWN.itemsize
+    def broadcast_state(self) -> None:
+        """Sends each player their own row. On every second tick, sends all rows to the spectators."""
+        header, players = world.arrays(self.host.state)
+        client_rows = np.zeros(world.SLOTS, CLIENT_ROW)
+        client_rows["tick"], client_rows["gold"] = header["tick"], players["gold"]
+        client_rows["x"], client_rows["y"] = np.where(players["key"] == 0, -1, players["x"]), players["y"]
+        encoded_rows, row_bytes = client_rows.tobytes(), CLIENT_ROW.itemsize
         for slot, key in enumerate(players["key"].tolist()):
             if key in self.players:
-                send(self.players[key], rows[slot * size : (slot + 1) * size])
-        if head["tick"][0] % 2 == 0:
-            for page in self.pages.values():
-                send(page, rows)
-
-    # ------------------------------------------------------------ HTTP
+                send(self.players[key], encoded_rows[slot * row_bytes : (slot + 1) * row_bytes])
+        if header["tick"][0] % 2 == 0:
+            for spectator in self.spectators.values():
+                send(spectator, encoded_rows)
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
-        """Serves `/ws/17`, the player with that key, and `/ws`, a page that watches."""
+        """Serves a WebSocket: `/ws/17` for the player with key 17, or `/ws` for a spectator."""
         key = int(request.match_info.get("key", 0))
-        clients, most = (self.players, world.SLOTS) if key else (self.pages, PAGES_MAX)
-        if len(clients) >= most:
-            raise web.HTTPServiceUnavailable(text=f"{most} are connected already")
+        clients, clients_max = (self.players, world.SLOTS) if key else (self.spectators, SPECTATORS_MAX)
+        if len(clients) >= clients_max:
+            raise web.HTTPServiceUnavailable(text=f"{clients_max} are connected already")
         ws = web.WebSocketResponse(max_msg_size=64, heartbeat=30, compress=False)
         await ws.prepare(request)
         key, transport = key or id(ws), request.transport
@@ -107,56 +106,61 @@ class Room:
     async def status(self, _request: web.Request) -> web.Response:
         versions = {path.stem: path.read_text().partition('"""')[2].partition('"""')[0] for path in VERSIONS.values()}
         state = {"version": self.host.version, "phase": self.host.phase, "players": len(self.players)}
-        back = str(self.host.way_back or "")
-        return web.json_response({**state, "versions": versions, "back": back, "events": list(self.events)})
+        undo_description = str(self.host.way_back or "")
+        return web.json_response({**state, "versions": versions, "back": undo_description, "events": list(self.events)})
 
     async def update(self, request: web.Request) -> web.Response:
-        """Answers `POST /update/v2` when that version has passed its probation (200), or all is as before (409)."""
+        """Serves `POST /update/v2`. Responds with 200 once the version has passed probation, or 409 if it failed."""
         source = VERSIONS.get(request.match_info["version"])
         if source is None:
             raise web.HTTPNotFound(text=f"versions: {', '.join(VERSIONS)}")
-        before = self.host.version
+        previous_version = self.host.version
         outcome = await self.host.swap(source)
         if outcome.live:
-            keep(source, self.rules)
-        text = f"{before} → {outcome.version}"
-        return self.answer(text if outcome.live else f"{text} failed, {before} goes on: {outcome.error}", outcome)
+            persist_version(source, self.rules_path)
+        text = f"{previous_version} → {outcome.version}"
+        return self._record_and_respond(
+            text if outcome.live else f"{text} failed, {previous_version} goes on: {outcome.error}", outcome
+        )
 
     async def undo(self, _request: web.Request) -> web.Response:
-        """Goes back to the version before, with the state that it had."""
-        way = await self.host.take_back()
-        keep(VERSIONS[way.version], self.rules)
-        return self.answer(str(way))
+        """Rolls back to the previous version and its state."""
+        rollback = await self.host.take_back()
+        persist_version(VERSIONS[rollback.version], self.rules_path)
+        return self._record_and_respond(str(rollback))
 
-    def answer(self, text: str, outcome: hotswap.Outcome | None = None) -> web.Response:
+    def _record_and_respond(self, text: str, outcome: hotswap.Outcome | None = None) -> web.Response:
+        """Adds a message to the list of recent events, and returns it as a response."""
         self.events.appendleft(f"{time.strftime('%X')} {text}")
-        facts: dict[str, Any] = {"text": text}
+        report: dict[str, Any] = {"text": text}
         if outcome is not None:
-            facts |= {"live": outcome.live, "reason": outcome.reason, "ticks": outcome.ticks}
-            facts["paused_ms"] = outcome.interruption_s * 1000
-        return web.json_response(facts, status=409 if outcome is not None and not outcome.live else 200)
+            report |= {"live": outcome.live, "reason": outcome.reason, "ticks": outcome.ticks}
+            report["paused_ms"] = outcome.interruption_s * 1000
+        return web.json_response(report, status=409 if outcome is not None and not outcome.live else 200)
 
 
-VERSIONS: Final = {path.stem: path for path in sorted((HERE / "versions").glob("v*.py"))}
+VERSIONS: Final = {path.stem: path for path in sorted((EXAMPLE_DIRECTORY / "versions").glob("v*.py"))}
 
 
-def keep(source: Path, rules: Path) -> None:
-    """Makes `source` the version that a restart begins with."""
-    shutil.copy(source, rules.with_suffix(".new"))
-    rules.with_suffix(".new").replace(rules)
+def persist_version(source: Path, rules_path: Path) -> None:
+    """Atomically makes `source` the version that is loaded after a restart."""
+    shutil.copy(source, rules_path.with_suffix(".new"))
+    rules_path.with_suffix(".new").replace(rules_path)
 
 
 def send(client: asyncio.Transport, message: bytes) -> None:
-    """Sends a WebSocket message. A client that has not taken the last ones misses it: the next has the newest state."""
+    """Sends a WebSocket message, unless the client is lagging. Skipping is safe, because the next one supersedes it."""
     if client.get_write_buffer_size() <= UNSENT_BYTES_MAX and not client.is_closing():
-        client.write(head_of(len(message)) + message)  # `send_bytes` of aiohttp takes ten times as long
+        client.write(frame_header(len(message)) + message)  # `send_bytes` of aiohttp takes ten times as long
 
 
 @web.middleware
-async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> Any:
-    """Refuses pages of other sites, which a browser would let update the game, and answers errors as text."""
-    own = request.host.partition(":")[0] in ("127.0.0.1", "localhost")
-    if not own or request.headers.get("Origin", f"http://{request.host}") != f"http://{request.host}":
+async def check_origin_and_report_errors(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> Any:
+    """Rejects cross-origin requests, so that other sites cannot update the game. Converts lastgood errors to 409."""
+    is_local_host = request.host.partition(":")[0] in ("127.0.0.1", "localhost")
+    if not is_local_host or request.headers.get("Origin", f"http://{request.host}") != f"http://{request.host}":
         raise web.HTTPForbidden(text="this room is on 127.0.0.1 only")
     try:
         return await handler(request)
@@ -164,23 +168,25 @@ async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitab
         return web.json_response({"text": f"nothing happened: {error}"}, status=409)
 
 
-async def page(_request: web.Request) -> web.FileResponse:
-    return web.FileResponse(HERE / "page.html")
+async def serve_page(_request: web.Request) -> web.FileResponse:
+    return web.FileResponse(EXAMPLE_DIRECTORY / "page.html")
 
 
 async def serve(endpoints: str, folder: Path, port: int) -> None:
-    """Serves the room until it is cancelled. Prints its address when players can come."""
+    """Serves the room until it is cancelled. Prints its URL once it accepts connections."""
     folder.mkdir(parents=True, exist_ok=True)
-    rules = folder / "rules.py"
-    if not rules.exists():
-        keep(VERSIONS["v1"], rules)
+    rules_path = folder / "rules.py"
+    if not rules_path.exists():
+        persist_version(VERSIONS["v1"], rules_path)
     async with lastgood.connect(endpoints) as store:
         space = await store.space("arena-server", create=True)
         with lastgood.Arena(space, world.SIZE, path=str(folder / "arena")) as arena:
-            async with hotswap.Host(hotswap.load(rules), room=arena, limits=LIMITS) as host:
-                room = Room(host, rules)
-                app = web.Application(middlewares=[guarded])
-                app.add_routes([web.get("/", page), web.get("/status", room.status), web.get("/ws", room.connect)])
+            async with hotswap.Host(hotswap.load(rules_path), room=arena, limits=LIMITS) as host:
+                room = Room(host, rules_path)
+                app = web.Application(middlewares=[check_origin_and_report_errors])
+                app.add_routes(
+                    [web.get("/", serve_page), web.get("/status", room.status), web.get("/ws", room.connect)]
+                )
                 app.add_routes([web.get(r"/ws/{key:[1-9]\d{0,17}}", room.connect)])
                 app.add_routes([web.post("/update/{version}", room.update), web.post("/undo", room.undo)])
                 runner = web.AppRunner(app, access_log=None, shutdown_timeout=1)
@@ -199,9 +205,10 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=Path("arena-server"), help="for the arena's files")
     parser.add_argument("--port", type=int, default=7900)
     logging.basicConfig()
-    # As Ctrl-C, which asyncio turns into a cancellation. An exception at any line could leave a task waiting for ever.
+    # Treat SIGTERM like Ctrl-C, which asyncio turns into a cancellation. Raising an exception from the handler instead
+    # could leave a task waiting forever.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job begins without it
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs with SIGINT ignored
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with suppress(KeyboardInterrupt):
         asyncio.run(serve(**vars(parser.parse_args())))

@@ -1,6 +1,6 @@
 """The state of the room, as NumPy arrays over the memory of an arena, and the rules that all versions share.
 
-Players walk about and take gold from each other. Nothing of the game is kept anywhere else.
+Players walk around and steal gold from each other. The arena holds the entire state of the game.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from lastgood.hotswap import BrokenRule
 
 Rows = npt.NDArray[Any]
 Steps = dict[int, tuple[int, int]]
-"""Where players want to go from now on, by their keys: -1, 0 or 1 along x and y."""
+"""New directions by player key. Each is -1, 0 or 1 along the x and y axes."""
 
 SLOTS: Final = 2048
-SIDE: Final = 2000
-CELL: Final = 40
+WORLD_WIDTH: Final = 2000
+CELL_WIDTH: Final = 40
 """Players in the same cell can rob each other."""
-GOLD: Final = 100
-KEPT_TICKS: Final = 1200
+INITIAL_GOLD: Final = 100
+OFFLINE_TICKS_MAX: Final = 1200
 """How long the row of a player is kept after its connection has ended."""
 
-HEAD: Final = np.dtype([("tick", "<u8"), ("minted", "<i8")])
-"""`minted`: the gold that all players together must have."""
+HEADER: Final = np.dtype([("tick", "<u8"), ("minted", "<i8")])
+"""`minted` is the total amount of gold that the players must have."""
 PLAYER: Final = np.dtype(
     [
         ("key", "<u8"),  # 0: an empty row
@@ -38,55 +38,59 @@ PLAYER: Final = np.dtype(
         ("shield", "<u4"),  # new in v2: the tick until which nobody can rob the player
     ]
 )
-PLAYERS_AT: Final = 4096
-SIZE: Final = PLAYERS_AT + SLOTS * PLAYER.itemsize
+PLAYERS_OFFSET: Final = 4096
+SIZE: Final = PLAYERS_OFFSET + SLOTS * PLAYER.itemsize
 
 
 def arrays(memory: memoryview) -> tuple[Rows, Rows]:
     """Returns the header and the players' rows. Both write to `memory`."""
-    return np.frombuffer(memory, HEAD, 1), np.frombuffer(memory, PLAYER, SLOTS, PLAYERS_AT)
+    return np.frombuffer(memory, HEADER, 1), np.frombuffer(memory, PLAYER, SLOTS, PLAYERS_OFFSET)
 
 
-def seat(head: Rows, players: Rows, keys: list[int]) -> None:
-    """Gives each connected player a row. Empties the rows of those who have been away for long."""
-    here = np.isin(players["key"], np.array(keys, np.uint64))
-    players["away"] = np.where(here, 0, players["away"] + 1)
-    gone = (players["away"] > KEPT_TICKS) & (players["key"] != 0)
-    head["minted"] -= players["gold"][gone].sum()
-    players[gone] = np.zeros((), PLAYER)
-    new = np.setdiff1d(np.array(keys, np.uint64), players["key"])
-    free = np.flatnonzero(players["key"] == 0)[: len(new)]
-    players["key"][free], players["gold"][free], players["away"][free] = new[: len(free)], GOLD, 0
-    players["x"][free], players["y"][free] = free * 997 % SIDE, free * 613 % SIDE
-    head["minted"] += GOLD * len(free)
+def assign_slots(header: Rows, players: Rows, keys: list[int]) -> None:
+    """Assigns a row to each newly connected player, and frees the rows of players who have been offline too long."""
+    is_connected = np.isin(players["key"], np.array(keys, np.uint64))
+    players["away"] = np.where(is_connected, 0, players["away"] + 1)
+    is_expired = (players["away"] > OFFLINE_TICKS_MAX) & (players["key"] != 0)
+    header["minted"] -= players["gold"][is_expired].sum()
+    players[is_expired] = np.zeros((), PLAYER)
+    new_keys = np.setdiff1d(np.array(keys, np.uint64), players["key"])
+    free_slots = np.flatnonzero(players["key"] == 0)[: len(new_keys)]
+    players["key"][free_slots], players["gold"][free_slots], players["away"][free_slots] = (
+        new_keys[: len(free_slots)],
+        INITIAL_GOLD,
+        0,
+    )
+    players["x"][free_slots], players["y"][free_slots] = free_slots * 997 % WORLD_WIDTH, free_slots * 613 % WORLD_WIDTH
+    header["minted"] += INITIAL_GOLD * len(free_slots)
 
 
 def walk(players: Rows, steps: Steps) -> None:
-    """Players go on as they last said."""
+    """Moves each player in the direction that they last chose."""
     for key, step in steps.items():
         players["dx"][players["key"] == key], players["dy"][players["key"] == key] = step
-    for place, step_of in (("x", "dx"), ("y", "dy")):
-        players[place] = np.clip(players[place] + 4 * players[step_of], 0, SIDE - 1)
+    for coordinate, direction in (("x", "dx"), ("y", "dy")):
+        players[coordinate] = np.clip(players[coordinate] + 4 * players[direction], 0, WORLD_WIDTH - 1)
 
 
-def robberies(players: Rows) -> tuple[Rows, Rows]:
-    """Returns who robs whom: neighbours in a cell, so nobody is robbed twice in a tick."""
+def find_robberies(players: Rows) -> tuple[Rows, Rows]:
+    """Returns the slots of thieves and victims. Each player robs the next in the same cell, so none is robbed twice."""
     slots = np.flatnonzero((players["key"] != 0) & (players["away"] == 0))
-    cells = players["x"][slots] // CELL * SIDE + players["y"][slots] // CELL
+    cells = players["x"][slots] // CELL_WIDTH * WORLD_WIDTH + players["y"][slots] // CELL_WIDTH
     slots = slots[np.argsort(cells, kind="stable")]
-    together = np.flatnonzero(np.diff(np.sort(cells)) == 0)
-    return slots[together], slots[together + 1]
+    thief_indexes = np.flatnonzero(np.diff(np.sort(cells)) == 0)
+    return slots[thief_indexes], slots[thief_indexes + 1]
 
 
 def rob(players: Rows, thieves: Rows, victims: Rows) -> None:
     """Moves a piece of gold from each victim that has one."""
-    taken = np.minimum(players["gold"][victims], 1)
-    players["gold"][victims] -= taken
-    players["gold"][thieves] += taken
+    stolen_gold = np.minimum(players["gold"][victims], 1)
+    players["gold"][victims] -= stolen_gold
+    players["gold"][thieves] += stolen_gold
 
 
 def invariant(memory: memoryview) -> None:
-    """Raises BrokenRule if gold came out of nothing, or somebody has less than none."""
-    head, players = arrays(memory)
-    if players["gold"].sum() != head["minted"][0] or players["gold"].min() < 0:
-        raise BrokenRule(f"players have {players['gold'].sum()} gold, {head['minted'][0]} was minted")
+    """Raises BrokenRule if gold was created or lost, or if a player has a negative amount."""
+    header, players = arrays(memory)
+    if players["gold"].sum() != header["minted"][0] or players["gold"].min() < 0:
+        raise BrokenRule(f"players have {players['gold'].sum()} gold, {header['minted'][0]} was minted")

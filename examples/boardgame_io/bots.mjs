@@ -6,7 +6,7 @@ import { Client, LobbyClient } from 'boardgame.io/dist/cjs/client.js';
 import { SocketIO } from 'boardgame.io/dist/cjs/multiplayer.js';
 import { Nim } from './game.mjs';
 
-const [server = 'http://127.0.0.1:8000', matches = 10] = process.argv.slice(2);
+const [server = 'http://127.0.0.1:8000', matchCount = 10] = process.argv.slice(2);
 const lobby = new LobbyClient({ server }), bot = new RandomBot({ enumerate: Nim.ai.enumerate });
 
 async function join(matchID, playerID) {
@@ -17,7 +17,7 @@ async function join(matchID, playerID) {
   return player;
 }
 
-async function play() {
+async function playMatch() {
   const { matchID } = await lobby.createMatch(Nim.name, { numPlayers: 2 });
   const players = await Promise.all(['0', '1'].map((playerID) => join(matchID, playerID)));
   for (const moves = []; ;) {
@@ -29,10 +29,10 @@ async function play() {
       players.forEach((player) => player.stop());
       return console.log(JSON.stringify({ matchID, ...gameover, moves }));
     }
-    const [count] = (await bot.play(state, currentPlayer)).action.payload.args;
-    moves.push(count);
-    players[currentPlayer].moves.take(count);
+    const [stoneCount] = (await bot.play(state, currentPlayer)).action.payload.args;
+    moves.push(stoneCount);
+    players[currentPlayer].moves.take(stoneCount);
   }
 }
 
-await Promise.all(Array.from({ length: Number(matches) }, play));
+await Promise.all(Array.from({ length: Number(matchCount) }, playMatch));

@@ -28,9 +28,9 @@ export class LastgoodStorage extends Async {
   async setState(id, state, deltalog) {
     await this.#change(id, (match) => {
       // The framework computed this move from an earlier fetch. Saving it after a rollback would restore the bad state.
-      const base = deltalog?.[0]?._stateID, stored = match.state?._stateID;
-      if (base !== undefined && stored !== undefined && base !== stored) {
-        console.warn(`match ${id}: discarded a move from state ${base}, because the stored state is ${stored}`);
+      const baseStateId = deltalog?.[0]?._stateID, storedStateId = match.state?._stateID;
+      if (baseStateId !== undefined && storedStateId !== undefined && baseStateId !== storedStateId) {
+        console.warn(`match ${id}: discarded a move from state ${baseStateId}, because the stored state is ${storedStateId}`);
         return;
       }
       match.state = state;
@@ -41,16 +41,16 @@ export class LastgoodStorage extends Async {
   // The framework fetches and rewrites metadata without a lock. Saving only the fields that it has changed prevents a
   // join or disconnect from erasing another player's credentials or the result of the game.
   async setMetadata(id, metadata) {
-    const fetched = this.#fetchedMetadata.get(metadata.players);
-    await this.#change(id, ({ lobby }) => { lobby.metadata = merge(fetched, metadata, lobby.metadata); }, { create: !fetched });
+    const fetchedMetadata = this.#fetchedMetadata.get(metadata.players);
+    await this.#change(id, ({ lobby }) => { lobby.metadata = merge(fetchedMetadata, metadata, lobby.metadata); }, { create: !fetchedMetadata });
   }
 
-  async fetch(id, wanted) {
+  async fetch(id, requestedFields) {
     const match = await this.#withRoom(id, { create: false }, (room) => room.load());
     if (!match) return {};
     const { metadata } = match.lobby;
     if (metadata?.players) this.#fetchedMetadata.set(metadata.players, structuredClone(metadata));
-    return Object.fromEntries(Object.entries({ ...match, metadata }).filter(([field]) => wanted[field]));
+    return Object.fromEntries(Object.entries({ ...match, metadata }).filter(([field]) => requestedFields[field]));
   }
 
   async wipe(id) {

@@ -10,28 +10,28 @@ from aiohttp import web
 
 import lastgood
 
-MISDIRECTED: Final = 421  # a version says so when another one serves the cart by now
-TRIES: Final = 50
-AGAIN_S: Final = 0.02
+MISDIRECTED: Final = 421  # the shop's response if the cart has moved to another version
+ATTEMPTS_MAX: Final = 50
+RETRY_DELAY_S: Final = 0.02
 
 
-def gateway(route: lastgood.Route, http: aiohttp.ClientSession) -> web.Application:
-    """`route` must name the URLs of its targets."""
+def create_gateway(route: lastgood.Route, http: aiohttp.ClientSession) -> web.Application:
+    """Creates the gateway's application. The rules of `route` must include the URL of each version."""
 
     async def forward(request: web.Request) -> web.StreamResponse:
         body = await request.read()
-        for _ in range(TRIES):
+        for _ in range(ATTEMPTS_MAX):
             version = route.choose(request.match_info["cart"]).target
             url = (route.rules.targets or {})[version]
-            async with http.request(request.method, f"{url}{request.path_qs}", data=body) as answer:
-                if answer.status != MISDIRECTED:
+            async with http.request(request.method, f"{url}{request.path_qs}", data=body) as response:
+                if response.status != MISDIRECTED:
                     return web.Response(
-                        status=answer.status,
-                        body=await answer.read(),
-                        content_type=answer.content_type,
+                        status=response.status,
+                        body=await response.read(),
+                        content_type=response.content_type,
                         headers={"X-Version": version},
                     )
-            await asyncio.sleep(AGAIN_S)  # the route is changing: what was sent has not happened
+            await asyncio.sleep(RETRY_DELAY_S)  # the route is changing, and the request had no effect
         raise web.HTTPServiceUnavailable(text="no version serves this cart\n")
 
     app = web.Application()

@@ -1,4 +1,4 @@
-"""The service: a shop with a cart for each customer. Version v2 forgets to look whether there is money left."""
+"""A shop with one cart per customer. Version v2 has a bug: it does not check whether the customer can pay."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PRICE = 30
 
 
 class Shop:
-    """One version. A cart is a space, which only the version that the route names may change."""
+    """Serves one version of the shop. Each cart is a space, which only the version selected by the route may change."""
 
     def __init__(self, store: lastgood.Store, version: str) -> None:
         self.version = version
@@ -22,7 +22,7 @@ class Shop:
 
     async def buy(self, request: web.Request) -> web.Response:
         name = request.match_info["cart"]
-        route = await self._store.route("shop")  # asks a node only the first time
+        route = await self._store.route("shop")  # cached after the first call
         cart = self._carts.get(name) or await route.space(name, self.version)
         if cart is None:
             return web.Response(status=MISDIRECTED)

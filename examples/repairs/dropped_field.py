@@ -1,4 +1,4 @@
-"""Version 1.1 did not know the players' titles, and dropped them when it saved. Brings them back.
+"""Restores the players' titles, which version 1.1 did not know about and dropped when it saved.
 
 lastgood repair titles --prefix room- --since 10:15 --until 10:40 --run 'python dropped_field.py'
 """

@@ -1,4 +1,4 @@
-"""One player has lost one item. Gives it back, and keeps what she has found and sold since.
+"""Restores one item that one player has lost, and keeps all later changes to the inventory.
 
 lastgood repair ticket-4711 --names rooms.txt --since 'yesterday 18:00' --run 'python lost_sword.py ann sword-9'
 """
@@ -6,9 +6,9 @@ lastgood repair ticket-4711 --names rooms.txt --since 'yesterday 18:00' --run 'p
 import json
 import sys
 
-name, lost = sys.argv[1:]
+player_name, lost_item_id = sys.argv[1:]
 for line in sys.stdin:
     case = json.loads(line)
-    then, now = (case[when]["players"][name]["inv"] for when in ("before", "now"))
-    now += [item for item in then if item["id"] == lost and item not in now]
+    earlier_inventory, inventory = (case[when]["players"][player_name]["inv"] for when in ("before", "now"))
+    inventory += [item for item in earlier_inventory if item["id"] == lost_item_id and item not in inventory]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

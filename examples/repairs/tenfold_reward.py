@@ -1,4 +1,4 @@
-"""Version 1.1 paid each quest tenfold. Takes back the nine tenths, and keeps all that was earned and spent since.
+"""Deducts the excess of the tenfold quest rewards that version 1.1 paid, and keeps all later income and spending.
 
 lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python tenfold_reward.py'
 """
@@ -12,11 +12,11 @@ from msgspec.json import decode  # comes with lastgood; most of a script's time 
 gc.disable()  # JSON has no cycles, and the search for them would take a fifth of the time
 for line in sys.stdin.buffer:
     case = decode(line)
-    old = case["before"] or {"players": {}}
+    previous_state = case["before"] or {"players": {}}
     for step in case["steps"]:
         if "game 1.1" in (step["program"] or ""):
             for name, player in step["state"]["players"].items():
-                for quest in range(old["players"].get(name, {}).get("quests", 0), player["quests"]):
+                for quest in range(previous_state["players"].get(name, {}).get("quests", 0), player["quests"]):
                     case["now"]["players"][name]["gold"] -= 9 * (10 + quest * 7 % 50)
-        old = step["state"]
+        previous_state = step["state"]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

@@ -1,4 +1,4 @@
-"""A clean-up job emptied inventories. Gives back what it removed; what players used up stays gone.
+"""Restores the inventories that a cleanup job emptied. Items that players consumed are not restored.
 
 lastgood repair wiped --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python wiped_items.py'
 """
@@ -8,10 +8,10 @@ import sys
 
 for line in sys.stdin:
     case = json.loads(line)
-    old = case["before"] or {"players": {}}
+    previous_state = case["before"] or {"players": {}}
     for step in case["steps"]:
         if "cleanup" in (step["program"] or ""):
-            for name, player in old["players"].items():
+            for name, player in previous_state["players"].items():
                 case["now"]["players"][name]["inv"] += player["inv"]
-        old = step["state"]
+        previous_state = step["state"]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

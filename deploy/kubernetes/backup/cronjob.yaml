@@ -11,7 +11,7 @@ spec:
       backoffLimit: 3 # each attempt continues where the last one stopped
       template:
         metadata:
-          # A client, and no node: the NetworkPolicy lets it in, and does not keep it from the bucket.
+          # The pod is labelled as a client, so the NetworkPolicy lets it reach both the nodes and the bucket.
           labels: {app.kubernetes.io/name: lastgood-backup, lastgood-client: "true"}
         spec:
           restartPolicy: Never
@@ -29,7 +29,7 @@ spec:
               command: [lastgood, backup, run, $(REPOSITORY), --prefix, "", --keep-hourly, "48", --keep-daily, "30"]
               envFrom:
                 - configMapRef: {name: lastgood-client}
-                - secretRef: {name: lastgood-backup} # REPOSITORY, and AWS_… for the bucket
+                - secretRef: {name: lastgood-backup} # provides REPOSITORY and the bucket's AWS_* variables
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
               securityContext:
@@ -43,7 +43,7 @@ spec:
             - name: secrets
               secret:
                 secretName: lastgood
-                optional: true # only ../secured has it
+                optional: true # only the ../secured overlay creates this Secret
                 defaultMode: 0440
                 items: [{key: ca.pem, path: ca.pem}, {key: write.token, path: write.token}]
             - name: tmp

@@ -1,4 +1,4 @@
-# How the command line reaches the cluster from another pod, such as that of ../backup.
+# Connection settings for `lastgood` commands in other pods, such as the job in ../backup.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-# Machines are emptied one node at a time.
+# Draining machines evicts at most one lastgood node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

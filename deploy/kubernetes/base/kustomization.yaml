@@ -1,4 +1,4 @@
-# What every size of cluster shares. Apply one of the folders beside this one: they add the peers and the number of nodes.
+# The resources that all clusters share. Apply an overlay such as ../three, which adds the peers and the replica count.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [statefulset.yaml, services.yaml, disruption.yaml, network.yaml, client.yaml]

@@ -1,5 +1,5 @@
-# Nodes speak with nodes, with the name service, and with a collector of traces. Clients carry the label
-# `lastgood-client: "true"`, in this namespace.
+# Nodes may connect to each other, to DNS and to a trace collector. Clients must be in the same namespace and have the
+# label `lastgood-client: "true"`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -28,6 +28,6 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
-        - {port: 5353, protocol: UDP} # where the name service of OpenShift listens
+        - {port: 5353, protocol: UDP} # DNS on OpenShift
         - {port: 5353, protocol: TCP}
-        - {port: 4318} # `trace_to`; change it for a collector that listens elsewhere
+        - {port: 4318} # the trace collector; must match the port in the `trace_to` setting

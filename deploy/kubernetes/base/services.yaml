@@ -1,4 +1,4 @@
-# For clients: any node that is ready.
+# Routes clients to any node that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - {name: http, port: 7801, targetPort: http}
 ---
-# For the nodes: a name for each, also before it is ready, since they need each other to become so.
+# Gives each node a DNS name even before it is ready, because nodes must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +24,8 @@ spec:
     - {name: raft, port: 7811, targetPort: raft}
     - {name: bulk, port: 7821, targetPort: bulk}
 ---
-# For a pod that stops: this name exists as long as some pod is ready and does not stop.
+# This name resolves as long as any pod is ready and not terminating. The preStop hook uses it to detect that the whole
+# cluster is shutting down.
 apiVersion: v1
 kind: Service
 metadata:

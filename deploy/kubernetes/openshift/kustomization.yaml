@@ -1,5 +1,5 @@
-# For platforms that give each namespace its own range of users and refuse others, as OpenShift 4 does. Add the folder to
-# `components` of your own kustomization.yaml.
+# Removes the fixed user and group IDs, for platforms such as OpenShift 4 that assign a range of IDs to each namespace.
+# Add this directory to `components` in your kustomization.yaml.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

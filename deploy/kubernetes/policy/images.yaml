@@ -1,5 +1,5 @@
-# Admits pods of lastgood only if their image is signed, and somebody who may sign found no severe fault in it during the
-# last week. Needs Kyverno 1.17 or newer. docs/kubernetes.md says how an image gets what is asked for here.
+# Admits lastgood pods only if their image has a signature, a signed bill of materials, and a signed scan from the last
+# week without severe vulnerabilities. Requires Kyverno 1.17 or later. docs/kubernetes.md explains how to create these.
 apiVersion: policies.kyverno.io/v1
 kind: ImageValidatingPolicy
 metadata:
@@ -21,7 +21,7 @@ spec:
     - name: signer
       cosign:
         key:
-          # Yours: the contents of cosign.pub.
+          # Replace this with the contents of your cosign.pub.
           data: |
             -----BEGIN PUBLIC KEY-----
             …

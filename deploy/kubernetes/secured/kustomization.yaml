@@ -1,4 +1,4 @@
-# Three nodes with certificates and tokens: ./prepare.sh makes them.
+# A three-node cluster with certificates and tokens. Run ./prepare.sh first to generate them.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
@@ -26,7 +26,7 @@ secretGenerator:
       - secrets/lastgood-5.key
       - secrets/lastgood-6.pem
       - secrets/lastgood-6.key
-    # Nodes read changed files within a second: a new name would restart them all.
+    # Nodes reload changed files within a second. A name with a hash suffix would needlessly restart them all.
     options: {disableNameSuffixHash: true}
 patches:
   - path: statefulset.yaml

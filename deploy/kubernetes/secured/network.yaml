@@ -1,4 +1,4 @@
-# Clients show a token, so they may come from anywhere.
+# Clients authenticate with a token, so they may connect from anywhere.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Puts into secrets/ what kustomization.yaml makes a Secret of: an authority, the tokens, and a certificate for each of up
-# to seven nodes. Run it again before a year is over, or for another namespace: that replaces only the nodes' certificates.
+# Generates a certificate authority, tokens, and certificates for up to seven nodes in secrets/, from which
+# kustomization.yaml builds a Secret. Run it again before the certificates expire after a year, or to change the
+# namespace. Later runs replace only the nodes' certificates.
 set -euo pipefail
 cd "$(dirname "$0")"
 LASTGOOD=${LASTGOOD:-lastgood}
@@ -12,7 +13,7 @@ nodes=()
 for node in lastgood-{0..6}; do
   nodes+=(--node "$node=$node.lastgood-nodes,$node.lastgood-nodes.$NAMESPACE.svc.cluster.local,$names")
 done
-# Beside the old ones, which stay if this fails.
+# Use a staging directory, so that a failure leaves the old certificates intact.
 new=$(mktemp -d secrets/new.XXXXXX)
 trap 'rm -r "$new"' EXIT
 [ ! -e secrets/ca.pem ] || cp secrets/ca.pem secrets/ca.key "$new"

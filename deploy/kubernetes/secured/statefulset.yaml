@@ -8,7 +8,8 @@ spec:
       containers:
         - name: node
           env:
-            # Once more, since kustomize puts these before those of the base, and $(…) knows only what stands above it.
+            # LASTGOOD_ID is repeated because kustomize puts these variables before those of the base, and $(NAME) can
+            # refer only to earlier variables.
             - name: LASTGOOD_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: LASTGOOD_TLS_CERT, value: /etc/lastgood-secrets/$(LASTGOOD_ID).pem}

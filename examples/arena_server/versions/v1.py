@@ -1,4 +1,4 @@
-"""The first: players walk, and rob each other."""
+"""The initial version: players walk around and rob each other."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ invariant = world.invariant
 
 
 def new_state() -> bytes:
-    return b""  # zeros: an empty room
+    return b""  # the arena is filled with zeros, which represent an empty room
 
 
 def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
-    """Makes one step of the room. `keys`: of the connected players."""
-    head, players = world.arrays(memory)
-    world.seat(head, players, keys)
+    """Advances the game by one tick. `keys` identifies the connected players."""
+    header, players = world.arrays(memory)
+    world.assign_slots(header, players, keys)
     world.walk(players, steps)
-    world.rob(players, *world.robberies(players))
-    head["tick"] += 1
+    world.rob(players, *world.find_robberies(players))
+    header["tick"] += 1

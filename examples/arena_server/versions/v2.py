@@ -1,4 +1,4 @@
-"""Good: who was robbed has a shield for a second."""
+"""Good: a player who was robbed gets a shield for one second."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ new_state = v1.new_state
 
 
 def migrate(memory: memoryview, from_version: str) -> memoryview:
-    """Gives everybody a shield to begin with. `memory` is a copy.
+    """Gives every player an initial shield. `memory` is a copy of the state.
 
     An arena has no named fields. Rules whose state is a dict or a class use `hotswap.Migrations` instead.
     """
-    head, players = world.arrays(memory)
-    players["shield"] = head["tick"] + SHIELD_TICKS
+    header, players = world.arrays(memory)
+    players["shield"] = header["tick"] + SHIELD_TICKS
     return memory
 
 
 def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
-    head, players = world.arrays(memory)
-    world.seat(head, players, keys)
+    header, players = world.arrays(memory)
+    world.assign_slots(header, players, keys)
     world.walk(players, steps)
-    thieves, victims = world.robberies(players)
-    open_ones = players["shield"][victims] <= head["tick"]
-    world.rob(players, thieves[open_ones], victims[open_ones])
-    players["shield"][victims[open_ones]] = head["tick"] + SHIELD_TICKS
-    head["tick"] += 1
+    thieves, victims = world.find_robberies(players)
+    is_unshielded = players["shield"][victims] <= header["tick"]
+    world.rob(players, thieves[is_unshielded], victims[is_unshielded])
+    players["shield"][victims[is_unshielded]] = header["tick"] + SHIELD_TICKS
+    header["tick"] += 1

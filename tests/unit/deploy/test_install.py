@@ -12,19 +12,19 @@ NOISE = "WARNING: Location 'file:///wheels/' is ignored: it is neither a file no
 
 
 def run(program: str) -> int:
-    return install.watched([sys.executable, "-c", program], "at first", time.monotonic())
+    return install.run_with_progress([sys.executable, "-c", program], "at first", time.monotonic())
 
 
 def test_long_install_shows_progress(capsys, monkeypatch, tmp_path):
-    step, seen = install.step, tmp_path / "seen"
+    step, seen = install.latest_step, tmp_path / "seen"
 
     def look(lines):
         if "Collecting aiohttp==3" in lines:
             seen.touch()
         return step(lines)
 
-    monkeypatch.setattr(install, "step", look)
-    monkeypatch.setattr(install, "QUIET_S", 0.0)
+    monkeypatch.setattr(install, "latest_step", look)
+    monkeypatch.setattr(install, "LOG_INTERVAL_S", 0.0)
     program = (
         f"import os, time; print({NOISE!r}); print('Collecting aiohttp==3', flush=True)\n"
         f"for _ in range(3000): os.path.exists({str(seen)!r}) or time.sleep(0.02)"
@@ -43,7 +43,7 @@ def test_failed_install_shows_the_error(capsys):
 
 def test_setup_stops_at_the_first_failure(capsys, monkeypatch, tmp_path):
     tried = []
-    monkeypatch.setattr(install, "watched", lambda command, what, begun: tried.append(command) or 4)
+    monkeypatch.setattr(install, "run_with_progress", lambda command, what, begun: tried.append(command) or 4)
     assert install.main(str(tmp_path / "venv")) == 4
     assert tried == [[sys.executable, "-m", "venv", str(tmp_path / "venv")]]
     assert "installed" not in capsys.readouterr().out

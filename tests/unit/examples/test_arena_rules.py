@@ -30,7 +30,11 @@ def test_trades_conserve_total_gold(memory):
     for version, ticks in ((v1, 200), (v2, 200)):
         head, players = played(version, memory, ticks)
         gold = players["gold"][players["key"] != 0]
-        assert len(gold) == 300 and gold.sum() == head["minted"] == 300 * world.GOLD and len(set(gold.tolist())) > 3
+        assert (
+            len(gold) == 300
+            and gold.sum() == head["minted"] == 300 * world.INITIAL_GOLD
+            and len(set(gold.tolist())) > 3
+        )
         v2.migrate(memory, "v1")
     assert head["tick"] == 400
 
@@ -39,7 +43,7 @@ def test_disconnected_player_is_retained_for_a_minute(memory):
     v1.tick(memory, [5, 6], {5: (1, 1)})
     _, players = world.arrays(memory)
     before = players[players["key"] == 5].copy()
-    for _ in range(world.KEPT_TICKS):
+    for _ in range(world.OFFLINE_TICKS_MAX):
         v1.tick(memory, [6], {})
     assert (players["key"] == 5).sum() == 1 and players["gold"][players["key"] == 5] == before["gold"]
     v1.tick(memory, [6], {})
