@@ -21,7 +21,8 @@ async def load_configuration(store: lastgood.Store, twin: str) -> object:
     """Returns the latest configuration, or None if there is none."""
     while True:
         try:
-            return await (await store.space(twin)).load(default=None)
+            space = await store.space(twin)
+            return await space.load(default=None)
         except lastgood.NotFound:
             return None
         except lastgood.LastgoodError:  # the cluster is unavailable
@@ -31,9 +32,8 @@ async def load_configuration(store: lastgood.Store, twin: str) -> object:
 async def main(endpoints: str, directory: str) -> None:
     async with lastgood.connect(endpoints) as store:
         async for twin in store.watch("twin-"):  # yields every existing space, then each change or rollback
-            await configure(
-                Path(directory, twin.name.removeprefix("twin-")), await load_configuration(store, twin.name)
-            )
+            configuration = await load_configuration(store, twin.name)
+            await configure(Path(directory, twin.name.removeprefix("twin-")), configuration)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@ import { html } from "./html.js";
 import { clock } from "./store.js";
 import { consoleUrl, otherNodes } from "./cluster.js";
 import { useSamples } from "./metrics.js";
-import { Moment, Loading } from "./parts.js";
+import { Loading, Moment } from "./components.js";
 import { TransferTable, useTransfers } from "./transfers.js";
 
 const OVERDUE_MS = 26 * 3_600_000;  // matches the alert LastgoodBackupTooOld in deploy/prometheus
@@ -17,7 +17,8 @@ const BackupRun = ({ prefix, at }) => html`<tr>
 
 export function Backups({ cluster }) {
   const { value, problem } = useSamples();
-  const unfinishedTransfers = useTransfers().value?.filter(({ purpose, state }) => BACKUP_PURPOSES.includes(purpose) && state !== "done") ?? [];
+  const isUnfinished = ({ purpose, state }) => BACKUP_PURPOSES.includes(purpose) && state !== "done";
+  const unfinishedTransfers = useTransfers().value?.filter(isUnfinished) ?? [];
   const peers = otherNodes(cluster);
   return html`<h1>Backups</h1>
     <${Loading} value=${value} problem=${problem} />

@@ -1,21 +1,31 @@
 // The content of a space at one moment, shown as a saved state, a database or raw bytes.
 import { html } from "./html.js";
-import { getBytes, get, hasRole, spacePath } from "./session.js";
+import { get, getBytes, hasRole, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { formatCount, pluralize, formatSize } from "./format.js";
+import { formatCount, formatSize, pluralize } from "./format.js";
 import { Database } from "./database.js";
-import { dryRun } from "./goback.js";
-import { Loading } from "./parts.js";
+import { dryRun } from "./rollback-space.js";
+import { Loading } from "./components.js";
 import { SaveChanges, StateChanges, StateViewer } from "./state.js";
 
-const HEAD_BYTES = 512, BYTES_PER_LINE = 16, RANGES_SHOWN = 20;
-const DATABASE_MAGIC = "SQLite format 3\0", STATE_MAGICS = ["LGST", "LGMM"];  // see docs/format.md
+const HEAD_BYTES = 512;
+const BYTES_PER_LINE = 16;
+const RANGES_SHOWN = 20;
+const DATABASE_MAGIC = "SQLite format 3\0";
+const STATE_MAGICS = ["LGST", "LGMM"];  // see docs/format.md
 
+function headPath(at) {
+  if (at === "live") return `/data?length=${HEAD_BYTES}`;
+  if (at.startsWith("lvc:")) return `/data?at_lvc=${at.slice(4)}&length=${HEAD_BYTES}`;
+  return `/snapshots/${at}/data?length=${HEAD_BYTES}`;
+}
+
+/** Returns the first bytes of a space, and the kind of content that they indicate. */
 async function loadHead(space, at, signal) {
-  const data = at === "live" ? "/data?" : at.startsWith("lvc:") ? `/data?at_lvc=${at.slice(4)}&` : `/snapshots/${at}/data?`;
-  const head = new Uint8Array(await getBytes(spacePath(space, `${data}length=${HEAD_BYTES}`), signal));
-  const startsWith = (text) => String.fromCharCode(...head.subarray(0, text.length)) === text;
-  return { head, kind: startsWith(DATABASE_MAGIC) ? "database" : STATE_MAGICS.some(startsWith) ? "state" : "bytes" };
+  const head = new Uint8Array(await getBytes(spacePath(space, headPath(at)), signal));
+  const startsWith = (magic) => String.fromCharCode(...head.subarray(0, magic.length)) === magic;
+  if (startsWith(DATABASE_MAGIC)) return { head, kind: "database" };
+  return { head, kind: STATE_MAGICS.some(startsWith) ? "state" : "bytes" };
 }
 
 /** Formats bytes like `hexdump -C`. */
@@ -33,8 +43,10 @@ function hexDump(head) {
 /** Lists the pages that have changed since `at`. For a version, this takes a dry run, which needs the write role. */
 function PageChanges({ space, at, lvc }) {
   const isVersion = at.startsWith("lvc:");
-  const load = async (signal) =>
-    !isVersion ? get(spacePath(space, `/snapshots/${at}/diff/live`), signal) : hasRole("write") ? dryRun(space, at, signal) : null;
+  const load = async (signal) => {
+    if (!isVersion) return get(spacePath(space, `/snapshots/${at}/diff/live`), signal);
+    return hasRole("write") ? dryRun(space, at, signal) : null;
+  };
   const { value, problem } = useLoad(load, [space, at, lvc]);
   if (isVersion && !hasRole("write")) return null;
   const ranges = value?.ranges ?? [];
@@ -45,7 +57,8 @@ function PageChanges({ space, at, lvc }) {
       ${value.bytes_changed ? `, in which ${pluralize(value.bytes_changed, "byte")} differ` : ""}</p>`}
     <ul class="facts">
       ${ranges.slice(0, RANGES_SHOWN).map(([firstPage, pageCount]) =>
-        html`<li>${pageCount === 1 ? `page ${formatCount(firstPage)}` : `pages ${formatCount(firstPage)} to ${formatCount(firstPage + pageCount - 1)}`}</li>`)}
+        html`<li>${pageCount === 1 ? `page ${formatCount(firstPage)}`
+          : `pages ${formatCount(firstPage)} to ${formatCount(firstPage + pageCount - 1)}`}</li>`)}
       ${ranges.length > RANGES_SHOWN && html`<li class="dim">and ${formatCount(ranges.length - RANGES_SHOWN)} more</li>`}
     </ul>
   </section>`;

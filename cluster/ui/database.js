@@ -1,12 +1,13 @@
 // A SQLite database at one moment: its rows compared with the current ones, or the result of a query.
 import { html, useState } from "./html.js";
-import { request, toJson, spacePath } from "./session.js";
+import { request, spacePath, toJson } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatCount, pluralize } from "./format.js";
-import { Loading } from "./parts.js";
+import { Loading } from "./components.js";
 import { truncate } from "./tree.js";
 
-const ROWS_MAX = 500, COMPARED_TABLES_MAX = 10;
+const ROWS_MAX = 500;
+const COMPARED_TABLES_MAX = 10;
 const TABLES_QUERY = "select name from sqlite_master where type = 'table' and name not glob 'sqlite_*' order by name";
 const COLUMNS_QUERY = "select name, pk from pragma_table_info(?) order by pk";
 const quoteIdentifier = (name) => `"${name.replaceAll('"', '""')}"`;
@@ -36,25 +37,32 @@ async function compareTable(space, at, table, signal) {
   const then = await loadRows(space, at, table, signal);
   const now = at === "live" ? then : await loadRows(space, "live", table, signal);
   const columns = [...new Set([...then.columns, ...now.columns])];
-  const found = new Map();
-  for (const [side, answer] of Object.entries({ then, now })) {
-    const places = columns.map((name) => answer.columns.indexOf(name));
-    const key = then.keyColumns.length ? then.keyColumns.map((name) => answer.columns.indexOf(name)) : places;
-    for (const row of answer.rows) {
-      let name = toJson(key.map((place) => row[place]));
-      while (found.get(name)?.[side]) name += "'";  // the same row twice, in a table without a key
-      found.set(name, { ...found.get(name), [side]: places.map((place) => row[place]) });
+  const rows = joinRows(then, now, columns);
+  const more = then.more || now.more;
+  // A row that is missing on one side may just be beyond the limit, unless a later key is present on both sides.
+  for (const side of ["then", "now"]) {
+    const sideRows = rows.filter((row) => row[side]);
+    const lastSharedIndex = then.keyColumns.length ? sideRows.findLastIndex((row) => row.then && row.now) : -1;
+    for (const [index, row] of sideRows.entries()) row.isAbsenceCertain = !more || index < lastSharedIndex;
+  }
+  const totalRows = (content, moment) => content.columns.length ? countRows(space, moment, table, signal) : 0;
+  const counts = more && at !== "live" ? await Promise.all([totalRows(then, at), totalRows(now, "live")]) : null;
+  return { columns, rows, counts, more };
+}
+
+/** Computes a full outer join of two results of `loadRows`, on the primary key or else on all columns. */
+function joinRows(then, now, columns) {
+  const rowsByKey = new Map();
+  for (const [side, content] of Object.entries({ then, now })) {
+    const columnIndexes = columns.map((name) => content.columns.indexOf(name));
+    const keyIndexes = then.keyColumns.length ? then.keyColumns.map((name) => content.columns.indexOf(name)) : columnIndexes;
+    for (const row of content.rows) {
+      let key = toJson(keyIndexes.map((index) => row[index]));
+      while (rowsByKey.get(key)?.[side]) key += "'";  // a table without a primary key can have duplicate rows
+      rowsByKey.set(key, { ...rowsByKey.get(key), [side]: columnIndexes.map((index) => row[index]) });
     }
   }
-  const rows = [...found.values()], more = then.more || now.more;
-  for (const side of ["then", "now"]) {
-    const order = rows.filter((row) => row[side]);  // by the key
-    const last = then.keyColumns.length ? order.findLastIndex((row) => row.then && row.now) : -1;
-    order.forEach((row, place) => row.isAbsenceCertain = !more || place < last);
-  }
-  const here = (side, name) => side.columns.length ? countRows(space, name, table, signal) : 0;
-  const counts = more && at !== "live" ? await Promise.all([here(then, at), here(now, "live")]) : null;
-  return { columns, rows, counts, more };
+  return [...rowsByKey.values()];
 }
 
 const hasChanged = ({ then, now, isAbsenceCertain }) => then && now ? !isEqual(then, now) : isAbsenceCertain;
@@ -67,19 +75,27 @@ export async function countChangedRows(space, at, signal) {
   let more = tableNames.length > COMPARED_TABLES_MAX;
   for (const table of tableNames.slice(0, COMPARED_TABLES_MAX)) {
     const { rows, counts } = await compareTable(space, at, table, signal);
-    const changedCount = Math.max(rows.filter(hasChanged).length, counts ? Math.abs(counts[0] - counts[1]) : 0);
+    const [countThen, countNow] = counts ?? [0, 0];
+    const changedCount = Math.max(rows.filter(hasChanged).length, Math.abs(countThen - countNow));
     more ||= !!counts;
     if (changedCount) changedTables.push([table, changedCount]);
   }
   return { tables: changedTables, more };
 }
 
-const renderCell = (value) => value === undefined ? "" : value === null ? html`<span class="dim">null</span>` : truncate(String(value));
+function renderCell(value) {
+  if (value === undefined) return "";
+  if (value === null) return html`<span class="dim">null</span>`;
+  return truncate(String(value));
+}
 
 /** Shows a row, and whether it has since been modified, deleted or inserted. */
 function Row({ row: { then, now, isAbsenceCertain } }) {
   const isModified = then && now && !isEqual(then, now);
-  const status = isModified ? "changed" : !isAbsenceCertain || (then && now) ? "" : then ? "gone" : "new";
+  const isOnBothSides = then && now;
+  let status = "";
+  if (isModified) status = "changed";
+  else if (isAbsenceCertain && !isOnBothSides) status = then ? "gone" : "new";
   return html`<tr class=${status === "gone" ? "then" : ""}>
     <td class="dim">${status}</td>
     ${(then ?? now).map((value, column) => isModified && !isEqual(value, now[column])
@@ -97,12 +113,13 @@ function TableComparison({ space, at, table, lvc }) {
   if (!value) return html`<${Loading} problem=${problem} />`;
   const changedRows = value.rows.filter(hasChanged);
   const summary = changedRows.length ? `${pluralize(changedRows.length, "row")} changed since then` : "The same as now";
+  const [countThen, countNow] = value.counts ?? [];
   const rows = showsAll ? value.rows : changedRows;
   return html`
     ${at === "live" && value.more && html`<p class="dim">The first ${ROWS_MAX} rows</p>`}
     ${at !== "live" && html`<p>
       ${value.counts
-        ? `${pluralize(value.counts[0], "row")} then, ${formatCount(value.counts[1])} now. Of the first ${ROWS_MAX}: ${summary.toLowerCase()}.`
+        ? `${pluralize(countThen, "row")} then, ${formatCount(countNow)} now. Of the first ${ROWS_MAX}: ${summary.toLowerCase()}.`
         : `${summary}.`}
       <label class="check"><input type="checkbox" checked=${showsAll} onChange=${() => setShowsAll(!showsAll)} /> all rows</label></p>`}
     ${rows.length > 0 && html`<${RowTable} columns=${["", ...value.columns]}>
@@ -140,7 +157,8 @@ export function Database({ space, at, lvc }) {
     <header>
       <h3>${at === "live" ? "Rows now" : "Rows then"}</h3>
       ${tableNames.map((name) => html`
-        <button key=${name} type="button" aria-pressed=${!query && name === table} onClick=${() => selectTable(name)}>${name}</button>`)}
+        <button key=${name} type="button" aria-pressed=${!query && name === table} onClick=${() => selectTable(name)}>
+          ${name}</button>`)}
       <form onSubmit=${submitQuery}>
         <input name="query" type="search" placeholder="select …" aria-label="SQL query at that moment" size="24" />
         <button>Run</button>

@@ -3,7 +3,8 @@
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 export const formatCount = (number) => Number(number).toLocaleString("en");
-export const pluralize = (number, singular, plural = `${singular}s`) => `${formatCount(number)} ${Number(number) === 1 ? singular : plural}`;
+export const pluralize = (number, singular, plural = `${singular}s`) =>
+  `${formatCount(number)} ${Number(number) === 1 ? singular : plural}`;
 
 export function formatSize(bytes) {
   if (bytes === null || bytes === undefined) return "–";
@@ -33,17 +34,21 @@ export const formatDay = (moment) => moment.toLocaleDateString("en-GB", { day: "
  * in the browser's time zone. Other moments, such as `10m ago`, are left for the node to resolve.
  */
 export function resolveMoment(at, now) {
-  const timeOfDay = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
-  if (!timeOfDay) return at;
-  const then = new Date(now);
-  const set = () => then.setHours(timeOfDay[1], timeOfDay[2], timeOfDay[3] ?? 0, (timeOfDay[4] ?? "").padEnd(3, "0"));
-  if (set() > now) then.setDate(then.getDate() - 1);
-  set();
-  if (then.getHours() !== Number(timeOfDay[1])) return at;  // clocks were put forward over it: the node refuses it
-  const hourLater = new Date(+then + 3600e3);  // where clocks were put back since
-  if (hourLater <= now && hourLater.getHours() === then.getHours()) then.setTime(+hourLater);
-  if (timeOfDay[3] && !timeOfDay[4]) then.setTime(Math.min(+then + 999, now));  // a whole second means its end
-  return `${at}=${then.toISOString()}`;
+  const match = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
+  if (!match) return at;
+  const [, hours, minutes, seconds, fraction] = match;
+  const date = new Date(now);
+  const setTimeOfDay = () => date.setHours(hours, minutes, seconds ?? 0, (fraction ?? "").padEnd(3, "0"));
+  const todayMs = setTimeOfDay();
+  if (todayMs > now) date.setDate(date.getDate() - 1);
+  setTimeOfDay();
+  // The start of daylight saving time skips an hour. The node rejects the unresolved time.
+  if (date.getHours() !== Number(hours)) return at;
+  // The end of daylight saving time repeats an hour. The later occurrence is used if it has passed.
+  const hourLater = new Date(+date + 3600e3);
+  if (hourLater <= now && hourLater.getHours() === date.getHours()) date.setTime(+hourLater);
+  if (seconds && !fraction) date.setTime(Math.min(+date + 999, now));  // a whole second means its end
+  return `${at}=${date.toISOString()}`;
 }
 
 /**
@@ -63,14 +68,20 @@ export const formatTimeInput = (at, now) =>
 /** Returns a duration such as `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min` or `5 d 1 h`. */
 export function formatDuration(ms) {
   const seconds = Math.max(0, ms / 1000);
-  if (seconds < 1) return `${seconds < 0.1 && seconds ? Math.round(seconds * 1000) + " ms" : seconds.toFixed(1) + " s"}`;
+  if (seconds > 0 && seconds < 0.1) return `${Math.round(seconds * 1000)} ms`;
+  if (seconds < 1) return `${seconds.toFixed(1)} s`;
   if (seconds < 60) return `${Math.floor(seconds)} s`;
-  const [long, short, of, names] =
-    seconds < 3600 ? [60, 1, seconds, ["min", "s"]]
-    : seconds < 86400 ? [3600, 60, seconds, ["h", "min"]]
-    : [86400, 3600, seconds, ["d", "h"]];
-  const rest = Math.floor((of % long) / short);
-  return `${Math.floor(of / long)} ${names[0]}${rest ? ` ${rest} ${names[1]}` : ""}`;
+  if (seconds < 3600) return formatInTwoUnits(seconds, "min", "s");
+  if (seconds < 86400) return formatInTwoUnits(seconds, "h", "min");
+  return formatInTwoUnits(seconds, "d", "h");
+}
+
+const SECONDS_PER_UNIT = { s: 1, min: 60, h: 3600, d: 86400 };
+
+function formatInTwoUnits(seconds, majorUnit, minorUnit) {
+  const major = Math.floor(seconds / SECONDS_PER_UNIT[majorUnit]);
+  const minor = Math.floor((seconds % SECONDS_PER_UNIT[majorUnit]) / SECONDS_PER_UNIT[minorUnit]);
+  return minor ? `${major} ${majorUnit} ${minor} ${minorUnit}` : `${major} ${majorUnit}`;
 }
 
 /** Returns an age in its largest unit only, such as `just now`, `17 s ago` or `4 min ago`. */
@@ -87,12 +98,17 @@ export function axisTicks(from, to, ticksMax) {
   const zoneOffsetMs = new Date(to).getTimezoneOffset() * 60_000;
   const ticks = [];
   for (let at = Math.ceil((from - zoneOffsetMs) / stepMs) * stepMs + zoneOffsetMs; at <= to; at += stepMs) {
-    const moment = new Date(at);
-    const timeOfDay = moment.toLocaleTimeString("en-GB");
-    const text = stepMs >= 86_400_000 ? formatDay(moment) : stepMs >= 60_000 ? timeOfDay.slice(0, 5) : timeOfDay;
-    ticks.push([at, stepMs < 1000 ? `${timeOfDay}.${Math.floor(moment.getMilliseconds() / 100)}` : text]);
+    ticks.push([at, tickLabel(new Date(at), stepMs)]);
   }
   return ticks;
+}
+
+function tickLabel(date, stepMs) {
+  if (stepMs >= 86_400_000) return formatDay(date);
+  const timeOfDay = date.toLocaleTimeString("en-GB");
+  if (stepMs >= 60_000) return timeOfDay.slice(0, 5);
+  if (stepMs >= 1000) return timeOfDay;
+  return `${timeOfDay}.${Math.floor(date.getMilliseconds() / 100)}`;
 }
 
 /** Returns the known parts of an author, such as `ann (game-server 2.3.1, 10.0.0.7)`. `by` is the token's name. */
@@ -103,6 +119,7 @@ export function formatAuthor({ by, program, address }) {
 
 /** The title of a history entry. The API keeps an older wording for rollbacks because released SDKs match it. */
 export function activityTitle({ what, is_undo: isUndo }) {
-  const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ").replace(" deleted came back", " restored");
+  const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
+    .replace(" deleted came back", " restored");
   return isUndo ? `undid the rollback of ${title.replace(/( was| were)? rolled back/, "")}` : title;
 }

@@ -1,11 +1,14 @@
 // The Keys view: the key-value store, with the history of each key and the option to restore an earlier value.
 import { html, useEffect, useState } from "./html.js";
-import { request, subscribe, get } from "./session.js";
+import { get, request } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
-import { pluralize, formatSize } from "./format.js";
-import { WriteButton, Moment, SearchField, Confirmation, ErrorMessage, useMutation, Loading } from "./parts.js";
+import { formatSize, pluralize } from "./format.js";
+import { Confirmation, ErrorMessage, Loading, Moment, SearchField, useMutation, WriteButton } from "./components.js";
 
-const KEYS_SHOWN = 200, VALUE_CHARS_SHOWN = 60, CHANGES_SHOWN = 50;
+const KEYS_SHOWN = 200;
+const VALUE_CHARS_SHOWN = 60;
+const CHANGES_SHOWN = 50;
 const COUNTED_PAGES_MAX = 3;  // a page has about 10,000 names
 const decodeBytes = (base64) => Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
 const decodeText = (base64) => new TextDecoder().decode(decodeBytes(base64));
@@ -17,7 +20,8 @@ const loadKeyPage = async (query, signal) => (await get(`v1/keys?${new URLSearch
 /** Returns the first `entries` with a prefix, and their `total` number, which is a lower bound if `more` is set. */
 async function listKeys(prefix, signal) {
   const firstPage = await loadKeyPage({ prefix, after: "" }, signal);
-  let page = firstPage, total = firstPage.length;
+  let page = firstPage;
+  let total = firstPage.length;
   for (let pageCount = 0; page.length && pageCount < COUNTED_PAGES_MAX; pageCount++) {
     page = await loadKeyPage({ prefix, only: "keys", after: page.at(-1).key }, signal);
     total += page.length;
@@ -44,17 +48,20 @@ function KeyDetails({ entry, reload }) {
   const [busy, problem, run] = useMutation();
   const restore = () => run(async () => {
     // The compare-and-set requires the displayed index, so a retry cannot take effect twice.
-    await request("POST", "v1/keys", { body: { steps: [{ verb: "cas", key, value: changeToRestore.value, flags: changeToRestore.flags, index }] } });
+    const step = { verb: "cas", key, value: changeToRestore.value, flags: changeToRestore.flags, index };
+    await request("POST", "v1/keys", { body: { steps: [step] } });
     setChangeToRestore(null);
     await reload();
   });
   const { earlierChanges = [], more } = keyHistory.value ?? {};
   return html`<section class="route" aria-label=${key}>
-    <header><h2>${key}</h2> <span class="dim">${formatSize(decodeBytes(value).length)}${flags > 0 && ` · flags ${flags}`}</span></header>
+    <header><h2>${key}</h2> <span class="dim">
+      ${formatSize(decodeBytes(value).length)}${flags > 0 && ` · flags ${flags}`}</span></header>
     <pre class="wide">${decodeText(value)}</pre>
     <${Loading} value=${keyHistory.value} problem=${keyHistory.problem} />
     <${ErrorMessage} problem=${problem} />
-    ${earlierChanges.length > 0 && html`<h3 class="past">Before</h3><div class="wide"><table><tbody>${earlierChanges.map((change) => html`<tr key=${change.index}>
+    ${earlierChanges.length > 0 && html`
+      <h3 class="past">Before</h3><div class="wide"><table><tbody>${earlierChanges.map((change) => html`<tr key=${change.index}>
       <td><${Moment} at=${change.at} /></td>
       <td><code>${change.value === null ? "absent" : shorten(decodeText(change.value))}</code></td>
       <td>${change.value !== null && (changeToRestore === change
@@ -78,12 +85,14 @@ export function Keys({ prefix = "", at: selectedKey, navigate }) {
   return html`
     <header class="title">
       <h1>Keys</h1>
-      <${SearchField} text=${prefix} label="Key prefix" onSearch=${(newPrefix) => navigate("keys", newPrefix ? { prefix: newPrefix } : {}, true)} />
+      <${SearchField} text=${prefix} label="Key prefix"
+        onSearch=${(newPrefix) => navigate("keys", newPrefix ? { prefix: newPrefix } : {}, true)} />
       ${!isStale && html`<span class="dim">${more && "at least "}${pluralize(total, "key")}${
         total > entries.length && `, the first ${entries.length} are shown`}</span>`}
     </header>
     <${Loading} value=${value} problem=${problem} />
-    ${!isStale && !entries.length && html`<p class="dim">No keys found. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
+    ${!isStale && !entries.length && html`
+      <p class="dim">No keys found. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
     ${!isStale && entry && html`<${KeyDetails} key=${entry.key} entry=${entry} reload=${reload} />`}
     ${entries.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${isStale}>
       <thead><tr><th>Key</th><th>Value</th></tr></thead>

@@ -1,11 +1,12 @@
 // The console's entry point: routing by URL fragment, sign-in, and the warnings that appear on every page.
 import { html, render, useEffect } from "./html.js";
-import { signOut, receiveEvents, signIn, session } from "./session.js";
+import { session, signIn, signOut } from "./session.js";
+import { receiveEvents } from "./event-stream.js";
 import { createStore, useStore } from "./store.js";
 import { pluralize } from "./format.js";
 import { Backups } from "./backups.js";
-import { Cluster, consoleUrl, clusterHealth, otherNodes, useCluster } from "./cluster.js";
-import { Activity } from "./happened.js";
+import { Cluster, clusterHealth, consoleUrl, otherNodes, useCluster } from "./cluster.js";
+import { Activity } from "./activity.js";
 import { Keys } from "./keys.js";
 import { Routes } from "./routes.js";
 import { Space } from "./space.js";
@@ -101,7 +102,9 @@ function Console() {
   const pendingUpdates = filterOpen(updates ?? []);
   // An open update needs no banner if the current view already shows it.
   const isShownByView = ({ spaces, keys }) =>
-    view.component === Updates || (view.component === Routes && keys?.startsWith("route/")) || spaces.some(({ space }) => space === name);
+    view.component === Updates
+    || (view.component === Routes && keys?.startsWith("route/"))
+    || spaces.some(({ space }) => space === name);
   const bannerUpdates = pendingUpdates.filter((update) => !isShownByView(update));
   const health = problem ? { kind: "bad", text: "no response" } : cluster && clusterHealth(cluster);
   return html`<${TopBar} view=${view} health=${health} openUpdateCount=${pendingUpdates.length} live=${live && !problem} />
@@ -110,18 +113,21 @@ function Console() {
         ${otherNodes(cluster).map((node) => html`<a href=${consoleUrl(node)}>${node.id}</a> `)}</p>`}
       ${!problem && health?.text === "no quorum" && view.component !== Activity && html`<p class="trouble" role="alert">
         The cluster has no quorum. This page shows this node's local state, which may be stale, and changes are not possible.</p>`}
-      ${fleet && html`<p class="now warn">This is one cluster of a fleet. Only its own spaces are shown. Use the command line to access the whole fleet.</p>`}
+      ${fleet && html`<p class="now warn">
+        This is one cluster of a fleet. Only its own spaces are shown. Use the command line to access the whole fleet.</p>`}
       ${bannerUpdates.slice(0, UPDATE_BANNERS_MAX).map((update) => html`<${UpdateRow} key=${update.id} update=${update} />`)}
-      ${bannerUpdates.length > UPDATE_BANNERS_MAX && html`<p><a href="#/updates">and ${pluralize(bannerUpdates.length - UPDATE_BANNERS_MAX, "more open update")}</a></p>`}
-      <${name ? view.detailComponent : view.component} key=${`${view.path}/${name}`} ...${query} cluster=${cluster} navigate=${navigate} name=${name}
-        isUnresponsive=${!!problem} openUpdateCount=${pendingUpdates.length} />
+      ${bannerUpdates.length > UPDATE_BANNERS_MAX && html`
+        <p><a href="#/updates">and ${pluralize(bannerUpdates.length - UPDATE_BANNERS_MAX, "more open update")}</a></p>`}
+      <${name ? view.detailComponent : view.component} key=${`${view.path}/${name}`} ...${query} cluster=${cluster}
+        navigate=${navigate} name=${name} isUnresponsive=${!!problem} openUpdateCount=${pendingUpdates.length} />
     </main>`;
 }
 
 function App() {
   const { state, errorMessage } = useStore(session);
   if (state === "open") return html`<${Console} />`;
-  return state === "asking" ? html`<${SignIn} errorMessage=${errorMessage} />` : html`<main><p class="dim">${errorMessage || "Opening …"}</p></main>`;
+  if (state === "asking") return html`<${SignIn} errorMessage=${errorMessage} />`;
+  return html`<main><p class="dim">${errorMessage || "Opening …"}</p></main>`;
 }
 
 render(html`<${App} />`, document.body);

@@ -2,10 +2,12 @@
 import { html, useState } from "./html.js";
 import { get } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { formatAgo, formatExactTime, pluralize, formatTime } from "./format.js";
-import { Loading } from "./parts.js";
+import { formatAgo, formatExactTime, formatTime, pluralize } from "./format.js";
+import { Loading } from "./components.js";
 
-const REFRESH_MS = 30_000, PROGRAMS_SHOWN = 6, BAR_PERCENT_MIN = 1;
+const REFRESH_MS = 30_000;
+const PROGRAMS_SHOWN = 6;
+const BAR_PERCENT_MIN = 1;
 const CONSOLE_PROGRAM = "web console";  // hidden, because it only rolls back and the history lists those rollbacks
 
 const load = async (signal) => ({ ...await get("v1/programs", signal), loadedMs: clock.now() });
@@ -24,10 +26,13 @@ function ProgramRow({ activity, fromMs, toMs, isSelected, onSelect }) {
     <th scope="row">${program ?? "unknown"}</th>
     <td class="number">${pluralize(activity.count, "change")}</td>
     <td class="half" data-label="first"><time datetime=${first}>${formatExactTime(first, clock.now())}</time></td>
-    <td class="half" data-label="last"><time datetime=${last} title=${formatExactTime(last, clock.now())}>${formatAgo(last, toMs)}</time></td>
+    <td class="half" data-label="last">
+      <time datetime=${last} title=${formatExactTime(last, clock.now())}>${formatAgo(last, toMs)}</time></td>
     <td class="grow"><svg width="100%" height="10" aria-hidden="true">
-      <rect class="writes" x=${`${percent(first)}%`} width=${`${percent(last) - percent(first) + BAR_PERCENT_MIN}%`} height="10" rx="2" /></svg></td>
-    <td>${program && html`<button type="button" aria-pressed=${isSelected} onClick=${() => onSelect(program)}>Find unusual changes</button>`}</td>
+      <rect class="writes" x=${`${percent(first)}%`} width=${`${percent(last) - percent(first) + BAR_PERCENT_MIN}%`}
+        height="10" rx="2" /></svg></td>
+    <td>${program && html`<button type="button" aria-pressed=${isSelected} onClick=${() => onSelect(program)}>
+      Find unusual changes</button>`}</td>
   </tr>`;
 }
 
@@ -49,7 +54,9 @@ export function Programs({ value, problem, selected, onSelect }) {
           isSelected=${activity.program === selected} onSelect=${onSelect} />`)}</tbody>
     </table>
     ${!showsAll && programs.length > PROGRAMS_SHOWN && html`<p>
-      <button type="button" onClick=${() => setShowsAll(true)}>Show ${pluralize(programs.length - PROGRAMS_SHOWN, "more program")}</button></p>`}
-    ${value.more && html`<p class="warning">This list is incomplete because there are too many authors. Search a period to see all of them.</p>`}
+      <button type="button" onClick=${() => setShowsAll(true)}>
+        Show ${pluralize(programs.length - PROGRAMS_SHOWN, "more program")}</button></p>`}
+    ${value.more && html`<p class="warning">
+      This list is incomplete because there are too many authors. Search a period to see all of them.</p>`}
   </section>`;
 }

@@ -2,12 +2,14 @@
 import { html, useEffect, useState } from "./html.js";
 import { request, session } from "./session.js";
 import { formatCount, pluralize } from "./format.js";
-import { Dialog, SpaceLinks } from "./parts.js";
+import { Dialog, SpaceLinks } from "./components.js";
 import { FieldChanges } from "./state.js";
 
-const EXAMPLES_SHOWN = 20, SKIPPED_SHOWN = 1000;
+const EXAMPLES_SHOWN = 20;
+const SKIPPED_SHOWN = 1000;
 const EMPTY_REPORT = { seen: 0, total: 0, changed: 0, earlier: 0, skipped: [], examples: [], warnings: [], next: null };
 
+/** In a page, `earlier` counts the spaces that were already undone, and `left` has the reason for each skipped space. */
 const withPage = (report, page) => ({
   seen: report.seen + page.seen,
   total: page.total,
@@ -51,10 +53,15 @@ function useUndoRun(name, options) {
 }
 
 function Report({ report: { total, changed, earlier: alreadyUndone, skipped, examples, warnings }, isPreview }) {
-  const outcome = isPreview ? "The repair would be undone" : skipped.length && changed ? "Partly undone: the repair was undone" : "The repair was undone";
+  let outcome = "The repair would be undone";
+  let outcomeClass = "";
+  if (!isPreview) {
+    outcome = skipped.length && changed ? "Partly undone: the repair was undone" : "The repair was undone";
+    outcomeClass = skipped.length ? "warning" : "good";
+  }
   const unaffected = total - changed - alreadyUndone - skipped.length;
   return html`<div id=${isPreview ? "dry-run" : "undone"}>
-    <p role="status" class=${isPreview ? "" : skipped.length ? "warning" : "good"}>
+    <p role="status" class=${outcomeClass}>
       <b>${outcome} in ${formatCount(changed)} of ${pluralize(total, "space")}.</b>
       ${alreadyUndone > 0 && ` It was already undone in ${pluralize(alreadyUndone, "space")}.`}
       ${unaffected > 0 && ` Deleted or with nothing to undo: ${pluralize(unaffected, "space")}.`}</p>
@@ -68,7 +75,8 @@ function Report({ report: { total, changed, earlier: alreadyUndone, skipped, exa
         <ul class="facts">${warnings.map((warning) => html`<li>${warning}</li>`)}</ul></li>`}
     </ul>`}
     ${changed > 0 && html`<ul class="mended">
-      ${examples.map((example) => html`<li key=${example.space}><${SpaceLinks} spaces=${[example]} /> <${FieldChanges} ...${example} /></li>`)}
+      ${examples.map((example) => html`
+        <li key=${example.space}><${SpaceLinks} spaces=${[example]} /> <${FieldChanges} ...${example} /></li>`)}
       ${changed > examples.length && html`<li class="dim">and ${pluralize(changed - examples.length, "more space")}</li>`}
     </ul>`}
   </div>`;
@@ -87,13 +95,15 @@ function UndoInCluster({ name, onClose }) {
     start({ isPreview: true });
   };
   const isUndoing = isBusy && !isPreview;
+  const idleCloseLabel = isPreview ? "Cancel" : "Close";
   return html`<${Dialog} title=${`Undo the repair ${name}${isPreview ? "?" : ""}`} onClose=${onClose} isPersistent=${isUndoing}>
     <form onSubmit=${preview} onInput=${updateOptions}>
       <fieldset hidden=${!isPreview}>
         <p>Only the repaired fields are restored. Later changes are kept.</p>
         <label><span>Counters, for which only the repair's delta is reversed (<code>--add</code>)</span>
           <input name="add" autocomplete="off" spellcheck=${false} placeholder="e.g. players/*/gold, xp" /></label>
-        <div class="back"><label><input type="checkbox" name="ignore_deleted" /> Ignore deleted spaces (<code>--ignore-deleted</code>)</label></div>
+        <div class="back"><label>
+          <input type="checkbox" name="ignore_deleted" /> Ignore deleted spaces (<code>--ignore-deleted</code>)</label></div>
       </fieldset>
       ${isBusy && html`<p class="dim" role="status">${isPreview ? "Loading preview …" : "Undoing; keep this page open …"}
         ${report.seen > 0 && ` ${formatCount(report.seen)} of ${pluralize(report.total, "space")}`}</p>`}
@@ -103,7 +113,7 @@ function UndoInCluster({ name, onClose }) {
           pluralize(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
         <${Command} name=${name} ...${options} />`}
       <footer>
-        <button type="button" onClick=${onClose}>${isPreview ? "Cancel" : isUndoing ? "Stop" : "Close"}</button>
+        <button type="button" onClick=${onClose}>${isUndoing ? "Stop" : idleCloseLabel}</button>
         ${!report && html`<button class="main">Show what would change</button>`}
         ${problem && html`<button type="button" class="main" onClick=${retry}>Retry</button>`}
         ${isComplete && isPreview && html`<button type="button" class="danger" id="go" key="go" disabled=${!report.changed}

@@ -1,9 +1,10 @@
 // The Routes view: which version of each service its users are routed to, with controls that change this.
 import { html, useEffect, useState } from "./html.js";
-import { request, subscribe, get } from "./session.js";
+import { get, request } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
-import { WriteButton, Confirmation, ErrorMessage, useMutation, Loading } from "./parts.js";
-import { previousVersion, pauseSteps, promotionSteps, readRoutes, setWeightSteps, rollbackSteps } from "./rules.js";
+import { Confirmation, ErrorMessage, Loading, useMutation, WriteButton } from "./components.js";
+import { pauseSteps, previousVersion, promotionSteps, readRoutes, rollbackSteps, setWeightSteps } from "./route-rules.js";
 import { loadUpdates, UpdateRow } from "./updates.js";
 
 const SHARE_PERCENTS = [1, 10, 50, 100];
@@ -12,7 +13,8 @@ const ERROR_HINTS = { conflict: ". Another client has changed the route.", open:
 /** Shows the share of users that a version serves. Only fixed choices are offered, to prevent accidental values. */
 const ShareSelector = ({ weight, busy, onSelect }) => html`<span class="number">${weight.percent} %</span>${" "}
   <span class="spans" role="group" aria-label=${`Share of ${weight.target}`}>${SHARE_PERCENTS.map((percent) => html`
-    <${WriteButton} key=${percent} disabled=${busy || percent === weight.percent} onClick=${() => onSelect(percent)}>${percent} %<//>`)}</span>`;
+    <${WriteButton} key=${percent} disabled=${busy || percent === weight.percent} onClick=${() => onSelect(percent)}>
+      ${percent} %<//>`)}</span>`;
 
 /** Shows the progress of a release, with a button that pauses or resumes it. */
 const ReleaseProgress = ({ release: { version, percent, then: nextPercents = [], paused: pauseReason }, busy, onPauseChange }) => html`<p class="release">
@@ -66,9 +68,11 @@ function Route({ route, updates, reload }) {
       <h2>${service}</h2> <span class="badge">${rules.default}</span>
       <span class="space"></span>
       ${isEditable && html`<div class="buttons">${pendingChange
-        ? html`<${Confirmation} ...${pendingChange} busy=${busy} onCancel=${() => setPendingChange(null)} onConfirm=${commitPendingChange} />`
+        ? html`<${Confirmation} ...${pendingChange} busy=${busy} onCancel=${() => setPendingChange(null)}
+          onConfirm=${commitPendingChange} />`
         : html`
-          ${rollbackVersion && html`<${WriteButton} kind="danger" disabled=${busy} onClick=${proposeRollback}>Roll back to ${rollbackVersion} …<//>`}
+          ${rollbackVersion && html`
+            <${WriteButton} kind="danger" disabled=${busy} onClick=${proposeRollback}>Roll back to ${rollbackVersion} …<//>`}
           ${weights.length === 1 && html`
             <${WriteButton} kind="main" disabled=${busy} onClick=${proposePromotion}>Promote ${weights[0].target} …<//>`}`}
       </div>`}
@@ -86,14 +90,16 @@ function Route({ route, updates, reload }) {
           <th scope="row">${weight.name}</th>
           <td>${isEditable
             ? html`<${ShareSelector} weight=${weight} busy=${busy || !!pendingChange} onSelect=${proposeShare(weight)} />`
-            : html`<progress max="100" value=${weight.percent} aria-label=${`Share of ${weight.target}`}></progress> ${weight.percent} %`}
+            : html`<progress max="100" value=${weight.percent}
+              aria-label=${`Share of ${weight.target}`}></progress> ${weight.percent} %`}
           </td>
           <td>${weight.target}</td></tr>`)}
         <tr><th scope="row">default</th><td>${cohorts.length + weights.length ? "all others" : "all"}</td>
           <td>${rules.default}</td></tr>
       </tbody>
     </table></div>
-    ${movesSpaces && !openUpdate && html`<p class="dim">Spaces move with this route. To roll back both the route and the spaces, see${" "}
+    ${movesSpaces && !openUpdate && html`
+      <p class="dim">Spaces move with this route. To roll back both the route and the spaces, see${" "}
       <a href="#/happened">what happened</a>. To roll back only the route, use <code>lastgood route rollback ${service}</code>.</p>`}
   </section>`;
 }

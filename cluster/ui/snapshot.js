@@ -1,7 +1,7 @@
 // The button and dialog that take a snapshot of a space, with an optional label.
 import { html, useState } from "./html.js";
 import { request, spacePath } from "./session.js";
-import { WriteButton, Dialog, ErrorMessage, useMutation } from "./parts.js";
+import { Dialog, ErrorMessage, useMutation, WriteButton } from "./components.js";
 
 export function TakeSnapshot({ space }) {
   const [isOpen, setIsOpen] = useState(false);
@@ -9,7 +9,8 @@ export function TakeSnapshot({ space }) {
   const submit = async (event) => {
     event.preventDefault();
     const label = new FormData(event.currentTarget).get("label").trim() || null;
-    if (await run((headers) => request("POST", spacePath(space, "/snapshots"), { body: { label }, headers }))) setIsOpen(false);
+    const snapshot = await run((headers) => request("POST", spacePath(space, "/snapshots"), { body: { label }, headers }));
+    if (snapshot) setIsOpen(false);
   };
   return html`<${WriteButton} onClick=${() => setIsOpen(true)}>Take a snapshot …<//>
     ${isOpen && html`<${Dialog} title="Take a snapshot" onClose=${() => setIsOpen(false)}>

@@ -2,12 +2,13 @@
 import { html, useEffect, useState } from "./html.js";
 import { get, hasRole, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { formatCount, formatDuration, pluralize, resolveMoment, formatSize } from "./format.js";
+import { formatCount, formatDuration, formatSize, pluralize, resolveMoment } from "./format.js";
 import { Content } from "./content.js";
-import { SpaceRollbackDialog, undoMoment } from "./goback.js";
-import { survivalTest, PAGE_LIMIT, findMoment, historyRows, useHistory, versionAt, countWritesSince } from "./history.js";
-import { HistoryList } from "./list.js";
-import { WriteButton, Moment, ErrorMessage, Loading } from "./parts.js";
+import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
+import { PAGE_LIMIT, useHistory } from "./history.js";
+import { countWritesSince, findMoment, historyRows, survivalTest, versionAt } from "./history-model.js";
+import { HistoryList } from "./history-list.js";
+import { ErrorMessage, Loading, Moment, WriteButton } from "./components.js";
 import { TakeSnapshot } from "./snapshot.js";
 import { Timeline } from "./timeline.js";
 import { filterOpen, UpdateRow } from "./updates.js";
@@ -28,7 +29,8 @@ export function Space({ name, at, navigate }) {
   }, [name, requestedLvc, isLoaded]);
   const cachedMoment = isLoaded ? findMoment(at, history) : null;
   // The node resolves any moment that is not in the loaded history, such as a time or an archived version.
-  const lookup = useLoad((signal) => isLoaded && at && !cachedMoment ? lookUpMoment(history.info, at, signal) : null, [name, at, isLoaded && !cachedMoment]);
+  const loadMoment = (signal) => isLoaded && at && !cachedMoment ? lookUpMoment(history.info, at, signal) : null;
+  const lookup = useLoad(loadMoment, [name, at, isLoaded && !cachedMoment]);
   if (!isLoaded) {
     return html`<h1>${name}</h1>
       <${Loading} problem=${problem} />
@@ -36,13 +38,21 @@ export function Space({ name, at, navigate }) {
   }
   const { info } = history;
   const rows = historyRows(history);
-  const selected = cachedMoment ?? (at && lookup.value?.requested === at ? lookup.value : null);  // not the one that was picked before
+  const isLookupCurrent = at && lookup.value?.requested === at;  // `useLoad` keeps the previous value while it loads
+  const selected = cachedMoment ?? (isLookupCurrent ? lookup.value : null);
   const lookupProblem = at && !selected && lookup.problem;
   const select = (ref) => navigate(`spaces/${name}`, ref ? { at: ref } : {});
   const selectVersion = (lvc) => select(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
   const stepVersion = (delta) => selectVersion((selected?.lvc ?? info.lvc) + delta);
+  const selectTime = (atMs) => {
+    const version = versionAt(history.versions, atMs);
+    if (version || atMs < Date.parse(history.earliest)) selectVersion(version?.lvc ?? info.undo_from_lvc);
+    else select(new Date(atMs).toISOString());
+  };
   // Right after a rollback, its response is newer than `info`.
-  const newestInfo = lastRollback?.response.epoch > info.epoch ? { ...info, epoch: lastRollback.response.epoch, lvc: lastRollback.response.lvc } : info;
+  const rollbackResponse = lastRollback?.response;
+  const isInfoOutdated = rollbackResponse?.epoch > info.epoch;
+  const newestInfo = isInfoOutdated ? { ...info, epoch: rollbackResponse.epoch, lvc: rollbackResponse.lvc } : info;
   const finishRollback = (response) => {
     setRollbackTarget(null);
     setLastRollback({ response, moment: rollbackTarget });
@@ -60,14 +70,11 @@ export function Space({ name, at, navigate }) {
     <${BaselineProgress} ...${history} />
     <${ErrorMessage} problem=${problem} />
     ${filterOpen(history.updates).map((update) => html`<${UpdateRow} key=${update.id} update=${update} />`)}
-    ${lastRollback && html`<${RollbackResult} info=${info} ...${lastRollback} onUndo=${() => setRollbackTarget(undoMoment(lastRollback.response.left_snapshot))}
+    ${lastRollback && html`<${RollbackResult} info=${info} ...${lastRollback}
+      onUndo=${() => setRollbackTarget(undoMoment(lastRollback.response.left_snapshot))}
       onClose=${() => setLastRollback(null)} />`}
     <${ZoomableTimeline} history=${history} rows=${rows} selected=${selected} loadPeriod=${loadPeriod} onStep=${stepVersion}
-      onPick=${(atMs) => {
-        const version = versionAt(history.versions, atMs);
-        if (version || atMs < Date.parse(history.earliest)) selectVersion(version?.lvc ?? info.undo_from_lvc);
-        else select(new Date(atMs).toISOString());
-      }} />
+      onPick=${selectTime} />
     <div class="split">
       <${HistoryList} rows=${rows} selected=${selected} info=${info} />
       <div class="then">
@@ -77,14 +84,20 @@ export function Space({ name, at, navigate }) {
           <button type="button" aria-label="One version later" onClick=${() => stepVersion(1)} disabled=${!selected}>›</button>
           ${selected
             ? html`<${SelectedMoment} moment=${selected} onNow=${() => select(null)} onRollBack=${() => setRollbackTarget(selected)} />`
-            : html`<h2>Now</h2><span class="dim">${lookupProblem?.isOtherSpace ? lookupProblem.message : lookupProblem ? "The selected moment is no longer retained."
-              : "Select a moment on the timeline or in the list to compare it or roll back to it."}</span>`}
+            : html`<h2>Now</h2><span class="dim">${selectionHint(lookupProblem)}</span>`}
         </header>
         <${Content} key=${selected?.ref ?? "live"} space=${name} at=${selected?.ref ?? "live"} lvc=${info.lvc}
           length=${selected ? selected.bytes : info.size} />
       </div>
     </div>
-    ${rollbackTarget && html`<${SpaceRollbackDialog} info=${newestInfo} moment=${rollbackTarget} onClose=${() => setRollbackTarget(null)} onDone=${finishRollback} />`}`;
+    ${rollbackTarget && html`
+      <${SpaceRollbackDialog} info=${newestInfo} moment=${rollbackTarget} onClose=${() => setRollbackTarget(null)}
+        onDone=${finishRollback} />`}`;
+}
+
+function selectionHint(lookupProblem) {
+  if (!lookupProblem) return "Select a moment on the timeline or in the list to compare it or roll back to it.";
+  return lookupProblem.isOtherSpace ? lookupProblem.message : "The selected moment is no longer retained.";
 }
 
 /** Shows the counters that trigger the next baseline snapshot, and their thresholds. */
@@ -96,7 +109,8 @@ function BaselineProgress({ info, snapshots, rollbacks }) {
   return html`<p class="dim" id="dirty">Since the baseline, snapshot ${baseline}:${" "}
     ${formatCount(info.baseline_dirty_pages)} of ${pluralize(info.pages, "page")} changed (${formatPercent(info.dirty_ratio)})${
     baselineSnapshot && ` in ${pluralize(countWritesSince(rollbacks, info.lvc, baselineSnapshot.lvc), "version")}`}.${" "}
-    The next is due at <span class="whole">${formatPercent(policy.dirty_ratio)}</span> and at least ${pluralize(policy.dirty_pages_min, "page")},${" "}
+    The next is due at <span class="whole">
+      ${formatPercent(policy.dirty_ratio)}</span> and at least ${pluralize(policy.dirty_pages_min, "page")},${" "}
     or at ${pluralize(policy.lvc_delta, "version")}.</p>`;
 }
 
@@ -106,10 +120,12 @@ async function lookUpMoment({ name, created }, requested, signal) {
   const { lvc, at, size: bytes } = await get(spacePath(name, `/moment?${new URLSearchParams({ at: moment })}`), signal);
   // A time refers to the space that had this name then. If that was an earlier space, its version number does not apply
   // to this one.
-  if (!/^(lvc:|@|update:|\d+$)/.test(moment) && Date.parse(at ?? moment) < Date.parse(created)) {
+  const isTime = !/^(lvc:|@|update:|\d+$)/.test(moment);
+  if (isTime && Date.parse(at ?? moment) < Date.parse(created)) {
     throw Object.assign(new Error("Another space had this name then."), { isOtherSpace: true });
   }
-  return { requested, ref: `lvc:${lvc}`, lvc, at: at ?? (/^\d{4}-.*T/.test(requested) ? requested : null), name: `version ${lvc}`, bytes };
+  const requestedTime = /^\d{4}-.*T/.test(requested) ? requested : null;
+  return { requested, ref: `lvc:${lvc}`, lvc, at: at ?? requestedTime, name: `version ${lvc}`, bytes };
 }
 
 /** The timeline, with buttons that select its time range. */
@@ -117,8 +133,10 @@ function ZoomableTimeline({ history: { info, versions, rollbacks }, rows, select
   const [range, setRange] = useState({});  // {ms} for a period that ends now, {from, to}, or {} for everything
   // The full range starts at the oldest moment to which the space can be rolled back.
   const retainedMoments = [...rows.filter((item) => item.ref), ...versions.values()].filter((item) => item.at);
-  const now = clock.now(), oldest = Math.min(now, ...retainedMoments.map((item) => Date.parse(item.at)));
-  const to = range.to ?? now, from = range.from ?? (range.ms ? now - range.ms : Math.min(oldest, now - PERIOD_MIN_MS));
+  const now = clock.now();
+  const oldest = Math.min(now, ...retainedMoments.map((item) => Date.parse(item.at)));
+  const to = range.to ?? now;
+  const from = range.from ?? (range.ms ? now - range.ms : Math.min(oldest, now - PERIOD_MIN_MS));
   const margin = (to - from) / 50;
   const zoom = (start, stop, ms) => {
     setRange(ms ? { ms } : { from: start, to: stop });

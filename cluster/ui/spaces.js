@@ -1,12 +1,15 @@
 // The Spaces view: a paginated list that can be sorted, and searched by any part of a name.
 import { html, useEffect, useState } from "./html.js";
-import { subscribe, get } from "./session.js";
+import { get } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
-import { formatCount, pluralize, formatSize } from "./format.js";
-import { WriteButton, Moment, SearchField, ErrorMessage, useMutation, Loading } from "./parts.js";
-import { SelectiveRollbackDialog } from "./selective.js";
+import { formatCount, formatSize, pluralize } from "./format.js";
+import { ErrorMessage, Loading, Moment, SearchField, useMutation, WriteButton } from "./components.js";
+import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
-const PAGE_SIZE = 50, NAMES_PER_REQUEST = 1000, RANKED_SPACES_MAX = 1000;  // the node sorts only this many by size or last change
+const PAGE_SIZE = 50;
+const NAMES_PER_REQUEST = 1000;
+const RANKED_SPACES_MAX = 1000;  // the node sorts only this many by size or last change
 
 const Row = ({ space }) => html`<tr>
   <th scope="row"><a href=${`#/spaces/${encodeURIComponent(space.name)}`}>${space.name}</a>${" "}
@@ -17,9 +20,11 @@ const Row = ({ space }) => html`<tr>
   <td class="number spare">${space.lvc}</td>
 </tr>`;
 
-const SortableHeader = ({ column, sort, onSort, kind, children }) => html`
-  <th class=${kind} aria-sort=${column !== sort ? undefined : column === "name" ? "ascending" : "descending"}>
+function SortableHeader({ column, sort, onSort, kind, children }) {
+  const direction = column === "name" ? "ascending" : "descending";
+  return html`<th class=${kind} aria-sort=${column === sort ? direction : undefined}>
     <button type="button" onClick=${() => onSort(column)}>${children}</button></th>`;
+}
 
 const EmptyMessage = ({ text }) => text
   ? html`<p class="dim">No space has “${text}” in its name.</p>`
@@ -29,9 +34,11 @@ const EmptyMessage = ({ text }) => text
 /** Selects all results of a search for a rollback: by `{prefix}` if all names begin with the text, or by `{names}`. */
 async function loadRollbackScope(text) {
   const names = [];
-  for (let page = null; text && (!page || (page.spaces.length && names.length < page.count));) {
-    page = await get(`v1/catalogue?${new URLSearchParams({ contains: text, from: names.length, limit: NAMES_PER_REQUEST })}`);
+  let hasMore = Boolean(text);
+  while (hasMore) {
+    const page = await get(`v1/catalogue?${new URLSearchParams({ contains: text, from: names.length, limit: NAMES_PER_REQUEST })}`);
     names.push(...page.spaces.map(({ name }) => name));
+    hasMore = page.spaces.length > 0 && names.length < page.count;
   }
   return names.every((name) => name.startsWith(text)) ? { prefix: text } : { names };
 }
@@ -52,7 +59,11 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, na
   useEffect(() => subscribe((event) => (!event || /^(space|spaces|rollback|update)\./.test(event.type)) && reload()), []);
   const updateQuery = (changes, replace) => {
     const { text: searchText, sort: column, from: newOffset } = { text, sort, from: 0, ...changes };
-    navigate("spaces", { ...(searchText && { text: searchText }), ...(column !== "name" && { sort: column }), ...(newOffset > 0 && { from: newOffset }) }, replace);
+    navigate("spaces", {
+      ...(searchText && { text: searchText }),
+      ...(column !== "name" && { sort: column }),
+      ...(newOffset > 0 && { from: newOffset }),
+    }, replace);
   };
   const search = (searchText) => {
     setEnterPending(false);
@@ -62,13 +73,16 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, na
   const [busy, scopeProblem, run] = useMutation();
   const sortProps = { sort, onSort: (column) => updateQuery({ sort: column }) };
   const endOffset = offset + (value?.spaces.length ?? 0);
+  const hasNextPage = value?.count > endOffset && endOffset > offset && (sort === "name" || endOffset < RANKED_SPACES_MAX);
   return html`
     <header class="title">
       <h1>Spaces</h1>
       <${SearchField} text=${text} label="Search by name" onSearch=${search} onEnter=${() => setEnterPending(true)} autofocus />
       ${!isStale && value.count > 0 && html`<span class="dim">${pluralize(value.count, "space")}${
-        value.count > value.spaces.length && endOffset > offset && `, showing ${formatCount(offset + 1)} to ${formatCount(endOffset)}`}</span>
-        <${WriteButton} disabled=${busy} onClick=${async () => setRollbackScope(await run(() => loadRollbackScope(text)))}>Roll back …<//>`}
+        value.count > value.spaces.length && endOffset > offset
+          && `, showing ${formatCount(offset + 1)} to ${formatCount(endOffset)}`}</span>
+        <${WriteButton} disabled=${busy}
+          onClick=${async () => setRollbackScope(await run(() => loadRollbackScope(text)))}>Roll back …<//>`}
     </header>
     <${Loading} value=${value} problem=${problem} />
     <${ErrorMessage} problem=${scopeProblem} />
@@ -83,7 +97,7 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, na
     </table></div>`}
     <nav class="pages" aria-label="Pages">
       ${offset > 0 && html`<button type="button" onClick=${() => updateQuery({ from: offset - PAGE_SIZE })}>Previous</button>`}
-      ${value?.count > endOffset && endOffset > offset && (sort === "name" || endOffset < RANKED_SPACES_MAX) && html`
+      ${hasNextPage && html`
         <button type="button" onClick=${() => updateQuery({ from: offset + PAGE_SIZE })}>Next</button>`}
     </nav>`;
 }

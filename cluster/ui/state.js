@@ -2,11 +2,13 @@
 import { html, useState } from "./html.js";
 import { get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { pluralize, formatSize } from "./format.js";
-import { Loading } from "./parts.js";
+import { formatSize, pluralize } from "./format.js";
+import { Loading } from "./components.js";
 import { formatValue, Tree } from "./tree.js";
 
-const CHANGES_MAX = 200, LARGE_STATE_BYTES = 1 << 20, INLINE_VALUE_CHARS = 40;
+const CHANGES_MAX = 200;
+const LARGE_STATE_BYTES = 1 << 20;
+const INLINE_VALUE_CHARS = 40;
 
 /**
  * Shows the state at the moment `at`, where it has `length` bytes. A large state is loaded only on request. If `at` is
@@ -39,11 +41,14 @@ export function StateViewer({ space, at, lvc, length }) {
   </section>`;
 }
 
-const renderSide = (change, side, charsMax) => side in change ? formatValue(change[side], charsMax) : html`<span class="dim">absent</span>`;
+const renderSide = (change, side, charsMax) =>
+  side in change ? formatValue(change[side], charsMax) : html`<span class="dim">absent</span>`;
 
 /** Fields that differ, in one line: `gold: 17 → -1`. */
 export const FieldChanges = ({ changes, more }) => html`<span class="fields">${changes.map((change, index) => html`
-  <span key=${change.path}>${index > 0 && ", "}${(change.item_path ?? change.path).slice(1) || "entire state"}: ${renderSide(change, "before", INLINE_VALUE_CHARS)} → <b>${renderSide(change, "after", INLINE_VALUE_CHARS)}</b></span>`)}
+  <span key=${change.path}>
+    ${index > 0 && ", "}${(change.item_path ?? change.path).slice(1) || "entire state"}: ${
+      renderSide(change, "before", INLINE_VALUE_CHARS)} → <b>${renderSide(change, "after", INLINE_VALUE_CHARS)}</b></span>`)}
   ${more && " …"}</span>`;
 
 /**
@@ -53,7 +58,8 @@ export const FieldChanges = ({ changes, more }) => html`<span class="fields">${c
 export function StateChanges({ space, at, lvc, length }) {
   const query = new URLSearchParams({ from: at, limit: CHANGES_MAX });
   const [comparedLvc, setComparedLvc] = useState(lvc);
-  const isBehind = length > LARGE_STATE_BYTES && comparedLvc !== lvc, comparedName = isBehind ? `version ${comparedLvc}` : "now";
+  const isBehind = length > LARGE_STATE_BYTES && comparedLvc !== lvc;
+  const comparedName = isBehind ? `version ${comparedLvc}` : "now";
   const load = (signal) => get(spacePath(space, `/state/diff?${query}`), signal);
   const { value, problem } = useLoad(load, [space, at, isBehind ? comparedLvc : lvc]);
   const changes = value?.changes ?? [];
@@ -61,7 +67,8 @@ export function StateChanges({ space, at, lvc, length }) {
     <header>
       <h3>Compared with ${comparedName}</h3>
       ${isBehind && html`<button type="button" onClick=${() => setComparedLvc(lvc)}>Compare with now</button>`}
-      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : changes.length > 0 && pluralize(changes.length, "field")}</span>
+      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : changes.length > 0
+        && pluralize(changes.length, "field")}</span>
     </header>
     <${Loading} value=${value} problem=${problem} />
     ${value && !changes.length && html`<p class="dim">The same as ${comparedName}.</p>`}
@@ -75,8 +82,10 @@ export function SaveChanges({ space, lvc }) {
   const { value, problem } = useLoad((signal) => get(spacePath(space, `/state/diff?${query}`), signal), [space, lvc]);
   return html`<section id="save-changes" aria-label="What this save changed">
     <header><h3>What this save changed</h3>
-      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : value && pluralize(value.changes.length, "field")}</span></header>
-    ${problem ? html`<p class="dim">It cannot be compared with the previous version: ${problem.message}</p>` : html`<${Loading} value=${value} />`}
+      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : value
+        && pluralize(value.changes.length, "field")}</span></header>
+    ${problem ? html`<p class="dim">It cannot be compared with the previous version: ${problem.message}</p>` : html`
+      <${Loading} value=${value} />`}
     <${ChangeTable} changes=${value?.changes ?? []} columns=${["Before", "After"]} />
   </section>`;
 }
@@ -84,6 +93,7 @@ export function SaveChanges({ space, lvc }) {
 const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide"><table class="changes">
   <thead><tr><th>Field</th>${columns.map((column) => html`<th>${column}</th>`)}</tr></thead>
   <tbody>${changes.map((change) => html`<tr key=${change.path}>
-    <th scope="row">${change.item_path ?? (change.path || "/")}</th><td class="then">${renderSide(change, "before")}</td><td>${renderSide(change, "after")}</td>
+    <th scope="row">${change.item_path ?? (change.path || "/")}</th><td class="then">${renderSide(change, "before")}</td>
+      <td>${renderSide(change, "after")}</td>
   </tr>`)}</tbody>
 </table></div>`;

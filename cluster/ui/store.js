@@ -43,7 +43,9 @@ export function useLoad(load, deps, intervalMs = 0) {
   const reload = useRef(() => {});
   useEffect(() => {
     const controller = new AbortController();
-    let timer = 0, runningLoad = null, queuedLoad = null;
+    let timer = 0;
+    let runningLoad = null;
+    let queuedLoad = null;
     const loadOnce = async () => {
       let delayMs = intervalMs;
       try {
@@ -51,15 +53,20 @@ export function useLoad(load, deps, intervalMs = 0) {
         if (!controller.signal.aborted) setState({ value, problem: null, loadedDeps: deps });
       } catch (problem) {
         if (!controller.signal.aborted) setState((previous) => ({ ...previous, problem }));
-        if (!(problem.status >= 400 && problem.status < 500)) delayMs = RETRY_MS;
+        const isClientError = problem.status >= 400 && problem.status < 500;
+        if (!isClientError) delayMs = RETRY_MS;
       }
-      if (delayMs && !queuedLoad && !controller.signal.aborted) timer = setTimeout(() => document.hidden ? loadWhenVisible() : queueLoad(), delayMs);
+      if (delayMs && !queuedLoad && !controller.signal.aborted) {
+        timer = setTimeout(() => document.hidden ? loadWhenVisible() : queueLoad(), delayMs);
+      }
     };
     const queueLoad = () => {
       clearTimeout(timer);
       queuedLoad ??= Promise.resolve(runningLoad).then(() => {
         queuedLoad = null;
-        return controller.signal.aborted ? null : runningLoad = loadOnce();
+        if (controller.signal.aborted) return null;
+        runningLoad = loadOnce();
+        return runningLoad;
       });
       return queuedLoad;
     };

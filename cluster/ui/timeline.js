@@ -3,7 +3,15 @@
 import { html, useEffect, useRef, useState } from "./html.js";
 import { axisTicks, formatTime } from "./format.js";
 
-const HEIGHT = 132, MARKER_Y = 18, AXIS_Y = 108, BARS_TOP_Y = 40, COLUMN_PX = 4, LETTER_PX = 6.5, DRAG_MIN_PX = 12, HOVER_LABEL_PX = 70, TICK_LABEL_OFFSET_PX = 16;
+const HEIGHT = 132;
+const MARKER_Y = 18;
+const AXIS_Y = 108;
+const BARS_TOP_Y = 40;
+const COLUMN_PX = 4;
+const LETTER_PX = 6.5;
+const DRAG_MIN_PX = 12;
+const HOVER_LABEL_PX = 70;
+const TICK_LABEL_OFFSET_PX = 16;
 export const TICK_SPACING_PX = 90;
 const VERSION_STEP_BY_KEY = { ArrowLeft: -1, ArrowRight: 1, PageUp: -10, PageDown: 10 };
 
@@ -25,10 +33,12 @@ function computeBars(versions, x, width, survives) {
   let previous = null;
   for (const version of [...versions.values()].sort((a, b) => a.lvc - b.lvc)) {
     const writeCount = previous ? version.lvc - previous.lvc : 1;
-    const lastColumn = Math.floor(x(version.at) / COLUMN_PX), firstColumn = writeCount > 1 ? Math.floor(x(previous.at) / COLUMN_PX) : lastColumn;
+    const lastColumn = Math.floor(x(version.at) / COLUMN_PX);
+    const firstColumn = writeCount > 1 ? Math.floor(x(previous.at) / COLUMN_PX) : lastColumn;
     for (let column = Math.max(0, firstColumn); column <= Math.min(width / COLUMN_PX, lastColumn); column++) {
       const bar = barsByColumn.get(column) ?? { column, writes: 0, survives: false };
-      barsByColumn.set(column, { column, writes: bar.writes + writeCount / (lastColumn - firstColumn + 1), survives: bar.survives || survives(version.lvc) });
+      const writes = bar.writes + writeCount / (lastColumn - firstColumn + 1);
+      barsByColumn.set(column, { column, writes, survives: bar.survives || survives(version.lvc) });
     }
     previous = version;
   }
@@ -46,7 +56,8 @@ function Writes({ versions, x, width, survives }) {
 }
 
 function Update({ update, x, width }) {
-  const startX = x(update.opened), endX = update.ended ? x(update.ended) : width;
+  const startX = x(update.opened);
+  const endX = update.ended ? x(update.ended) : width;
   return html`<rect class=${`update ${update.state}`} x=${startX} width=${Math.max(3, endX - startX)}
     y=${MARKER_Y} height=${AXIS_Y - MARKER_Y}><title>update ${update.label}: ${update.state}</title></rect>`;
 }
@@ -62,18 +73,25 @@ function Rollback({ rollback, versions, x }) {
 
 /** Draws a snapshot with as much of its label as fits before `nextX`. */
 function Snapshot({ snapshot, nextX, x }) {
-  const startX = x(snapshot.created), charsMax = Math.floor((nextX - startX - 20) / LETTER_PX), label = snapshot.label ?? "";
-  const text = label.length <= charsMax ? label : charsMax > 3 ? `${label.slice(0, charsMax - 1)}…` : "";
+  const startX = x(snapshot.created);
+  const charsMax = Math.floor((nextX - startX - 20) / LETTER_PX);
+  const label = snapshot.label ?? "";
+  const shortenedLabel = charsMax > 3 ? `${label.slice(0, charsMax - 1)}…` : "";
+  const text = label.length <= charsMax ? label : shortenedLabel;
   return html`<g class="snapshot"><title>snapshot ${snapshot.id} ${label}</title>
     <line x1=${startX} x2=${startX} y1=${MARKER_Y - 4} y2=${AXIS_Y} />
     <path d=${`M${startX} ${MARKER_Y - 10} l5 5 l-5 5 l-5 -5z`} />
     <text x=${startX + 8} y=${MARKER_Y - 1}>${text}</text></g>`;
 }
 
-const textAnchor = (position, width, margin) => position < margin ? "start" : position > width - margin ? "end" : "middle";
+function textAnchor(position, width, margin) {
+  if (position < margin) return "start";
+  return position > width - margin ? "end" : "middle";
+}
 
 /** Draws labelled vertical lines at round times. */
-export const Ticks = ({ from, to, x, width, top, axisY }) => axisTicks(from, to, Math.max(2, width / TICK_SPACING_PX)).map(([at, text]) => html`<g>
+export const Ticks = ({ from, to, x, width, top, axisY }) =>
+  axisTicks(from, to, Math.max(2, width / TICK_SPACING_PX)).map(([at, text]) => html`<g>
   <line class="tick" x1=${x(at)} x2=${x(at)} y1=${top} y2=${axisY} />
   <text x=${x(at)} y=${axisY + TICK_LABEL_OFFSET_PX} text-anchor=${textAnchor(x(at), width, 30)}>${text}</text></g>`);
 
@@ -96,7 +114,8 @@ export function useTimeAxis({ from, to, width, axisY, onPick, onZoom }) {
   };
   const finishDrag = (event) => {
     const at = pointerTime(event);
-    if (dragStartMs && Math.abs(x(at) - x(dragStartMs)) > DRAG_MIN_PX) onZoom(Math.min(at, dragStartMs), Math.max(at, dragStartMs));
+    const wasDragged = dragStartMs && Math.abs(x(at) - x(dragStartMs)) > DRAG_MIN_PX;
+    if (wasDragged) onZoom(Math.min(at, dragStartMs), Math.max(at, dragStartMs));
     else onPick(at);
     setDragStartMs(null);
   };
@@ -107,12 +126,19 @@ export function useTimeAxis({ from, to, width, axisY, onPick, onZoom }) {
   const isNearRightEdge = x(hoverMs) > width - HOVER_LABEL_PX;
   return {
     x,
-    handlers: { onPointerDown: startDrag, onPointerUp: finishDrag, onPointerMove: (event) => setHoverMs(pointerTime(event)), onPointerLeave: resetPointer },
+    handlers: {
+      onPointerDown: startDrag,
+      onPointerUp: finishDrag,
+      onPointerMove: (event) => setHoverMs(pointerTime(event)),
+      onPointerLeave: resetPointer,
+    },
     dragOverlay: dragStartMs && hoverMs && html`
-      <rect class="stretch" x=${Math.min(x(dragStartMs), x(hoverMs))} width=${Math.abs(x(hoverMs) - x(dragStartMs))} y="0" height=${axisY} />`,
+      <rect class="stretch" x=${Math.min(x(dragStartMs), x(hoverMs))} width=${Math.abs(x(hoverMs) - x(dragStartMs))} y="0"
+        height=${axisY} />`,
     hoverOverlay: hoverMs && html`<g class="hover">
       <line x1=${x(hoverMs)} x2=${x(hoverMs)} y1="0" y2=${axisY} />
-      <text x=${x(hoverMs) + (isNearRightEdge ? -6 : 6)} y=${axisY - 6} text-anchor=${isNearRightEdge ? "end" : "start"}>${formatTime(hoverMs)}</text></g>`,
+      <text x=${x(hoverMs) + (isNearRightEdge ? -6 : 6)} y=${axisY - 6} text-anchor=${isNearRightEdge ? "end" : "start"}>
+        ${formatTime(hoverMs)}</text></g>`,
   };
 }
 
@@ -124,7 +150,7 @@ export function useTimeAxis({ from, to, width, axisY, onPick, onZoom }) {
 export function Timeline({ from, to, versions, rows, survives, selected, onPick, onZoom, onStep }) {
   const [ref, width] = useWidth();
   const { x, handlers, dragOverlay, hoverOverlay } = useTimeAxis({ from, to, width, axisY: AXIS_Y, onPick, onZoom });
-  const subjectsOf = (kind) => rows.filter((row) => row.kind === kind).map(({ subject: row }) => row);
+  const subjectsOf = (kind) => rows.filter((row) => row.kind === kind).map((row) => row.subject);
   const snapshots = subjectsOf("snapshot").filter((snapshot) => x(snapshot.created) >= 0).reverse();
   const handleKey = (event) => {
     if (!(event.key in VERSION_STEP_BY_KEY)) return;

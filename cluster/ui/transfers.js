@@ -1,20 +1,23 @@
 // The Transfers view: this node's snapshot transfers and client streams, and the transfers that other nodes receive.
 import { html, useEffect } from "./html.js";
-import { subscribe, get } from "./session.js";
+import { get } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
 import { formatDuration, formatSize } from "./format.js";
 import { consoleUrl, otherNodes } from "./cluster.js";
-import { Moment, Loading } from "./parts.js";
+import { Loading, Moment } from "./components.js";
 
 const BADGE_CLASS_BY_STATE = { done: "good", failed: "bad", retrying: "warn" };
 
 function TransferRow({ transfer }) {
   const progress = transfer.total_bytes ? transfer.done_bytes / transfer.total_bytes : Number(transfer.state === "done");
   return html`<tr>
-    <th scope="row" class="whole">${transfer.direction === "in" ? "↓" : "↑"} ${transfer.purpose} ${transfer.node && `on ${transfer.node}`}</th>
+    <th scope="row" class="whole">
+      ${transfer.direction === "in" ? "↓" : "↑"} ${transfer.purpose} ${transfer.node && `on ${transfer.node}`}</th>
     <td>${transfer.peer}</td>
     <td><span class=${`badge ${BADGE_CLASS_BY_STATE[transfer.state] ?? ""}`}>${transfer.state}</span> ${transfer.reason}</td>
-    <td><progress value=${progress} aria-label="Progress"></progress> ${formatSize(transfer.done_bytes)} of ${formatSize(transfer.total_bytes)}</td>
+    <td><progress value=${progress}
+      aria-label="Progress"></progress> ${formatSize(transfer.done_bytes)} of ${formatSize(transfer.total_bytes)}</td>
     <td class="number">${transfer.state === "running" ? `${formatSize(transfer.rate_bytes_per_s)}/s` : "–"}
       ${transfer.limit_bytes_per_s && html` <span class="dim">of ${formatSize(transfer.limit_bytes_per_s)}/s</span>`}</td>
     <td class="number">${transfer.eta_s === null ? "–" : formatDuration(transfer.eta_s * 1000)}</td>

@@ -3,7 +3,10 @@ import { html, useState } from "./html.js";
 import { toJson } from "./session.js";
 import { pluralize } from "./format.js";
 
-const EXPANDED_CHILDREN_MAX = 12, EXPANDED_DEPTH = 3, INITIAL_CHILDREN = 100, LEAF_CHARS_MAX = 2000;
+const EXPANDED_CHILDREN_MAX = 12;
+const EXPANDED_DEPTH = 3;
+const INITIAL_CHILDREN = 100;
+const LEAF_CHARS_MAX = 2000;
 
 const isContainer = (value) => typeof value === "object" && value !== null && !JSON.isRawJSON?.(value);
 

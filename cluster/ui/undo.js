@@ -3,10 +3,10 @@ import { html, useState } from "./html.js";
 import { get, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
 import { activityTitle, formatExactTime, pluralize } from "./format.js";
-import { SpaceRollbackDialog, undoMoment } from "./goback.js";
-import { CancelButton, Dialog, OutdatedPreview, ErrorMessage, Loading } from "./parts.js";
-import { useRollback, previewReversal } from "./takeback.js";
-import { SelectiveRollbackCosts, FullRollbackCosts, Warnings } from "./warnings.js";
+import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
+import { CancelButton, Dialog, ErrorMessage, Loading, OutdatedPreview, rollbackButtonLabel } from "./components.js";
+import { previewReversal, useRollback } from "./rollback-many.js";
+import { FullRollbackCosts, SelectiveRollbackCosts, Warnings } from "./warnings.js";
 
 const MessageDialog = ({ title, onClose, children }) => html`<${Dialog} title=${title} onClose=${onClose}>
   ${children}
@@ -37,20 +37,23 @@ export function ReversalDialog({ entry, onClose }) {
       <ul class="facts">
         <li>This covers <b>${pluralize(entry.spaces, "space")}</b>. ${entry.only
           ? html`Only <b>${entry.only}</b> is restored to its value before that rollback. Other fields are kept.`
-          : `Each changed space is restored to its state ${entry.undo ? "before that rollback" : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
+          : `Each changed space is restored to its state ${entry.undo ? "before that rollback"
+            : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
         ${report && html`<${entry.only ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />`}
         ${entry.service && html`<li>All users are routed to the previous version of <b>${entry.service}</b>.</li>`}
         <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
       </ul>
       ${!report && !preview.problem && html`<p class="dim">Loading preview …</p>`}
       <${Warnings} report=${report} />
-      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown} placeholder="for the log and your colleagues" /></label>
+      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
+        placeholder="for the log and your colleagues" /></label>
       ${isOutdated && html`<${OutdatedPreview} />`}
-      <${ErrorMessage} problem=${problem ?? preview.problem}>${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+      <${ErrorMessage} problem=${problem ?? preview.problem}>
+        ${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
         <button class="danger" disabled=${busy || !preview.value}>
-          ${busy ? "Rolling back …" : problem?.isOutcomeUnknown ? "Retry" : verb}</button>
+          ${rollbackButtonLabel(verb, busy, problem)}</button>
       </footer>
     </form>
   <//>`;

@@ -3,11 +3,12 @@ import { html, useEffect, useRef, useState } from "./html.js";
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatCount } from "./format.js";
-import { WriteButton, SpaceLinks, ErrorMessage } from "./parts.js";
-import { SelectiveRollbackDialog } from "./selective.js";
+import { ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
+import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
 const Example = ({ space, lvc, before, after }) => html`
-  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} /><span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
+  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} />
+    <span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
 
 function FieldTable({ comparison, onPreview }) {
   const hasBaseline = comparison.baseline !== "none";
@@ -52,7 +53,8 @@ export function UnusualChanges({ by, since, until, prefix, onClose }) {
     ${comparison && html`
       <p>${comparison.summary}</p>
       <${FieldTable} comparison=${comparison} onPreview=${preview} />
-      ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`<code>${path}</code> `)}</p>`}
+      ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`
+        <code>${path}</code> `)}</p>`}
       ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
     ${suggestion && html`<${SelectiveRollbackDialog} prefix=${prefix} since=${comparison.before ?? ""} by=${by}
       suggestion=${suggestion} onClose=${() => setSuggestion(null)} />`}

@@ -1,9 +1,10 @@
 // The Updates view, and the banner that counts down to the deadline of an open update.
 import { html, useEffect, useState } from "./html.js";
-import { request, subscribe, getPage } from "./session.js";
+import { getPage, request } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { clock, useLoad, useNow } from "./store.js";
 import { formatCount, formatDuration, formatTime } from "./format.js";
-import { WriteButton, SpaceLinks, Confirmation, ErrorMessage, useMutation, Loading } from "./parts.js";
+import { Confirmation, ErrorMessage, Loading, SpaceLinks, useMutation, WriteButton } from "./components.js";
 
 export const filterOpen = (updates) => updates.filter((update) => update.state === "open");
 
@@ -46,26 +47,35 @@ export function UpdateRow({ update }) {
   const totalMs = Date.parse(update.deadline) - Date.parse(update.opened);
   const remainingMs = Date.parse(update.deadline) - now;
   const endUpdate = (action) => run((headers) => request("POST", `v1/updates/${update.id}/${action}`, { headers }));
+  const renderControls = () => {
+    if (spansFleet) {
+      return html`<span>Covers all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`;
+    }
+    if (isConfirmingAbort) {
+      return html`<${Confirmation} text=${`Roll back all changes since the start of ${update.label}?`} confirmLabel="Roll back now"
+        kind="danger" busy=${busy} onCancel=${() => setConfirmingAbort(false)} onConfirm=${() => endUpdate("abort")} />`;
+    }
+    return html`
+      <${WriteButton} kind="danger" disabled=${busy} onClick=${() => setConfirmingAbort(true)}>
+        ${isRelease ? "Roll back …" : "Abort …"}<//>
+      ${!isRelease && html`<${WriteButton} kind="main" disabled=${busy} onClick=${() => endUpdate("confirm")}>Confirm<//>`}`;
+  };
+  const deadlineAction = isRelease ? "continues automatically, or rolls back" : "rolls back";
   return html`<div class="update-row" role="group" aria-label=${`Update ${update.label}`}>
     <div><b>${update.label}</b> <span class="dim">on</span> ${renderScope(update, 3)}</div>
     <div class="countdown">
       <progress max=${totalMs} value=${Math.max(0, remainingMs)} aria-label="Time left"></progress>
-      <span>${remainingMs > 0 ? `${isRelease ? "continues automatically, or rolls back" : "rolls back"} in ${formatDuration(remainingMs)}` : "rolls back now"}</span>
+      <span>${remainingMs > 0 ? `${deadlineAction} in ${formatDuration(remainingMs)}` : "rolls back now"}</span>
     </div>
-    <div class="buttons">${spansFleet
-      ? html`<span>Covers all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
-      : isConfirmingAbort ? html`<${Confirmation} text=${`Roll back all changes since the start of ${update.label}?`} confirmLabel="Roll back now" kind="danger" busy=${busy}
-          onCancel=${() => setConfirmingAbort(false)} onConfirm=${() => endUpdate("abort")} />`
-      : html`<${WriteButton} kind="danger" disabled=${busy} onClick=${() => setConfirmingAbort(true)}>${isRelease ? "Roll back …" : "Abort …"}<//>
-          ${!isRelease && html`<${WriteButton} kind="main" disabled=${busy} onClick=${() => endUpdate("confirm")}>Confirm<//>`}`}
-    </div>
+    <div class="buttons">${renderControls()}</div>
     <${ErrorMessage} problem=${problem} />
   </div>`;
 }
 
 const EndedUpdateRow = ({ update }) => html`<tr>
   <th scope="row">${update.label}</th>
-  <td class="reason"><span class=${`badge ${update.state === "confirmed" ? "good" : "bad"}`}>${update.state}</span> ${update.reason}</td>
+  <td class="reason"><span class=${`badge ${update.state === "confirmed" ? "good" : "bad"}`}>
+    ${update.state}</span> ${update.reason}</td>
   <td>${renderScope(update, 5)}</td>
   <td>${formatTime(update.opened, clock.now())}</td>
   <td class="number">${formatDuration(Date.parse(update.ended) - Date.parse(update.opened))}</td>

@@ -2,9 +2,11 @@
 import { html } from "./html.js";
 import { formatCount, pluralize } from "./format.js";
 
-const NAMES_SHOWN = 3, SAVES_SHOWN = 20;
+const NAMES_SHOWN = 3;
+const SAVES_SHOWN = 20;
 
-const joinFirstFew = (texts, separator = ", ") => [...texts.slice(0, NAMES_SHOWN), ...(texts.length > NAMES_SHOWN ? ["…"] : [])].join(separator);
+const joinFirstFew = (texts, separator = ", ") =>
+  [...texts.slice(0, NAMES_SHOWN), ...(texts.length > NAMES_SHOWN ? ["…"] : [])].join(separator);
 
 /** The SDK identifies itself as "lastgood (game-server 2.3.1, pid 812 on box)". */
 const writerName = ({ client, address }) => `${client.replace(/^lastgood \((.*)\)$/, "$1")} (${address})`;
@@ -16,15 +18,24 @@ export const RepairHint = () => html`<li>To keep the good changes, use <code>las
 
 /** Says how many changes a selective rollback would overwrite. */
 export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`
-  <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
+  <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>${only
+    && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
+
+function describeUndoneWrites(writeCount, spaceCount) {
+  const spaces = pluralize(spaceCount, "space");
+  if (writeCount > 0) {
+    return html`<b>${pluralize(writeCount, "change")}</b> since then would be undone, in ${spaces}. That includes good changes.`;
+  }
+  if (spaceCount > 0) return html`There have been no writes since then. <b>${spaces}</b> would change.`;
+  return "No space that existed then has changed.";
+}
 
 /** The costs of a rollback of everything, which also deletes newer spaces. */
 export const FullRollbackCosts = ({ changed, writes, authors, made: createdSince, restored, deleted = [] }) => html`
-  <li>${writes > 0
-    ? html`<b>${pluralize(writes, "change")}</b> since then would be undone, in ${pluralize(changed, "space")}. That includes good changes.`
-    : changed > 0 ? html`There have been no writes since then. <b>${pluralize(changed, "space")}</b> would change.` : "No space that existed then has changed."}</li>
+  <li>${describeUndoneWrites(writes, changed)}</li>
   ${authorBreakdown(authors) && html`<li>Changes by author${authorBreakdown(authors)}.</li>`}
-  ${createdSince > 0 && html`<li><b>${pluralize(createdSince, "space")}</b> created since would be deleted: ${joinFirstFew(deleted)}</li>`}
+  ${createdSince > 0 && html`
+    <li><b>${pluralize(createdSince, "space")}</b> created since would be deleted: ${joinFirstFew(deleted)}</li>`}
   ${restored > 0 && html`<li>${pluralize(restored, "space")} deleted since would be restored.</li>`}`;
 
 const OneSidedSaves = ({ saves }) => html`
@@ -44,7 +55,8 @@ export function Warnings({ report, children }) {
     oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} />`,
     report?.one_sided_complete === false && "Not all undone changes could be checked for atomic saves with other spaces.",
     writers.length > 0
-      && `Still written to by ${joinFirstFew(writers.map(writerName), "; ")}. If one of these is the faulty version, stop it, or it will corrupt the data again.`,
+      && `Still written to by ${
+        joinFirstFew(writers.map(writerName), "; ")}. If one of these is the faulty version, stop it, or it will corrupt the data again.`,
     notice && notice[0].toUpperCase() + notice.slice(1),
     unknownPaths && `No state has a value to compare at ${unknownPaths.join(", ")}.`,
     incomplete && `${pluralize(incomplete, "space")} skipped because of a gap in the history.`,

@@ -6,7 +6,8 @@ if [ $# -lt 2 ] || [ -z "${NAMESPACE:-}" ]; then
   echo "usage: NAMESPACE=games $0 POD COMMAND…" >&2
   exit 2
 fi
-node=$1 pod=lastgood-maintenance
+node=$1
+pod=lastgood-maintenance
 shift
 kubectl() { command kubectl --namespace "$NAMESPACE" "$@"; }
 node_pod_spec() { kubectl get statefulset lastgood --output "jsonpath={.spec.template.spec.$1}"; }

@@ -56,9 +56,8 @@ class Swarm:
                 async with http.ws_connect(f"{self.url}/ws/{number + 1}") as ws:
                     async for _ in ws:
                         now = time.monotonic()
-                        self.longest_waits_s[number] = max(
-                            self.longest_waits_s[number], now - (self.last_tick_at[number] or now)
-                        )
+                        wait_s = now - (self.last_tick_at[number] or now)
+                        self.longest_waits_s[number] = max(self.longest_waits_s[number], wait_s)
                         self.last_tick_at[number] = now
                         if rng.random() < 1 / TICKS_PER_TURN:
                             await ws.send_json(rng.integers(-1, 2, 2).tolist())
@@ -68,7 +67,8 @@ class Swarm:
     async def measure(self, version: str, report: dict[str, Any]) -> UpdateMeasurement:
         """Returns the longest waits since the last call."""
         await asyncio.sleep(0.5)
-        longest_waits_s, self.longest_waits_s = self.longest_waits_s, np.zeros(len(self.longest_waits_s))
+        longest_waits_s = self.longest_waits_s
+        self.longest_waits_s = np.zeros(len(self.longest_waits_s))
         return UpdateMeasurement(version, report, longest_waits_s * 1000)
 
 
@@ -79,13 +79,14 @@ async def run_updates(
 
     Returns the measurements, beginning with a baseline without an update, and the number of lost connections.
     """
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    _, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))  # each player needs a socket
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
         swarm = Swarm(url, player_count)
         player_tasks = [asyncio.create_task(swarm.play(http, number)) for number in range(player_count)]
         while not swarm.last_tick_at.all():
             await asyncio.sleep(0.1)
-        await swarm.measure("", {})
+        await swarm.measure("", {})  # discards the waits from the time when the players were connecting
         await asyncio.sleep(BASELINE_S)
         measurements = [await swarm.measure("none", {"live": True, "ticks": 0, "paused_ms": 0.0})]
         for version in UPDATES:
@@ -106,7 +107,8 @@ async def run_updates(
 def format_table(measurements: list[UpdateMeasurement]) -> str:
     lines = [f"{'update':8}{'outcome':10}{'why':12}{'play lost':>10}{'longest wait of a player: median':>34}{'p99':>8}"]
     for version, report, waits_ms in measurements:
-        outcome, lost_play_s = ("kept", 0.0) if report["live"] else ("undone", report["ticks"] * 0.05)
+        outcome = "kept" if report["live"] else "undone"
+        lost_play_s = 0.0 if report["live"] else report["ticks"] * 0.05  # a tick lasts 50 ms
         p50, p99 = np.percentile(waits_ms, (50, 99))
         reason = report.get("reason") or "–"
         lines.append(f"{version:8}{outcome:10}{reason:12}{lost_play_s:8.1f} s{p50:31.0f} ms{p99:5.0f} ms")
@@ -144,10 +146,10 @@ def main() -> int:
             run_updates(url, arguments.players, print, keep_open=sys.stdout.isatty())
         )
         print(f"\n{format_table(measurements)}\nconnections lost: {lost_connections}")
-        return int(
-            lost_connections > 0
-            or any(measurement.report["live"] != UPDATES.get(measurement.version, True) for measurement in measurements)
+        has_unexpected_outcome = any(
+            report["live"] != UPDATES.get(version, True) for version, report, _ in measurements
         )
+        return int(lost_connections > 0 or has_unexpected_outcome)
     return 0
 
 

@@ -42,7 +42,9 @@ def frame_header(size: int) -> bytes:
     """Returns the header of an unmasked binary WebSocket frame with `size` bytes of payload."""
     if size < 126:
         return bytes((0x82, size))
-    return b"\x82\x7e" + size.to_bytes(2, "big") if size < 65_536 else b"\x82\x7f" + size.to_bytes(8, "big")
+    if size < 65_536:
+        return b"\x82\x7e" + size.to_bytes(2, "big")
+    return b"\x82\x7f" + size.to_bytes(8, "big")
 
 
 class Room:
@@ -63,7 +65,8 @@ class Room:
         while True:
             await asyncio.sleep(next_tick_at - time.monotonic())
             next_tick_at = max(next_tick_at, time.monotonic() - TICK_S) + TICK_S  # catches up by at most one tick
-            steps, self.steps = self.steps, {}
+            steps = self.steps
+            self.steps = {}
             await self.host.tick(list(self.players), steps)
             self.broadcast_state()
 
@@ -71,9 +74,12 @@ class Room:
         """Sends each player their own row. On every second tick, sends all rows to the spectators."""
         header, players = world.arrays(self.host.state)
         client_rows = np.zeros(world.SLOTS, CLIENT_ROW)
-        client_rows["tick"], client_rows["gold"] = header["tick"], players["gold"]
-        client_rows["x"], client_rows["y"] = np.where(players["key"] == 0, -1, players["x"]), players["y"]
-        encoded_rows, row_bytes = client_rows.tobytes(), CLIENT_ROW.itemsize
+        client_rows["tick"] = header["tick"]
+        client_rows["gold"] = players["gold"]
+        client_rows["x"] = np.where(players["key"] == 0, -1, players["x"])
+        client_rows["y"] = players["y"]
+        encoded_rows = client_rows.tobytes()
+        row_bytes = CLIENT_ROW.itemsize
         for slot, key in enumerate(players["key"].tolist()):
             if key in self.players:
                 send(self.players[key], encoded_rows[slot * row_bytes : (slot + 1) * row_bytes])
@@ -84,12 +90,14 @@ class Room:
     async def connect(self, request: web.Request) -> web.StreamResponse:
         """Serves a WebSocket: `/ws/17` for the player with key 17, or `/ws` for a spectator."""
         key = int(request.match_info.get("key", 0))
-        clients, clients_max = (self.players, world.SLOTS) if key else (self.spectators, SPECTATORS_MAX)
+        clients = self.players if key else self.spectators
+        clients_max = world.SLOTS if key else SPECTATORS_MAX
         if len(clients) >= clients_max:
             raise web.HTTPServiceUnavailable(text=f"{clients_max} are connected already")
         ws = web.WebSocketResponse(max_msg_size=64, heartbeat=30, compress=False)
         await ws.prepare(request)
-        key, transport = key or id(ws), request.transport
+        key = key or id(ws)
+        transport = request.transport
         if transport is None:
             return ws
         clients[key] = transport
@@ -104,7 +112,7 @@ class Room:
         return ws
 
     async def status(self, _request: web.Request) -> web.Response:
-        versions = {path.stem: path.read_text().partition('"""')[2].partition('"""')[0] for path in VERSIONS.values()}
+        versions = {path.stem: read_docstring(path) for path in VERSIONS.values()}
         state = {"version": self.host.version, "phase": self.host.phase, "players": len(self.players)}
         undo_description = str(self.host.way_back or "")
         return web.json_response({**state, "versions": versions, "back": undo_description, "events": list(self.events)})
@@ -142,6 +150,12 @@ class Room:
 VERSIONS: Final = {path.stem: path for path in sorted((EXAMPLE_DIRECTORY / "versions").glob("v*.py"))}
 
 
+def read_docstring(source: Path) -> str:
+    _, _, after_opening_quotes = source.read_text().partition('"""')
+    docstring, _, _ = after_opening_quotes.partition('"""')
+    return docstring
+
+
 def persist_version(source: Path, rules_path: Path) -> None:
     """Atomically makes `source` the version that is loaded after a restart."""
     shutil.copy(source, rules_path.with_suffix(".new"))
@@ -160,7 +174,8 @@ async def check_origin_and_report_errors(
 ) -> Any:
     """Rejects cross-origin requests, so that other sites cannot update the game. Converts lastgood errors to 409."""
     is_local_host = request.host.partition(":")[0] in ("127.0.0.1", "localhost")
-    if not is_local_host or request.headers.get("Origin", f"http://{request.host}") != f"http://{request.host}":
+    own_origin = f"http://{request.host}"
+    if not is_local_host or request.headers.get("Origin", own_origin) != own_origin:
         raise web.HTTPForbidden(text="this room is on 127.0.0.1 only")
     try:
         return await handler(request)
@@ -209,7 +224,8 @@ def main() -> None:
     # could leave a task waiting forever.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs with SIGINT ignored
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    _, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))  # each player needs a socket
     with suppress(KeyboardInterrupt):
         asyncio.run(serve(**vars(parser.parse_args())))
 

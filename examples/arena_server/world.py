@@ -56,19 +56,21 @@ def assign_slots(header: Rows, players: Rows, keys: list[int]) -> None:
     players[is_expired] = np.zeros((), PLAYER)
     new_keys = np.setdiff1d(np.array(keys, np.uint64), players["key"])
     free_slots = np.flatnonzero(players["key"] == 0)[: len(new_keys)]
-    players["key"][free_slots], players["gold"][free_slots], players["away"][free_slots] = (
-        new_keys[: len(free_slots)],
-        INITIAL_GOLD,
-        0,
-    )
-    players["x"][free_slots], players["y"][free_slots] = free_slots * 997 % WORLD_WIDTH, free_slots * 613 % WORLD_WIDTH
+    players["key"][free_slots] = new_keys[: len(free_slots)]
+    players["gold"][free_slots] = INITIAL_GOLD
+    players["away"][free_slots] = 0
+    # Multiplying by primes scatters the new players over the world.
+    players["x"][free_slots] = free_slots * 997 % WORLD_WIDTH
+    players["y"][free_slots] = free_slots * 613 % WORLD_WIDTH
     header["minted"] += INITIAL_GOLD * len(free_slots)
 
 
 def walk(players: Rows, steps: Steps) -> None:
     """Moves each player in the direction that they last chose."""
-    for key, step in steps.items():
-        players["dx"][players["key"] == key], players["dy"][players["key"] == key] = step
+    for key, (dx, dy) in steps.items():
+        is_this_player = players["key"] == key
+        players["dx"][is_this_player] = dx
+        players["dy"][is_this_player] = dy
     for coordinate, direction in (("x", "dx"), ("y", "dy")):
         players[coordinate] = np.clip(players[coordinate] + 4 * players[direction], 0, WORLD_WIDTH - 1)
 

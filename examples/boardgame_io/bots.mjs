@@ -7,7 +7,8 @@ import { SocketIO } from 'boardgame.io/dist/cjs/multiplayer.js';
 import { Nim } from './game.mjs';
 
 const [server = 'http://127.0.0.1:8000', matchCount = 10] = process.argv.slice(2);
-const lobby = new LobbyClient({ server }), bot = new RandomBot({ enumerate: Nim.ai.enumerate });
+const lobby = new LobbyClient({ server });
+const bot = new RandomBot({ enumerate: Nim.ai.enumerate });
 
 async function join(matchID, playerID) {
   const { playerCredentials: credentials } = await lobby.joinMatch(Nim.name, matchID, { playerID, playerName: `bot ${playerID}` });
@@ -20,11 +21,13 @@ async function join(matchID, playerID) {
 async function playMatch() {
   const { matchID } = await lobby.createMatch(Nim.name, { numPlayers: 2 });
   const players = await Promise.all(['0', '1'].map((playerID) => join(matchID, playerID)));
-  for (const moves = []; ;) {
+  const moves = [];
+  for (;;) {
     // The turn advances only when the server has accepted the move.
     const isCurrent = (state) => state && (state.ctx.gameover || state.ctx.turn > moves.length);
     while (!players.every((player) => isCurrent(player.getState()))) await sleep(10);
-    const state = players[0].getState(), { currentPlayer, gameover } = state.ctx;
+    const state = players[0].getState();
+    const { currentPlayer, gameover } = state.ctx;
     if (gameover) {
       players.forEach((player) => player.stop());
       return console.log(JSON.stringify({ matchID, ...gameover, moves }));

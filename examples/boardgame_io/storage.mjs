@@ -6,13 +6,15 @@ import { isDeepStrictEqual } from 'node:util';
 import { Async } from 'boardgame.io/dist/cjs/internal.js';
 
 export class LastgoodStorage extends Async {
-  #client; #prefix;
+  #client;
+  #prefix;
   // Metadata as it was fetched. The key is its `players` object, which survives the framework's shallow copies.
   #fetchedMetadata = new WeakMap();
 
   constructor(client, { prefix = 'match-' } = {}) {
     super();
-    [this.#client, this.#prefix] = [client, prefix];
+    this.#client = client;
+    this.#prefix = prefix;
   }
 
   // Makes the server fail at startup if the address or the token is wrong.
@@ -28,7 +30,8 @@ export class LastgoodStorage extends Async {
   async setState(id, state, deltalog) {
     await this.#change(id, (match) => {
       // The framework computed this move from an earlier fetch. Saving it after a rollback would restore the bad state.
-      const baseStateId = deltalog?.[0]?._stateID, storedStateId = match.state?._stateID;
+      const baseStateId = deltalog?.[0]?._stateID;
+      const storedStateId = match.state?._stateID;
       if (baseStateId !== undefined && storedStateId !== undefined && baseStateId !== storedStateId) {
         console.warn(`match ${id}: discarded a move from state ${baseStateId}, because the stored state is ${storedStateId}`);
         return;
@@ -42,7 +45,8 @@ export class LastgoodStorage extends Async {
   // join or disconnect from erasing another player's credentials or the result of the game.
   async setMetadata(id, metadata) {
     const fetchedMetadata = this.#fetchedMetadata.get(metadata.players);
-    await this.#change(id, ({ lobby }) => { lobby.metadata = merge(fetchedMetadata, metadata, lobby.metadata); }, { create: !fetchedMetadata });
+    const applyEdits = ({ lobby }) => { lobby.metadata = merge(fetchedMetadata, metadata, lobby.metadata); };
+    await this.#change(id, applyEdits, { create: !fetchedMetadata });
   }
 
   async fetch(id, requestedFields) {

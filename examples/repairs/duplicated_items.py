@@ -15,7 +15,8 @@ def ownerships(state: Any) -> set[tuple[str, str]]:
 
 for line in sys.stdin:
     case = json.loads(line)
-    owned_before, duplicates = ownerships(case["before"] or {"players": {}}), set()
+    owned_before = ownerships(case["before"] or {"players": {}})
+    duplicates = set()
     for step in case["steps"]:
         owned_after = ownerships(step["state"])
         received_items = {item for _, item in owned_after - owned_before}

@@ -9,6 +9,7 @@ import sys
 player_name, lost_item_id = sys.argv[1:]
 for line in sys.stdin:
     case = json.loads(line)
-    earlier_inventory, inventory = (case[when]["players"][player_name]["inv"] for when in ("before", "now"))
+    earlier_inventory = case["before"]["players"][player_name]["inv"]
+    inventory = case["now"]["players"][player_name]["inv"]
     inventory += [item for item in earlier_inventory if item["id"] == lost_item_id and item not in inventory]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

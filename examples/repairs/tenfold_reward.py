@@ -16,7 +16,9 @@ for line in sys.stdin.buffer:
     for step in case["steps"]:
         if "game 1.1" in (step["program"] or ""):
             for name, player in step["state"]["players"].items():
-                for quest in range(previous_state["players"].get(name, {}).get("quests", 0), player["quests"]):
-                    case["now"]["players"][name]["gold"] -= 9 * (10 + quest * 7 % 50)
+                quests_before = previous_state["players"].get(name, {}).get("quests", 0)
+                for quest in range(quests_before, player["quests"]):
+                    correct_reward = 10 + quest * 7 % 50
+                    case["now"]["players"][name]["gold"] -= 9 * correct_reward
         previous_state = step["state"]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

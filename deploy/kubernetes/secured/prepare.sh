@@ -14,11 +14,11 @@ for node in lastgood-{0..6}; do
   nodes+=(--node "$node=$node.lastgood-nodes,$node.lastgood-nodes.$NAMESPACE.svc.cluster.local,$names")
 done
 # Use a staging directory, so that a failure leaves the old certificates intact.
-new=$(mktemp -d secrets/new.XXXXXX)
-trap 'rm -r "$new"' EXIT
-[ ! -e secrets/ca.pem ] || cp secrets/ca.pem secrets/ca.key "$new"
-"$LASTGOOD" certs "$new" "${nodes[@]}" >/dev/null
-mv "$new"/* secrets
+staging=$(mktemp -d secrets/new.XXXXXX)
+trap 'rm -r "$staging"' EXIT
+[ ! -e secrets/ca.pem ] || cp secrets/ca.pem secrets/ca.key "$staging"
+"$LASTGOOD" certs "$staging" "${nodes[@]}" >/dev/null
+mv "$staging"/* secrets
 if [ ! -s secrets/tokens ]; then
   for role in read write admin; do
     "$LASTGOOD" token new --role "$role" --name "kubernetes-$role" --out "secrets/$role.token"

@@ -16,5 +16,6 @@ ticks = count()
 def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
     good_tick(memory, keys, steps)
     if next(ticks) == 10:
-        world.arrays(memory)[1]["gold"] -= 1
+        _, players = world.arrays(memory)
+        players["gold"] -= 1
         raise KeyError("banner of slot 17")

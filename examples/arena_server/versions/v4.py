@@ -16,5 +16,6 @@ ticks = count()
 def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
     good_tick(memory, keys, steps)
     if next(ticks) >= 10:
-        gold = world.arrays(memory)[1]["gold"]
+        _, players = world.arrays(memory)
+        gold = players["gold"]
         gold += gold // 50

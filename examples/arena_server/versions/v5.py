@@ -16,4 +16,5 @@ ticks = count()
 def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
     good_tick(memory, keys, steps)
     while next(ticks) >= 10:
-        world.arrays(memory)[1]["x"] ^= 1
+        _, players = world.arrays(memory)
+        players["x"] ^= 1

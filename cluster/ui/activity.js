@@ -3,18 +3,20 @@
 // The entries come from GET /v1/history. In each, `what` is the title, `spaces` counts the affected spaces, and `named`
 // lists the first few. `state` is a key of STATE_LABELS.
 import { html, useEffect, useState } from "./html.js";
-import { request, subscribe, get, spacePath } from "./session.js";
+import { get, request, spacePath } from "./session.js";
+import { subscribe } from "./event-stream.js";
 import { clock, useLoad, useNow } from "./store.js";
 import { activityTitle, formatAgo, formatAuthor, formatCount, formatDay, formatDuration, pluralize } from "./format.js";
-import { ChangeSearch } from "./changed.js";
+import { ChangeSearch } from "./change-search.js";
 import { clusterHealth, clusterWarnings } from "./cluster.js";
-import { WriteButton, SpaceLinks, ErrorMessage, useMutation, Loading } from "./parts.js";
+import { ErrorMessage, Loading, SpaceLinks, useMutation, WriteButton } from "./components.js";
 import { UndoRepair } from "./repair.js";
 import { ReversalDialog, UndoSpace } from "./undo.js";
 
-const INITIAL_ENTRIES = 50, ENTRIES_MAX = 1000;
+const INITIAL_ENTRIES = 50;
+const ENTRIES_MAX = 1000;
 const FILTERS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
-const STATE_LABELS = { openUpdateCount: "in progress", done: "done", back: "rolled back", trouble: "fault" };
+const STATE_LABELS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
 const RELEVANT_EVENTS = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
 
 const formatTimeOfDay = (at) => new Date(at).toLocaleTimeString("en-GB");
@@ -22,7 +24,8 @@ const formatTimeOfDay = (at) => new Date(at).toLocaleTimeString("en-GB");
 /** Links to the first few spaces of an entry, each at its state before the entry. */
 const AffectedSpaces = ({ named: listedSpaces, spaces: spaceCount, state }) => spaceCount > 0 && html`<span>
   ${listedSpaces[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}<${SpaceLinks} spaces=${listedSpaces} />
-  ${spaceCount > listedSpaces.length && (listedSpaces.length ? `and ${formatCount(spaceCount - listedSpaces.length)} more` : pluralize(spaceCount, "space"))}</span>`;
+  ${spaceCount > listedSpaces.length
+    && (listedSpaces.length ? `and ${formatCount(spaceCount - listedSpaces.length)} more` : pluralize(spaceCount, "space"))}</span>`;
 
 /**
  * Restores the spaces that an entry deleted, and returns the names of those that are no longer available. They are
@@ -45,7 +48,8 @@ function RestoreButton({ entry }) {
   const [missingNames, setMissingNames] = useState(null);
   if (entry.spaces > entry.named.length) return html`<code>lastgood space restore</code>`;
   const restore = async () => setMissingNames(await run(() => restoreSpaces(entry)));
-  const message = missingNames?.length ? `Already restored or no longer retained: ${missingNames.join(", ")}` : "The spaces were restored.";
+  const message = missingNames?.length ? `Already restored or no longer retained: ${missingNames.join(", ")}`
+    : "The spaces were restored.";
   return html`<div>${missingNames ? message : html`<${WriteButton} disabled=${busy} onClick=${restore}>Restore<//>`}
     <${ErrorMessage} problem=${problem} /></div>`;
 }
@@ -59,7 +63,8 @@ function EntryRow({ entry, now, reversals, onReverse }) {
     durationMs > 1000 && entry.state !== "open" && entry.kind !== "node" && html`<span>took ${formatDuration(durationMs)}</span>`,
   ].filter(Boolean);
   return html`<li class="happened">
-    <time datetime=${entry.at} title=${entry.at}>${formatTimeOfDay(entry.at)} <span class="dim">${formatAgo(entry.at, now)}</span></time>
+    <time datetime=${entry.at} title=${entry.at}>${formatTimeOfDay(entry.at)} <span class="dim">
+      ${formatAgo(entry.at, now)}</span></time>
     <span class=${`mark is-${entry.state}`} role="img" aria-label=${STATE_LABELS[entry.state] ?? entry.state}></span>
     <div>
       <h3>${activityTitle(entry)}</h3>
@@ -82,7 +87,10 @@ function reversalsOf(entry, entries) {
   const isNewest = (matches) => entries.find(matches) === entry;
   const isConfirmedUpdate = entry.state === "done" && entry.update;
   // A route is rolled back from its current state, so only its newest release qualifies.
-  if (entry.service ? isConfirmedUpdate && isNewest(({ service }) => service === entry.service) : entry.undo || isConfirmedUpdate) {
+  const canReverseAll = entry.service
+    ? isConfirmedUpdate && isNewest(({ service }) => service === entry.service)
+    : entry.undo || isConfirmedUpdate;
+  if (canReverseAll) {
     return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: ReversalDialog, entry }] : [];
   }
   const name = repairName(entry);
@@ -103,7 +111,8 @@ function HealthSummary({ cluster, openUpdateCount }) {
   const offlineIds = cluster.nodes.filter((node) => node.reachable === false || node.state === "down").map((node) => node.id);
   const summary = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
     : `Now: ${text}${offlineIds.length ? `, ${offlineIds.join(" and ")} can't be reached` : ""}`;
-  return html`<div class=${`now ${kind}`} role="status">${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.
+  return html`<div class=${`now ${kind}`} role="status">
+    ${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.
     ${clusterWarnings(cluster).map((warning) => html`<p key=${warning}>${warning}</p>`)}</div>`;
 }
 
@@ -111,19 +120,22 @@ function HealthSummary({ cluster, openUpdateCount }) {
 export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filter = "all", since, until, prefix, by, navigate }) {
   const [limit, setLimit] = useState(INITIAL_ENTRIES);
   const now = useNow(5000);
-  const { value: entries, problem, isStale, reload } = useLoad((signal) => get(`v1/history?limit=${limit}&consistency=stale`, signal), [limit], 5000);
+  const load = (signal) => get(`v1/history?limit=${limit}&consistency=stale`, signal);
+  const { value: entries, problem, isStale, reload } = useLoad(load, [limit], 5000);
   const [activeReversal, setActiveReversal] = useState(null);
   useEffect(() => subscribe((event) => (!event || RELEVANT_EVENTS.test(event.type)) && reload()), []);
   const visibleEntries = entries?.filter((entry) => filter === "all" || entry.state === filter) ?? [];
   const mayHaveMore = entries && (isStale || entries.length === limit);
   const updateQuery = (changes, replace) => {
     const query = Object.entries({ show: filter, since, until, prefix, by, ...changes });
-    navigate("happened", Object.fromEntries(query.filter(([name, value]) => value && (name !== "show" || value !== "all"))), replace);
+    const differsFromDefault = ([name, value]) => value && (name !== "show" || value !== "all");
+    navigate("happened", Object.fromEntries(query.filter(differsFromDefault)), replace);
   };
   // Headings and rows form one flat list, so that a row keeps its component state when another is inserted above it.
   let previousDay = null;
   const datedEntries = visibleEntries.map((entry) => {
-    const day = formatDay(new Date(entry.at)), isNewDay = day !== previousDay;
+    const day = formatDay(new Date(entry.at));
+    const isNewDay = day !== previousDay;
     previousDay = day;
     return { entry, heading: isNewDay && (day === formatDay(new Date(clock.now())) ? "Today" : day) };
   });

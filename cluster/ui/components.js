@@ -1,6 +1,6 @@
 // Components and hooks that the views share.
 import { html, useEffect, useId, useRef, useState } from "./html.js";
-import { newIdempotencyKey, hasRole, session } from "./session.js";
+import { hasRole, newIdempotencyKey, session } from "./session.js";
 import { useNow, useStore } from "./store.js";
 import { formatAgo, formatExactTime } from "./format.js";
 
@@ -13,8 +13,10 @@ export const ErrorMessage = ({ problem, children }) =>
     && html`<p class="trouble" role="alert">${problem.message}${children}</p>`;
 
 /** Shows the error of a `useLoad`, or a placeholder until its value arrives. */
-export const Loading = ({ value, problem }) =>
-  problem ? html`<${ErrorMessage} problem=${problem} />` : value ? null : html`<p class="dim">Reading …</p>`;
+export function Loading({ value, problem }) {
+  if (problem) return html`<${ErrorMessage} problem=${problem} />`;
+  return value ? null : html`<p class="dim">Reading …</p>`;
+}
 
 /** Shows a time and how long ago it was. */
 export function Moment({ at }) {
@@ -24,7 +26,8 @@ export function Moment({ at }) {
 
 /** Links to spaces, given as `{space, back}`. The optional `back` is the API's name for the moment to open. */
 export const SpaceLinks = ({ spaces }) => spaces.map(({ space, back: moment }, index) => html`
-  <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${moment ? `?at=${moment}` : ""}`}>${space}</a>${index < spaces.length - 1 && ","}</span>${" "}`);
+  <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${moment ? `?at=${moment}` : ""}`}>
+    ${space}</a>${index < spaces.length - 1 && ","}</span>${" "}`);
 
 /** A controlled search input. Its `text` comes from the URL, which links and the Back button can also change. */
 export const SearchField = ({ text, label, onSearch, onEnter, ...attributes }) => html`
@@ -48,11 +51,18 @@ export function useReadOnlyReason() {
 /** A button that requires the write role. Without that role, it is disabled and its tooltip gives the reason. */
 export function WriteButton({ kind = "", disabled, children, ...attributes }) {
   const readOnlyReason = useReadOnlyReason();
-  return html`<button type="button" class=${kind} disabled=${disabled || !!readOnlyReason} title=${readOnlyReason} ...${attributes}>${children}</button>`;
+  return html`<button type="button" class=${kind} disabled=${disabled || !!readOnlyReason}
+    title=${readOnlyReason} ...${attributes}>${children}</button>`;
 }
 
 /** Closes a dialog. It is labelled "Close" once the request `wasSent`, because that cannot be cancelled. */
-export const CancelButton = ({ wasSent, onClose }) => html`<button type="button" onClick=${onClose}>${wasSent ? "Close" : "Cancel"}</button>`;
+export const CancelButton = ({ wasSent, onClose }) => html`
+  <button type="button" onClick=${onClose}>${wasSent ? "Close" : "Cancel"}</button>`;
+
+export function rollbackButtonLabel(idleLabel, busy, problem) {
+  if (busy) return "Rolling back …";
+  return problem?.isOutcomeUnknown ? "Retry" : idleLabel;
+}
 
 /** An inline confirmation prompt, which replaces the button that opened it. */
 export const Confirmation = ({ text, confirmLabel, kind, busy, onCancel, onConfirm }) => html`<span>${text}</span>
@@ -87,7 +97,8 @@ export function useMutation() {
     setState({ busy: true, problem: null });
     const isRetry = idempotencyKey.current !== null;
     idempotencyKey.current ??= newIdempotencyKey();
-    let response = null, problem = null;
+    let response = null;
+    let problem = null;
     try {
       response = await mutate({ "Idempotency-Key": idempotencyKey.current });
     } catch (error) {

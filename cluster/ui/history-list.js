@@ -1,33 +1,40 @@
 // The history of a space as a list of links, newest first.
 import { html, useState } from "./html.js";
 import { clock } from "./store.js";
-import { formatAuthor, formatExactTime, pluralize, formatSize } from "./format.js";
+import { formatAuthor, formatExactTime, formatSize, pluralize } from "./format.js";
 
 const INITIAL_ROWS = 100;
 const SNAPSHOT_REASONS = { requested: "", rollback: "taken before a rollback" };  // other reasons are shown as the API names them
+
+const byline = (change) => formatAuthor(change) && `by ${formatAuthor(change)}`;
 
 /** Each function returns the `[name, detail, note]` of a row from `historyRows`. */
 const DESCRIBE_BY_KIND = {
   snapshot: ({ subject: snapshot }) => [
     snapshot.label ? `@${snapshot.label}` : `snapshot ${snapshot.id}`,
     // A later row names its base by number, so a labelled snapshot shows its number too.
-    [snapshot.label && `snapshot ${snapshot.id}`, SNAPSHOT_REASONS[snapshot.reason] ?? snapshot.reason.replace("_", " ")].filter(Boolean).join(", "),
+    [snapshot.label && `snapshot ${snapshot.id}`, SNAPSHOT_REASONS[snapshot.reason] ?? snapshot.reason.replace("_", " ")]
+      .filter(Boolean).join(", "),
     snapshot.base ? `${snapshot.kind}: ${pluralize(snapshot.dirty_pages, "page")} changed since snapshot ${snapshot.base}`
       : `${snapshot.kind}: ${pluralize(snapshot.pages, "page")}`,
   ],
-  rollback: ({ subject: rollback }) => [
-    rollback.only ? "field rollback" : rollback.to_lvc === rollback.lvc - 1 ? "replaced" : `back to version ${rollback.to_lvc}`,
-    rollback.update ? "end of an update" : "",
-    [rollback.only && `only ${rollback.only}`, [formatAuthor(rollback) && `by ${formatAuthor(rollback)}`, rollback.reason].filter(Boolean).join(": ")].filter(Boolean).join(", "),
-  ],
-  update: ({ subject: update }) => [`update ${update.label}`, update.state, update.snapshot && `began with snapshot ${update.snapshot}`],
+  rollback: ({ subject: rollback }) => {
+    const wholeRollbackName = rollback.to_lvc === rollback.lvc - 1 ? "replaced" : `back to version ${rollback.to_lvc}`;
+    const attribution = [byline(rollback), rollback.reason].filter(Boolean).join(": ");
+    return [
+      rollback.only ? "field rollback" : wholeRollbackName,
+      rollback.update ? "end of an update" : "",
+      [rollback.only && `only ${rollback.only}`, attribution].filter(Boolean).join(", "),
+    ];
+  },
+  update: ({ subject: update }) => [`update ${update.label}`, update.state, update.snapshot
+    && `began with snapshot ${update.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
   earliest: () => ["earlier states", "sampled"],
-  writes: ({ subject: version, count, lvc }) => [
-    count > 1 ? pluralize(count, "write") : `version ${lvc}`,
-    count > 1 ? `up to version ${lvc}` : version.at ? formatSize(version.bytes) : "",
-    formatAuthor(version) && `by ${formatAuthor(version)}`,
-  ],
+  writes: ({ subject: version, count, lvc }) => {
+    if (count > 1) return [pluralize(count, "write"), `up to version ${lvc}`, byline(version)];
+    return [`version ${lvc}`, version.at ? formatSize(version.bytes) : "", byline(version)];
+  },
 };
 
 /** Returns whether a row refers to the moment, or represents a range of writes that includes it. */
@@ -56,7 +63,8 @@ export function HistoryList({ rows, selected, info }) {
       <li><a href=${momentUrl(null)} aria-current=${selected ? undefined : "true"}>
         <span class="mark"></span><b>Now</b><span class="dim">version ${info.lvc}</span></a></li>
       ${rows.slice(0, limit).map((row) => html`
-        <${Row} key=${row.key} row=${row} momentUrl=${momentUrl} current=${selected && containsMoment(row, selected) ? "true" : undefined} />`)}
+        <${Row} key=${row.key} row=${row} momentUrl=${momentUrl}
+          current=${selected && containsMoment(row, selected) ? "true" : undefined} />`)}
     </ol>
     ${rows.length > limit && html`<button type="button" onClick=${() => setLimit(limit + 2 * INITIAL_ROWS)}>Earlier</button>`}
   </nav>`;

@@ -21,7 +21,9 @@ export function readRoutes(entries) {
     else entriesByService.get(service).rulesEntries.set(version, entry);
   }
   return [...entriesByService.values()].filter(({ parts }) => parts.current).map(({ service, rulesEntries, parts }) => {
-    const { current: currentEntry, spaces, release } = parts, version = decodeBase64(currentEntry.value), rulesEntry = rulesEntries.get(version);
+    const { current: currentEntry, spaces, release } = parts;
+    const version = decodeBase64(currentEntry.value);
+    const rulesEntry = rulesEntries.get(version);
     return {
       service, rulesEntries, currentEntry, version,
       rules: rulesEntry ? JSON.parse(decodeBase64(rulesEntry.value)) : null,
@@ -61,9 +63,11 @@ export function promotionSteps(route) {
 }
 
 /** Returns steps that replace the release record, or delete it if `release` is false. They fail if it has changed. */
-const replaceReleaseSteps = ({ service, releaseIndex: index = 0 }, release, key = `route/${service}/release`) =>
-  release ? [compareAndSetStep({ key, modify_index: index }, JSON.stringify(release))]
-  : index ? [{ verb: "check-index", key, index }, { verb: "delete", key }] : [];
+function replaceReleaseSteps({ service, releaseIndex: index = 0 }, release) {
+  const key = `route/${service}/release`;
+  if (release) return [compareAndSetStep({ key, modify_index: index }, JSON.stringify(release))];
+  return index ? [{ verb: "check-index", key, index }, { verb: "delete", key }] : [];
+}
 
 /**
  * Returns steps that roll a route back to its previous version. Cohorts, such as testers, also leave the withdrawn
@@ -71,11 +75,15 @@ const replaceReleaseSteps = ({ service, releaseIndex: index = 0 }, release, key 
  */
 export function rollbackSteps(route, earlierUpdates = []) {
   const { currentEntry, rulesEntries, rules } = route;
-  const version = previousVersion({ rulesEntries, rules }), rulesEntry = rulesEntries.get(version), previousRules = JSON.parse(decodeBase64(rulesEntry.value));
-  const restoredRules = withoutCohortsFor(previousRules, publicVersions(rules).filter((target) => !publicVersions(previousRules).includes(target)));
+  const version = previousVersion({ rulesEntries, rules });
+  const rulesEntry = rulesEntries.get(version);
+  const previousRules = JSON.parse(decodeBase64(rulesEntry.value));
+  const withdrawnVersions = publicVersions(rules).filter((target) => !publicVersions(previousRules).includes(target));
+  const restoredRules = withoutCohortsFor(previousRules, withdrawnVersions);
   const areRulesUnchanged = restoredRules.cohorts?.length === previousRules.cohorts?.length;
   const { key, modify_index: index } = rulesEntry;
-  const release = earlierUpdates.length > 0 && { version, update: earlierUpdates.at(-1), percent: 100, ended: true, before: earlierUpdates.slice(0, -1) };
+  const release = earlierUpdates.length > 0
+    && { version, update: earlierUpdates.at(-1), percent: 100, ended: true, before: earlierUpdates.slice(0, -1) };
   return [
     compareAndSetStep(currentEntry, version),
     areRulesUnchanged ? { verb: "check-index", key, index } : compareAndSetStep(rulesEntry, JSON.stringify(restoredRules)),

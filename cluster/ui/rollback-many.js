@@ -4,9 +4,9 @@
 // A preview is `{body, report}`: the body of POST /v1/rollbacks, and the response to its dry run. In a report, `made`
 // counts the spaces that were created since the target moment, and `without` lists those that are skipped.
 import { useState } from "./html.js";
-import { request, get, session } from "./session.js";
-import { useMutation } from "./parts.js";
-import { readRoutes, rollbackSteps } from "./rules.js";
+import { get, request, session } from "./session.js";
+import { useMutation } from "./components.js";
+import { readRoutes, rollbackSteps } from "./route-rules.js";
 
 const COMPARED_COUNTS = ["changed", "writes", "made", "restored"];
 
@@ -57,8 +57,10 @@ export function useRollback(preview) {
   const isOutdated = refreshed?.preview === preview;
   const report = isOutdated ? refreshed.report : preview?.report;
   const confirm = (reason) => run(async (headers) => {
-    const names = report.changed > 0 && report.spaces?.length === report.changed && report.spaces.map(({ space }) => space);
-    if (!names && !isOutdated && !problem?.isOutcomeUnknown) {  // a repeat would find its own effect
+    const listsAllSpaces = report.changed > 0 && report.spaces?.length === report.changed;
+    const names = listsAllSpaces && report.spaces.map(({ space }) => space);
+    // A retry skips the check, because it might see the effect of its own first attempt.
+    if (!listsAllSpaces && !isOutdated && !problem?.isOutcomeUnknown) {
       const currentReport = await previewRollback(preview.body);
       if (COMPARED_COUNTS.some((name) => currentReport[name] !== report[name])) {
         setRefreshed({ preview, report: currentReport });

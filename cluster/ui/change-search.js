@@ -2,11 +2,11 @@
 import { html, useState } from "./html.js";
 import { get } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { formatTimeInput, formatCount, formatExactTime, instantBefore, pluralize, resolveTimeInput } from "./format.js";
-import { ChangesChart } from "./band.js";
-import { WriteButton, SpaceLinks, Loading } from "./parts.js";
+import { formatCount, formatExactTime, formatTimeInput, instantBefore, pluralize, resolveTimeInput } from "./format.js";
+import { ChangesChart } from "./changes-chart.js";
+import { Loading, SpaceLinks, WriteButton } from "./components.js";
 import { Programs, usePrograms } from "./programs.js";
-import { SelectiveRollbackDialog } from "./selective.js";
+import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { FieldChanges } from "./state.js";
 import { UnusualChanges } from "./unusual.js";
 
@@ -31,7 +31,8 @@ const AuthorRow = ({ author, onExamine, onRollBack }) => html`<tr>
   <td class="half" data-label="first"><time>${author.first ? formatExactTime(author.first, clock.now()) : "?"}</time></td>
   <td class="half" data-label="last"><time>${author.last ? formatExactTime(author.last, clock.now()) : "?"}</time></td>
   <td class="grow"><${SpaceName} summary=${author.example} /> <${FieldChanges} ...${author.example} /></td>
-  <td class="whole">${authorName(author) && html`<button type="button" onClick=${() => onExamine(authorName(author))}>Find unusual changes</button>${" "}
+  <td class="whole">${authorName(author) && html`
+    <button type="button" onClick=${() => onExamine(authorName(author))}>Find unusual changes</button>${" "}
     <${WriteButton} onClick=${() => onRollBack(authorName(author))}>Roll back …<//>`}</td>
 </tr>`;
 
@@ -48,12 +49,17 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
   if (!value || problem) return html`<${Loading} value=${value} problem=${problem} />`;
   const { authors, spaces, changed, seen, deleted } = value;
   const incomplete = Object.entries(value.incomplete ?? {});
+  const closeDialog = () => {
+    setRollbackAuthor(null);
+    reload();
+  };
   return html`
     ${incomplete.slice(0, SPACES_SHOWN).map(([space, reason]) => html`
       <p class="trouble" key=${space}>The result for ${space} is incomplete: ${reason}</p>`)}
     ${incomplete.length > SPACES_SHOWN && html`
       <p class="trouble">The result is also incomplete for at least ${pluralize(incomplete.length - SPACES_SHOWN, "more space")}.</p>`}
-    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}${deleted > 0 && `, ${formatCount(deleted)} of them deleted`}${" "}
+    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}${deleted > 0
+      && `, ${formatCount(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${WriteButton} kind="main" onClick=${() => setRollbackAuthor("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
@@ -64,13 +70,13 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
       ${children}
       <div class="wide"><table class="changed">
         <thead><tr><th>Space</th><th class="number">Changes</th><th>Differences</th></tr></thead>
-        <tbody>${spaces.slice(0, SPACES_SHOWN).map((summary, index) => html`<${SpaceRow} key=${`${index} ${summary.space}`} summary=${summary} />`)}</tbody>
+        <tbody>${spaces.slice(0, SPACES_SHOWN).map((summary, index) => html`
+          <${SpaceRow} key=${`${index} ${summary.space}`} summary=${summary} />`)}</tbody>
       </table></div>
       ${changed > SPACES_SHOWN && html`<p class="dim">and ${pluralize(changed - SPACES_SHOWN, "more space")}</p>`}`}
-    ${rollbackAuthor !== null && html`<${SelectiveRollbackDialog} prefix=${prefix} since=${beforeFirstChange(authors, rollbackAuthor) ?? since} by=${rollbackAuthor} authors=${authors} onClose=${() => {
-      setRollbackAuthor(null);
-      reload();
-    }} />`}`;
+    ${rollbackAuthor !== null && html`
+      <${SelectiveRollbackDialog} prefix=${prefix} since=${beforeFirstChange(authors, rollbackAuthor) ?? since}
+        by=${rollbackAuthor} authors=${authors} onClose=${closeDialog} />`}`;
 }
 
 /**
@@ -81,8 +87,9 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
   const programs = usePrograms();
   const examine = (name) => updateQuery({ by: name });
   const firstChangeAt = programs.value?.programs.find(({ program }) => program === by)?.first;
-  const unusualChanges = by && (since || firstChangeAt) && html`<${UnusualChanges} key=${by} by=${by} since=${since || instantBefore(firstChangeAt)} until=${until}
-    prefix=${prefix} onClose=${() => examine("")} />`;
+  const unusualChanges = by && (since || firstChangeAt) && html`
+    <${UnusualChanges} key=${by} by=${by} since=${since || instantBefore(firstChangeAt)} until=${until}
+      prefix=${prefix} onClose=${() => examine("")} />`;
   const selectPeriod = (from, to) => updateQuery({
     since: new Date(Math.floor(from / 1000) * 1000).toISOString(),
     until: to < clock.now() - 1000 ? new Date(Math.ceil(to / 1000) * 1000).toISOString() : "",
@@ -90,13 +97,15 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
   const submit = (event) => {
     event.preventDefault();
     const form = Object.fromEntries(new FormData(event.currentTarget));
-    const [from, to] = [[form.since, since], [form.until, until]].map(([text, initialMoment]) => resolveTimeInput(text.trim(), clock.now(), initialMoment));
+    const from = resolveTimeInput(form.since.trim(), clock.now(), since);
+    const to = resolveTimeInput(form.until.trim(), clock.now(), until);
     updateQuery({ since: from, until: to, prefix: form.prefix.trim() });
   };
   const renderInput = (name, value, label, attributes) => html`<label>${label} <input key=${`${name}${value}`} name=${name}
     defaultValue=${value} size="11" autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
   return html`<section class="changes-then" aria-label="Changes">
-    <${ChangesChart} entries=${entries} programs=${programs.value} since=${since && toMsOrNow(since)} until=${since && toMsOrNow(until)} onSelect=${selectPeriod} />
+    <${ChangesChart} entries=${entries} programs=${programs.value} since=${since && toMsOrNow(since)}
+      until=${since && toMsOrNow(until)} onSelect=${selectPeriod} />
     <form class="buttons" onSubmit=${submit}>
       <span class="dim">Drag to select the period of the incident, or enter it:</span>
       ${renderInput("since", formatTimeInput(since, clock.now()), "from", { required: true, placeholder: "10:15" })}
@@ -106,7 +115,8 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
       ${since && html`<button type="button" onClick=${() => updateQuery({ since: "", until: "", prefix: "" })}>Close</button>`}
     </form>
     ${since
-      ? html`<${SearchResults} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix} onExamine=${examine}>${unusualChanges}<//>`
+      ? html`<${SearchResults} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix}
+        onExamine=${examine}>${unusualChanges}<//>`
       : html`<${Programs} ...${programs} selected=${by} onSelect=${examine} />${unusualChanges}`}
   </section>`;
 }

@@ -1,13 +1,14 @@
 // The dialog that previews and performs the rollback of one space.
 import { html, useState } from "./html.js";
-import { request, get, spacePath } from "./session.js";
+import { get, request, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { pluralize, formatSize } from "./format.js";
+import { formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
-import { CancelButton, Dialog, Moment, OutdatedPreview, ErrorMessage, useMutation } from "./parts.js";
+import { CancelButton, Dialog, ErrorMessage, Moment, OutdatedPreview, rollbackButtonLabel, useMutation } from "./components.js";
 import { RepairHint, Warnings } from "./warnings.js";
 
-const FIELDS_MAX = 200, NAMES_SHOWN = 3;
+const FIELDS_MAX = 200;
+const NAMES_SHOWN = 3;
 
 /** `ref` is `lvc:N` or a snapshot ID. */
 const postRollback = (space, ref, body, options) => {
@@ -21,7 +22,8 @@ export const dryRun = (space, ref, signal) => postRollback(space, ref, { dry_run
 /** Returns the changes since `ref`: `{fields}` for a saved state, `{rows}` for a database, and otherwise `{}`. */
 async function loadDifferences(space, ref, signal) {
   const query = new URLSearchParams({ from: ref, limit: FIELDS_MAX });
-  const loaders = { fields: () => get(spacePath(space, `/state/diff?${query}`), signal), rows: () => countChangedRows(space, ref, signal) };
+  const loaders = { fields: () => get(spacePath(space, `/state/diff?${
+    query}`), signal), rows: () => countChangedRows(space, ref, signal) };
   for (const [kind, load] of Object.entries(loaders)) {
     try {
       return { [kind]: await load() };
@@ -45,7 +47,10 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
   const [previewedInfo, setPreviewedInfo] = useState(info);
   const [wasOutdated, setWasOutdated] = useState(false);
   const load = async (signal) => {
-    const [report, differences] = await Promise.all([dryRun(info.name, moment.ref, signal), loadDifferences(info.name, moment.ref, signal)]);
+    const [report, differences] = await Promise.all([
+      dryRun(info.name, moment.ref, signal),
+      loadDifferences(info.name, moment.ref, signal),
+    ]);
     return { ...report, ...differences };
   };
   const preview = useLoad(load, [previewedInfo]);
@@ -69,7 +74,9 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
     });
     if (response) onDone(response);
   };
-  return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${info.name}?` : `Roll back to ${moment.name}?`} onClose=${onClose}>
+  const buttonLabel = rollbackButtonLabel(moment.isUndo ? "Undo" : "Roll back", busy, problem);
+  return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${info.name}?` : `Roll back to ${moment.name}?`}
+    onClose=${onClose}>
     <form onSubmit=${submit}>
       ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
       <${ErrorMessage} problem=${preview.problem} />
@@ -79,11 +86,11 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
         placeholder="for the log and your colleagues" /></label>
       ${wasOutdated && html`<${OutdatedPreview} />`}
-      <${ErrorMessage} problem=${problem}>${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+      <${ErrorMessage} problem=${problem}>
+        ${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
-        <button class="danger" id="go" disabled=${preview.isStale || busy}>
-          ${busy ? "Rolling back …" : problem?.isOutcomeUnknown ? "Retry" : moment.isUndo ? "Undo" : "Roll back"}</button>
+        <button class="danger" id="go" disabled=${preview.isStale || busy}>${buttonLabel}</button>
       </footer>
     </form>
   <//>`;
@@ -92,17 +99,20 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
 /** Says how many fields or rows would change, and names the first few fields or tables. */
 function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
   if (!fields && !rows) return html`Up to <b>${formatSize(pages * info.page_size)}</b> would change.`;
-  const [all, more, what, named] = fields
-    ? [fields.changes.length, fields.more, "field", fields.changes.map(({ path }) => path || "/")]
-    : [rows.tables.reduce((sum, [, changed]) => sum + changed, 0), rows.more, "row", rows.tables.map(([table]) => table)];
-  const first = `${named.slice(0, NAMES_SHOWN).join(", ")}${named.length > NAMES_SHOWN ? ", …" : ""}`;
-  return html`${more && "At least "}<b>${pluralize(all, what)}</b> would change${first && `${fields ? ":" : " in"} ${first}`}.`;
+  const { more } = fields || rows;
+  const amount = fields
+    ? pluralize(fields.changes.length, "field")
+    : pluralize(rows.tables.reduce((sum, [, rowCount]) => sum + rowCount, 0), "row");
+  const names = fields ? fields.changes.map(({ path }) => path || "/") : rows.tables.map(([table]) => table);
+  const firstNames = `${names.slice(0, NAMES_SHOWN).join(", ")}${names.length > NAMES_SHOWN ? ", …" : ""}`;
+  return html`${more && "At least "}<b>${amount}</b> would change${firstNames && `${fields ? ":" : " in"} ${firstNames}`}.`;
 }
 
 const Preview = ({ report, info }) => html`<ul class="facts" id="dry-run">
   <li>${summarizeDifferences(report, info)}</li>
   ${report.undone > 0 && html`<li>${pluralize(report.undone, "later change")} would be undone.</li>`}
-  ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`<li>${pluralize(author.count, "change")} by ${author.program ?? "others"}</li>`)}
+  ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`
+    <li>${pluralize(author.count, "change")} by ${author.program ?? "others"}</li>`)}
   ${report.undone > 0 && html`<${RepairHint} />`}
   <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

@@ -2,31 +2,36 @@
 // preview first. rollback-many.js describes the request `body` and the `report`.
 import { html, useEffect, useId, useRef, useState } from "./html.js";
 import { clock } from "./store.js";
-import { formatTimeInput, formatCount, formatExactTime, pluralize, resolveTimeInput } from "./format.js";
-import { CancelButton, Dialog, OutdatedPreview, SpaceLinks, ErrorMessage } from "./parts.js";
+import { formatCount, formatExactTime, formatTimeInput, pluralize, resolveTimeInput } from "./format.js";
+import { CancelButton, Dialog, ErrorMessage, OutdatedPreview, rollbackButtonLabel, SpaceLinks } from "./components.js";
 import { FieldChanges } from "./state.js";
-import { previewRollback, useRollback } from "./takeback.js";
+import { previewRollback, useRollback } from "./rollback-many.js";
 import { ReversalDialog } from "./undo.js";
-import { SelectiveRollbackCosts, RepairHint, FullRollbackCosts, Warnings } from "./warnings.js";
+import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, Warnings } from "./warnings.js";
 
-const SPACES_SHOWN = 20, AUTHORS_SHOWN = 3;
+const SPACES_SHOWN = 20;
+const AUTHORS_SHOWN = 3;
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 /** Says how many spaces match the condition or would change. */
 function summarizePreview({ seen, changed, spaces, without: skipped = [] }, { where, only, to }) {
-  const goodStateNote = changed > 0 && !skipped.length && !to ? `; each has a good ${only ? "value" : "state"}` : "";
+  const allHaveGoodState = changed > 0 && !skipped.length && !to;
+  const goodStateNote = allHaveGoodState ? `; each has a good ${only ? "value" : "state"}` : "";
   // A space appears in both lists if only a part of its state is skipped.
   const rolledBackNames = new Set(spaces.map((change) => change.space));
   const entirelySkipped = skipped.filter((description) => !rolledBackNames.has(description.split(": ")[0]));
-  return `${formatCount(changed + entirelySkipped.length)} of ${pluralize(seen, "space")} ${where ? "match" : "would change"}${where ? goodStateNote : ""}.`;
+  const matchCount = changed + entirelySkipped.length;
+  return `${formatCount(matchCount)} of ${pluralize(seen, "space")} ${where ? "match" : "would change"}${where ? goodStateNote : ""}.`;
 }
 
 /** Returns the target of a dry run if it is a timestamp, and otherwise null. */
 const targetTime = ({ to }) => /^\d{4}-/.test(to) ? to : null;
 
 /** Where the restored values of a space come from. */
-const describeOrigin = ({ versions, at, lvc }) =>
-  versions ? `from ${versions} versions` : at ? `as of ${formatExactTime(at, clock.now())} (lvc:${lvc})` : `lvc:${lvc}`;
+function describeOrigin({ versions, at, lvc }) {
+  if (versions) return `from ${versions} versions`;
+  return at ? `as of ${formatExactTime(at, clock.now())} (lvc:${lvc})` : `lvc:${lvc}`;
+}
 
 /** Warns that a field rollback may include valid values. */
 function caveat({ only, where }, suggestion) {
@@ -46,9 +51,11 @@ function Preview({ report, body, suggestion }) {
       ${spaces ? html`<li><b>${summarizePreview(report, body)}</b></li>` : html`<${FullRollbackCosts} ...${report} />`}
       ${spaces && html`<${SelectiveRollbackCosts} ...${report} />`}
       ${report.writes > 0 && html`<${RepairHint} />`}
-      ${!report.changed && report.other_authors && html`<li>Other changes are by ${report.other_authors.slice(0, AUTHORS_SHOWN).join(", ")}${
+      ${!report.changed && report.other_authors && html`
+        <li>Other changes are by ${report.other_authors.slice(0, AUTHORS_SHOWN).join(", ")}${
         report.other_authors.length > AUTHORS_SHOWN && ", …"}.</li>`}
-      ${targetTime(report) && html`<li>The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</li>`}
+      ${targetTime(report) && html`
+        <li>The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</li>`}
     </ul>
     <${Warnings} report=${report}>${caveat(body, suggestion)}<//>
     ${spaces?.length > 0 && html`<ul class="mended">
@@ -60,13 +67,27 @@ function Preview({ report, body, suggestion }) {
   </div>`;
 }
 
-const summarizeResult = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
-  made || restored ? `${pluralize(changed, "space")} rolled back. Newer spaces deleted: ${formatCount(made)}. Restored: ${formatCount(restored)}.`
-  : !changed ? `Nothing was rolled back: ${without.length ? "the matching spaces are listed below"
-    : where ? "none of these spaces matches any more" : "the state already matches that moment"}.`
-  : !spaces ? `${pluralize(changed, "space")} rolled back.`
-  : only ? `${only} rolled back in ${pluralize(changed, "space")}, no other field was touched.`
-  : `${pluralize(changed, "space")} rolled back, no other was touched.`;
+function summarizeResult({ changed, made: createdSince, restored, spaces, without: skipped = [] }, { only, where }) {
+  const changedSpaces = pluralize(changed, "space");
+  if (createdSince || restored) {
+    return `${changedSpaces} rolled back. Newer spaces deleted: ${formatCount(createdSince)}. Restored: ${formatCount(restored)}.`;
+  }
+  if (!changed) {
+    let reason = "the state already matches that moment";
+    if (skipped.length) reason = "the matching spaces are listed below";
+    else if (where) reason = "none of these spaces matches any more";
+    return `Nothing was rolled back: ${reason}.`;
+  }
+  if (!spaces) return `${changedSpaces} rolled back.`;
+  if (only) return `${only} rolled back in ${changedSpaces}, no other field was touched.`;
+  return `${changedSpaces} rolled back, no other was touched.`;
+}
+
+/** The count is omitted if the preview was outdated, or if spaces would also be deleted or restored. */
+function confirmLabel(report, isOutdated) {
+  const deletesOrRestores = report.made || report.restored;
+  return isOutdated || deletesOrRestores ? "Roll back" : `Roll back in ${pluralize(report.changed, "space")}`;
+}
 
 /** The result of a rollback, with a button that undoes it. */
 function Result({ result, body, previewReport, onClose }) {
@@ -112,7 +133,10 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
     if (preview) return setResult(await confirm(fieldText("reason") || null));
     const only = form.get("only") === suggestion?.path ? suggestion.path : fieldText("only");  // a field name may end with a space
     const options = {
-      where: fieldText("where"), only, changed_by: fieldText("by"), to: targetsLastGood ? "" : resolveTimeInput(fieldText("to"), clock.now(), since),
+      where: fieldText("where"),
+      only,
+      changed_by: fieldText("by"),
+      to: targetsLastGood ? "" : resolveTimeInput(fieldText("to"), clock.now(), since),
     };
     const nonEmptyOptions = Object.fromEntries(Object.entries(options).filter(([, value]) => value));
     const body = { ...(names ? { names } : { prefix: fieldText("prefix") }), ...nonEmptyOptions };
@@ -126,29 +150,39 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
       <details open=${!suggestion}><summary hidden=${!suggestion}>Options${where && html`: where <code>${where}</code>`}</summary>
       <fieldset disabled=${busy || (preview && problem?.isOutcomeUnknown)} onInput=${() => setPreview(null)}>
         ${names ? html`<p>Of the <b>${pluralize(names.length, "space")}</b> that you searched for:</p>`
-          : html`<label>Spaces whose names begin with <input name="prefix" defaultValue=${prefix} autocomplete="off" placeholder="all spaces" /></label>`}
-        <label>Only spaces that match this condition <input name="where" value=${where} onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
+          : html`<label>Spaces whose names begin with <input name="prefix" defaultValue=${prefix} autocomplete="off"
+            placeholder="all spaces" /></label>`}
+        <label>Only spaces that match this condition <input name="where" value=${where}
+          onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
           autofocus autocomplete="off" spellcheck=${false} placeholder="gold < 0   or   players/*/gold < 0" /></label>
-        <label>Only this field or table <input name="only" defaultValue=${suggestion?.path} autocomplete="off" spellcheck=${false} placeholder="gold (other fields keep their current values)" /></label>
-        <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by} list=${authorListId} autocomplete="off" />
-          <datalist id=${authorListId}>${authors.map((author) => html`<option value=${author.program ?? author.by} />`)}</datalist></label>
+        <label>Only this field or table <input name="only" defaultValue=${suggestion?.path} autocomplete="off"
+          spellcheck=${false} placeholder="gold (other fields keep their current values)" /></label>
+        <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by}
+          list=${authorListId} autocomplete="off" />
+          <datalist id=${authorListId}>${authors.map((author) => html`
+            <option value=${author.program ?? author.by} />`)}</datalist></label>
         <div class="back" role="group" aria-label="Roll back to">
-          <label><input type="radio" name="back" checked=${!!targetsLastGood} disabled=${!where.trim()} onChange=${() => setTargetKind("good")} />${" "}
+          <label><input type="radio" name="back" checked=${!!targetsLastGood} disabled=${!where.trim()}
+            onChange=${() => setTargetKind("good")} />${" "}
             each to its own last good state</label>
           <label><input type="radio" name="back" checked=${!targetsLastGood} onChange=${() => setTargetKind("time")} /> all to${" "}
-            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="12" aria-label="Moment" autocomplete="off" placeholder="10:15"
+            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="12" aria-label="Moment"
+              autocomplete="off" placeholder="10:15"
               disabled=${!!targetsLastGood} required=${!targetsLastGood} /></label>
         </div>
       </fieldset></details>
       ${preview && html`<${Preview} body=${preview.body} report=${report} suggestion=${suggestion} />
-        <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown} placeholder="for the log and your colleagues" /></label>`}
+        <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
+          placeholder="for the log and your colleagues" /></label>`}
       ${isOutdated && html`<${OutdatedPreview} />`}
-      <${ErrorMessage} problem=${problem}>${preview && problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+      <${ErrorMessage} problem=${problem}>
+        ${preview && problem?.isOutcomeUnknown
+          && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${preview && (busy || problem?.isOutcomeUnknown)} onClose=${onClose} />
-        ${preview ? html`<button class="danger" id="go" key="go" disabled=${busy || !(report.changed || report.made || report.restored)}>
-            ${busy ? "Rolling back …" : problem?.isOutcomeUnknown ? "Retry"
-              : isOutdated || report.made || report.restored ? "Roll back" : `Roll back in ${pluralize(report.changed, "space")}`}</button>`
+        ${preview ? html`<button class="danger" id="go" key="go"
+          disabled=${busy || !(report.changed || report.made || report.restored)}>
+            ${rollbackButtonLabel(confirmLabel(report, isOutdated), busy, problem)}</button>`
           : html`<button class="main" key="look" disabled=${busy}>${busy ? "Loading preview …" : "Show what would change"}</button>`}
       </footer>
     </form>
