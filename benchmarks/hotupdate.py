@@ -76,10 +76,10 @@ def room(report: Report, folder: str | None, players: int) -> None:
     with (
         tempfile.TemporaryDirectory(dir=folder) as root,
         LocalCluster.create(f"{root}/cluster").up() as cluster,
-        demo.room(cluster.endpoints, Path(root, "room")) as (url, _),
+        demo.run_room(cluster.endpoints, Path(root, "room")) as (url, _),
     ):
-        (calm, *felt), lost = asyncio.run(demo.updates(url, players))
-    report.note(demo.table([calm, *felt]))
+        (calm, *felt), lost = asyncio.run(demo.run_updates(url, players))
+    report.note(demo.format_table([calm, *felt]))
     together = np.concatenate([one.waits_ms for one in felt])
     for q in (50, 99):
         report.add(f"room_gap_calm_p{q}", [float(np.percentile(calm.waits_ms, q))], "ms")
@@ -87,7 +87,7 @@ def room(report: Report, folder: str | None, players: int) -> None:
         for one in felt:
             report.add(f"room_gap_{one.version}_p{q}", [float(np.percentile(one.waits_ms, q))], "ms")
     report.add("room_connections_lost", [lost], "connections")
-    wrong = [one.version for one in felt if one.facts["live"] != demo.UPDATES[one.version]]
+    wrong = [one.version for one in felt if one.report["live"] != demo.UPDATES[one.version]]
     if wrong:
         report.note(f"ended otherwise than they should: {', '.join(wrong)}")
 

@@ -58,8 +58,8 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
       <p class="trouble" key=${space}>The result for ${space} is incomplete: ${reason}</p>`)}
     ${incomplete.length > SPACES_SHOWN && html`
       <p class="trouble">The result is also incomplete for at least ${pluralize(incomplete.length - SPACES_SHOWN, "more space")}.</p>`}
-    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}${deleted > 0
-      && `, ${formatCount(deleted)} of them deleted`}${" "}
+    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}
+      ${deleted > 0 && `, ${formatCount(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${WriteButton} kind="main" onClick=${() => setRollbackAuthor("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">

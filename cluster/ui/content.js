@@ -12,7 +12,7 @@ const HEAD_BYTES = 512;
 const BYTES_PER_LINE = 16;
 const RANGES_SHOWN = 20;
 const DATABASE_MAGIC = "SQLite format 3\0";
-const STATE_MAGICS = ["LGST", "LGMM"];  // see docs/format.md
+const STATE_MAGICS = ["LGST", "LGMM"];  // see docs/internals/format.md
 
 function headPath(at) {
   if (at === "live") return `/data?length=${HEAD_BYTES}`;

@@ -27,8 +27,8 @@ const DESCRIBE_BY_KIND = {
       [rollback.only && `only ${rollback.only}`, attribution].filter(Boolean).join(", "),
     ];
   },
-  update: ({ subject: update }) => [`update ${update.label}`, update.state, update.snapshot
-    && `began with snapshot ${update.snapshot}`],
+  update: ({ subject: update }) =>
+    [`update ${update.label}`, update.state, update.snapshot && `began with snapshot ${update.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
   earliest: () => ["earlier states", "sampled"],
   writes: ({ subject: version, count, lvc }) => {

@@ -67,8 +67,8 @@ export function StateChanges({ space, at, lvc, length }) {
     <header>
       <h3>Compared with ${comparedName}</h3>
       ${isBehind && html`<button type="button" onClick=${() => setComparedLvc(lvc)}>Compare with now</button>`}
-      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : changes.length > 0
-        && pluralize(changes.length, "field")}</span>
+      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields`
+        : changes.length > 0 && pluralize(changes.length, "field")}</span>
     </header>
     <${Loading} value=${value} problem=${problem} />
     ${value && !changes.length && html`<p class="dim">The same as ${comparedName}.</p>`}
@@ -82,8 +82,8 @@ export function SaveChanges({ space, lvc }) {
   const { value, problem } = useLoad((signal) => get(spacePath(space, `/state/diff?${query}`), signal), [space, lvc]);
   return html`<section id="save-changes" aria-label="What this save changed">
     <header><h3>What this save changed</h3>
-      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields` : value
-        && pluralize(value.changes.length, "field")}</span></header>
+      <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields`
+        : value && pluralize(value.changes.length, "field")}</span></header>
     ${problem ? html`<p class="dim">It cannot be compared with the previous version: ${problem.message}</p>` : html`
       <${Loading} value=${value} />`}
     <${ChangeTable} changes=${value?.changes ?? []} columns=${["Before", "After"]} />

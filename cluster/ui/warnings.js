@@ -18,8 +18,8 @@ export const RepairHint = () => html`<li>To keep the good changes, use <code>las
 
 /** Says how many changes a selective rollback would overwrite. */
 export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`
-  <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>${only
-    && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
+  <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>
+    ${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
 
 function describeUndoneWrites(writeCount, spaceCount) {
   const spaces = pluralize(spaceCount, "space");

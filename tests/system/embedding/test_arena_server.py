@@ -7,7 +7,7 @@ import asyncio
 import aiohttp
 import pytest
 
-from examples.arena_server.__main__ import UPDATES, Swarm, room, updates
+from examples.arena_server.__main__ import UPDATES, Swarm, run_room, run_updates
 from tests.system import browser
 
 pytestmark = pytest.mark.cluster
@@ -15,10 +15,10 @@ PLAYERS = 12
 
 
 async def test_server_keeps_players_during_updates_and_its_version_after_a_kill(running, tmp_path):
-    with room(running.endpoints, tmp_path) as (url, process):
-        felt, lost = await updates(url, PLAYERS)
+    with run_room(running.endpoints, tmp_path) as (url, process):
+        felt, lost = await run_updates(url, PLAYERS)
         assert lost == 0
-        assert {one.version: one.facts["live"] for one in felt[1:]} == UPDATES
+        assert {one.version: one.report["live"] for one in felt[1:]} == UPDATES
         async with aiohttp.ClientSession() as http:
             for path, status in (("/update/v9", 404), ("/ws/no", 404), ("/ws/0", 404)):
                 async with http.post(url + path) if "update" in path else http.get(url + path) as answer:
@@ -31,7 +31,7 @@ async def test_server_keeps_players_during_updates_and_its_version_after_a_kill(
                     pass
                 assert (message.type, ws.close_code) == (aiohttp.WSMsgType.CLOSE, 1008)
         process.kill()
-    with room(running.endpoints, tmp_path) as (url, _):
+    with run_room(running.endpoints, tmp_path) as (url, _):
         async with aiohttp.ClientSession() as http, http.get(f"{url}/status") as answer:
             assert (await answer.json())["version"] == "v2"
 
@@ -42,7 +42,7 @@ async def test_web_page_shows_players_and_triggers_updates(running, tmp_path):
     if path is None:
         pytest.skip("there is no browser here (Debian: apt-get install chromium)")
     (tmp_path / "profile").mkdir()
-    with room(running.endpoints, tmp_path / "room") as (url, _):
+    with run_room(running.endpoints, tmp_path / "room") as (url, _):
         async with aiohttp.ClientSession() as http, browser.browser(path, tmp_path / "profile") as page:
             swarm = Swarm(url, PLAYERS)
             playing = [asyncio.create_task(swarm.play(http, number)) for number in range(PLAYERS)]
