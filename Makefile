@@ -158,7 +158,7 @@ wheels: setup
 	@$(BIN)/python -m pip wheel --quiet --wheel-dir deploy/wheels -c constraints.txt 'setuptools>=77' '.[server]'
 	@rm deploy/wheels/lastgood-*.whl
 
-# Lists a node's dependencies at the versions that the image pins (see docs/kubernetes.md).
+# Lists a node's dependencies at the versions that the image pins (see deploy/kubernetes/policy/README.md).
 bom:
 	@rm -rf $(VENV)/bom && mkdir -p $(VENV)/bom results
 	@$(PYTHON) -m venv $(VENV)/bom/runs && $(VENV)/bom/runs/bin/pip install --quiet -c constraints.txt '.[server]'

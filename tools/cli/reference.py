@@ -1,7 +1,8 @@
-"""Generates the reference pages for commands, routes and metrics. Run it with `make reference`."""
+"""Generates the reference pages of commands, routes, metrics and the Python SDK: `make reference`."""
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -10,14 +11,13 @@ from typing import Final
 
 import click
 
+import lastgood
 from lastgood.api import OPERATIONS
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools.cli.main import cli
 
 GENERATED_NOTICE: Final = "Generated from the code by `make reference`; do not edit."
-SHARED_OPTION_USES_MIN: Final = 20  # An option that at least this many commands have is listed only once.
-
-HelpRecord = tuple[str, str]  # an option's usage and its description
+SHARED_OPTION_USES_MIN: Final = 20  # an option is listed if at least this many commands have it
 
 
 def markdown_table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -40,32 +40,68 @@ def runnable_commands(command: click.Command, context: click.Context) -> Iterato
                 yield from runnable_commands(child, click.Context(child, info_name=name, parent=context))
 
 
-def _help_records(command: click.Command, context: click.Context) -> list[HelpRecord]:
-    options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
-    return [record for option in options if (record := option.get_help_record(context))]
-
-
-def _options_table(records: list[HelpRecord]) -> str:
-    return markdown_table(("option", "meaning"), ((f"`{usage}`", description) for usage, description in records))
-
-
 def commands_page() -> str:
-    commands = list(runnable_commands(cli, click.Context(cli, info_name="lastgood")))
-    records_per_command = [_help_records(command, context) for command, context in commands]
-    use_counts = Counter(record for records in records_per_command for record in records)
-    shared_records = [record for record, count in use_counts.items() if count >= SHARED_OPTION_USES_MIN]
-
-    page = (
-        f"# Commands\n\n{GENERATED_NOTICE} `--help` also shows examples.\n\n"
-        f"Most commands take these options:\n\n{_options_table(shared_records)}"
-    )
-    for (command, context), records in zip(commands, records_per_command, strict=True):
+    option_counts: Counter[tuple[str, str]] = Counter()
+    command_rows = []
+    for command, context in runnable_commands(cli, click.Context(cli, info_name="lastgood")):
+        for parameter in command.params:
+            if isinstance(parameter, click.Option) and (record := parameter.get_help_record(context)):
+                option_counts[record] += 1
         arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
-        heading = " ".join([context.command_path.removeprefix("lastgood "), *arguments])
-        first_paragraph, _, _ = (command.help or "").partition("\n\n")
-        page += f"\n## {heading}\n\n{' '.join(first_paragraph.split())}\n"
-        if own_records := [record for record in records if record not in shared_records]:
-            page += f"\n{_options_table(own_records)}"
+        usage = " ".join([context.command_path.removeprefix("lastgood "), *arguments])
+        command_rows.append((f"`{usage}`", first_paragraph(command.help)))
+    option_rows = [
+        (f"`{name}`", text) for (name, text), count in option_counts.items() if count >= SHARED_OPTION_USES_MIN
+    ]
+    return (
+        f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see its options and examples.\n\n"
+        f"{markdown_table(('command', 'purpose'), command_rows)}\n"
+        f"Most commands take these options:\n\n{markdown_table(('option', 'meaning'), option_rows)}"
+    )
+
+
+def first_paragraph(text: str | None) -> str:
+    return " ".join((text or "").partition("\n\n")[0].split())
+
+
+class Verbatim(str):
+    """Text that `inspect` prints without quotes."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def signature(function: Callable[..., object]) -> str:
+    """Formats the parameters with their defaults, and the return type."""
+    declared = inspect.signature(function)
+    parameters = []
+    for parameter in declared.parameters.values():
+        if parameter.name == "self":
+            continue
+        is_sentinel = type(parameter.default) is object  # its repr contains an address
+        default = Verbatim("...") if is_sentinel else parameter.default
+        parameters.append(parameter.replace(annotation=parameter.empty, default=default))
+    shown = declared.replace(parameters=parameters, return_annotation=Verbatim(declared.return_annotation))
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    return f"{prefix}{function.__name__}{shown}"
+
+
+def python_api_page() -> str:
+    page = (
+        f"# Python signatures\n\n{GENERATED_NOTICE}\n"
+        "`help(lastgood.Space.save)` shows the types, errors and examples of a method.\n"
+        "Await the methods that are marked `async` or return an awaitable. In `lastgood.sync`, omit `await`.\n"
+        "See also the [guide](python.md), [`store.kv`](kv.md) and [`store.routes`](releases.md#routes).\n"
+    )
+    sections: dict[str, list[Callable[..., object]]] = {
+        "Functions": [lastgood.connect, lastgood.space_name, lastgood.space_key]
+    }
+    for owner in (lastgood.Store, lastgood.Space):
+        methods = inspect.getmembers(owner, inspect.isfunction)
+        sections[f"Methods of {owner.__name__}"] = [method for name, method in methods if not name.startswith("_")]
+    for title, functions in sections.items():
+        rows = [(f"`{signature(function)}`", first_paragraph(inspect.getdoc(function))) for function in functions]
+        page += f"\n## {title}\n\n{markdown_table(('signature', 'purpose'), rows)}"
     return page
 
 
@@ -98,6 +134,7 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "commands.md": commands_page,
     "http-routes.md": routes_page,
     "metrics.md": metrics_page,
+    "python-api.md": python_api_page,
 }
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 # Admits lastgood pods only if their image has a signature, a signed bill of materials, and a signed scan from the last
-# week without severe vulnerabilities. Requires Kyverno 1.17 or later. docs/kubernetes.md explains how to create these.
+# week without severe vulnerabilities. Requires Kyverno 1.17 or later. deploy/kubernetes/policy/README.md explains how to create these.
 apiVersion: policies.kyverno.io/v1
 kind: ImageValidatingPolicy
 metadata:

@@ -40,6 +40,7 @@ pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "sdk/README.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
+PAGES += [ROOT / "deploy/kubernetes/policy/README.md"]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 FILE = re.compile(r"# (\w+\.(?:py|yaml))\n")
 QUOTED = re.compile(r"# (\w+/[\w/]+\.py)\n")
@@ -238,10 +239,10 @@ def test_repair_script_handles_a_room_created_during_the_incident() -> None:
 
 @pytest.mark.parametrize("kind", [lastgood.Store, lastgood.Space])
 def test_reference_lists_all_methods(kind: type) -> None:
-    text = (ROOT / "docs/python-reference.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/python-api.md").read_text(encoding="utf-8")
     table = text.partition(f"## Methods of {kind.__name__}\n\n")[2].partition("\n\n")[0]
     public = {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")}
-    assert set(re.findall(r"`(\w+)`", table)) == public
+    assert set(re.findall(r"^\| `(?:async )?(\w+)\(", table, re.M)) == public
 
 
 # ------------------------------------------------------------ what is only named
@@ -301,8 +302,40 @@ def test_configurations_load(page: Path, tmp_path: Path) -> None:
 def test_links_and_anchors_resolve(page: Path) -> None:
     for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text(encoding="utf-8")):
         name, _, anchor = target.partition("#")
-        found = (page.parent / name if name else page).read_text(encoding="utf-8", errors="replace")  # or a picture
-        titles = {
-            re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in re.findall(r"^#+ (.*)$", found, re.M)
-        }
-        assert not anchor or anchor in titles, target
+        available = anchors(page.parent / name if name else page)
+        assert not anchor or anchor in available, target
+
+
+def anchors(page: Path) -> set[str]:
+    text = page.read_text(encoding="utf-8", errors="replace")  # a link can also lead to a picture
+    titles = re.findall(r"^#+ (.*)$", text, re.M)
+    explicit = re.findall(r'<a id="([\w-]+)">', text)
+    return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles} | set(explicit)
+
+
+# Alerts and messages of released versions refer to these sections.
+RELEASED_ANCHORS = {
+    "backup.md": ["run"],
+    "concepts.md": ["how-far-back-a-space-can-go"],
+    "history.md": ["retention"],
+    "limits.md": ["disk-space", "limits-of-a-node-under-load"],
+    "monitoring.md": ["auditing", "who-did-it"],
+    "operations.md": ["certificates-and-tokens", "who-did-it"],
+    "recovery.md": ["a-majority-is-lost", "two-clusters-run"],
+    "troubleshooting.md": [
+        "a-clock-is-wrong",
+        "a-disk-is-full",
+        "a-majority-is-lost",
+        "a-node-is-lost",
+        "a-node-is-not-ready",
+        "files-are-damaged",
+        "history-is-incomplete",
+        "requests-fail",
+        "writes-and-snapshots-are-slow",
+    ],
+}
+
+
+@pytest.mark.parametrize("name", RELEASED_ANCHORS)
+def test_links_in_released_versions_keep_working(name: str) -> None:
+    assert set(RELEASED_ANCHORS[name]) <= anchors(ROOT / "docs" / name)
