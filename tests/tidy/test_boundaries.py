@@ -1,4 +1,4 @@
-"""Enforces the package boundaries in docs/architecture.md, including imports that only annotations use."""
+"""Enforces the package boundaries in docs/internals/architecture.md, including imports that only annotations use."""
 
 import ast
 import re
