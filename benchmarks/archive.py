@@ -25,7 +25,7 @@ from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
 from lastgood_server.cluster.storage.archivist import PERIOD_END_MS, Archivist
 from lastgood_server.node.archive.database import Database
-from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
+from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx, encode_command
 from lastgood_server.node.log.levels import LEVEL, Build
@@ -128,7 +128,7 @@ class Node:
             heaps=HeapSet(disk, root), undo=undo,
             submit=lambda task: task(), monotonic_ms=lambda: 0.0,
         )  # fmt: skip
-        disks = SimpleNamespace(own=SimpleNamespace(total_bytes=1 << 50, needed_bytes=0, free_bytes=1 << 50))
+        disks = SimpleNamespace(local_disk=SimpleNamespace(total_bytes=1 << 50, needed_bytes=0, free_bytes=1 << 50))
         self.archive = Archive(disk, root)
         self.archivist = Archivist(
             member="n1", machine=self.machine, undo=undo, archive=self.archive, bytes_max=None, disks=disks,

@@ -11,7 +11,7 @@ from lastgood.api.operation import Author
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
 from lastgood_server.chaos.game_day.game import Game
-from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
+from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 

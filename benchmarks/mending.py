@@ -16,7 +16,7 @@ import uvloop
 
 import lastgood
 from benchmarks.harness import Report, local_cluster
-from lastgood_server.cluster.storage.folder_lock import process_ids
+from lastgood_server.cluster.storage.directory_lock import process_ids
 from lastgood_server.tools.local import LocalCluster
 
 AT_ONCE = 256

@@ -18,7 +18,7 @@ import uvloop
 
 from benchmarks.harness import Report, local_cluster, machine, options, processor_s_of
 from benchmarks.incidents import INCIDENTS, Game, playing
-from lastgood_server.cluster.storage.folder_lock import process_ids
+from lastgood_server.cluster.storage.directory_lock import process_ids
 from lastgood_server.tools.local import LocalCluster
 
 UNDO_RECORDS = 12  # of a room in the five incidents, so that only the archive has them

@@ -33,7 +33,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.levels import THIS_BUILD
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.machine import SlicedEntry, StateMachine
 from lastgood_server.node.pages.heap import HeapSet
@@ -140,7 +140,7 @@ def fill(folder: str, count: int) -> None:
     """Makes the spaces, each with an object, writes to them, and stops with a checkpoint."""
     node = Node(folder)
     before_mb = resident_mib()
-    node.apply("level", RaiseLevel(THIS))
+    node.apply("level", RaiseLevel(THIS_BUILD))
     began, applied_bytes = time.process_time(), 0
     for some in names(count):
         node.apply("making spaces", *map(CreateSpaceOp, some))

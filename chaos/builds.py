@@ -39,7 +39,7 @@ def patch_build(level: int, patches: Patches) -> None:
 
     patches.set(StateMachine, "apply", apply_with_canaries)
     build = Build(level, release_of(level))
-    patches.set(levels, "THIS", build)
+    patches.set(levels, "THIS_BUILD", build)
     patches.set(runtime, "real_system", lambda: replace(real_system(), build=build))
 
 

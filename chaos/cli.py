@@ -16,10 +16,10 @@ from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
+from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import json_option
-from lastgood_server.tools.cli.output import voice, wrapped
+from lastgood_server.tools.cli.output import status_printer, wrap_to_terminal
 from lastgood_server.tools.cli.partition import heal, partition
-from lastgood_server.tools.cli.refs import Integer
 
 CHAOS_EXAMPLE = "\b\nExample:\n  lastgood chaos run partition-leader --seconds 20 --seed 7"
 REPORT_EXAMPLE = "\b\nExample:\n  lastgood chaos run nemesis --result results/a && lastgood chaos report results/a"
@@ -105,7 +105,7 @@ def run(
         seconds=definition.seconds if seconds is None else seconds,
         seed=seed,
         nodes=nodes,
-        out=voice(as_json=as_json),
+        out=status_printer(as_json=as_json),
         result=result,
         plant=plant,
     )
@@ -148,7 +148,7 @@ def _wrap_for_terminal(line: str) -> str:
     """Wraps a passed check or a note on a terminal. Failures may quote logs, whose lines must stay intact."""
     for marker in ("ok    ", "      "):
         if sys.stdout.isatty() and line.startswith(marker):
-            return marker + "\n".join(wrapped(line.removeprefix(marker), " " * len(marker))).lstrip()
+            return marker + "\n".join(wrap_to_terminal(line.removeprefix(marker), " " * len(marker))).lstrip()
     return line
 
 

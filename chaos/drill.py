@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.machines.namespaces import NamespaceError
 from lastgood_server.chaos.machines.setup import Machines
@@ -26,7 +26,7 @@ from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.judge import HistoryPiece
 from lastgood_server.cluster.storage.halt_file import HALTED
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import ask, cluster_view
+from lastgood_server.tools.probe import cluster_view, fetch_json
 
 # The timeout for an election, a write, or a node that catches up. It is long enough to distinguish a cluster that does
 # not recover from a busy machine. A run reports the actual durations.
@@ -43,11 +43,11 @@ class NobodyLeads(Exception):
     """The cluster had no leader for longer than any scenario may wait."""
 
 
-class ArenaDrill:
+class FaultDrill:
     """Controls the nodes and the network of one fault run, and collects the results of its scenario.
 
-    A node may exit only while it is in `may_end`, for example because a failed sync must stop it. Any other exit fails
-    the run. `machines` is available only in scenarios that run in namespaces.
+    A node may exit only while it is in `allowed_exits`, for example because a failed sync must stop it. Any other exit
+    fails the run. `machines` is available only in scenarios that run in namespaces.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class ArenaDrill:
         fabric: BaseFabric,
         workload: Workload,
         *,
-        client: JudgeClient,
+        client: SingleAttemptClient,
         seconds: float,
         seed: int,
         out: Callable[[str], None],
@@ -73,8 +73,8 @@ class ArenaDrill:
         self.missing_capabilities = frozenset(missing)
         self.timeline = timeline or FaultTimeline()
         self.check_history = check_history  # pauses the clients and checks their operations since the last call
-        self.may_end: set[str] = set()
-        self.door = client
+        self.allowed_exits: set[str] = set()
+        self.http_client = client
         self.seconds = seconds
         self.result_directory = result
         self.cli_command: Sequence[str] = CLI_COMMAND
@@ -82,7 +82,7 @@ class ArenaDrill:
         self.notes: dict[str, str] = {}  # measurements for the end of the report
         self.failures: list[str] = []
         self.findings: list[Finding] = []  # results of the checks that are specific to the scenario
-        self.faults = 0
+        self.fault_count = 0
         self.leadership_transfers = 0  # only those that a node reported as successful
         self._print_line = out
         self._started_at = self.timeline.started
@@ -105,7 +105,7 @@ class ArenaDrill:
 
     def should_inject_fault(self) -> bool:
         """Returns whether time remains or no fault has been injected yet, as can happen on a busy machine."""
-        return self.time_left() > 0 or not self.faults
+        return self.time_left() > 0 or not self.fault_count
 
     async def pause_between(self, low_s: float, high_s: float) -> float:
         """Sleeps for a random time, but not beyond the end of the run. Returns the duration in seconds."""
@@ -190,9 +190,13 @@ class ArenaDrill:
         """Returns the nodes whose disks must be remounted."""
         return self.machines_or_none.broken_disks() if self.machines_or_none is not None else []
 
-    def ended(self) -> list[str]:
+    def unexpected_exits(self) -> list[str]:
         """Returns the nodes that have exited unexpectedly."""
-        return [node_id for node_id in self.ids if self.cluster.pid_of(node_id) is None and node_id not in self.may_end]
+        return [
+            node_id
+            for node_id in self.ids
+            if self.cluster.pid_of(node_id) is None and node_id not in self.allowed_exits
+        ]
 
     def pid(self, node_id: str) -> int | None:
         return self.cluster.pid_of(node_id)
@@ -204,13 +208,13 @@ class ArenaDrill:
 
     async def transfers(self, node_id: str) -> list[dict[str, Any]]:
         """Returns the snapshot transfers that this node reports, or an empty list if it does not respond."""
-        rows = await self.ask(node_id, "/v1/transfers")
+        rows = await self.get_json(node_id, "/v1/transfers")
         return list(rows) if isinstance(rows, list) else []
 
-    async def ask(self, node_id: str, path: str) -> Any:
+    async def get_json(self, node_id: str, path: str) -> Any:
         """Sends a GET request to this node. Returns the decoded JSON body, or None unless the status is 200."""
         url = self.cluster.node(node_id).http
-        response = await asyncio.to_thread(ask, url, path, trust=self.cluster.trust(), timeout_s=2.0)
+        response = await asyncio.to_thread(fetch_json, url, path, trust=self.cluster.trust(), timeout_s=2.0)
         if response is None:
             return None
         status, body = response
@@ -271,7 +275,9 @@ class ArenaDrill:
             body = {"writes": [{"offset": number * FILL_CHUNK_BYTES % span_bytes, "data": chunk}]}
             await self._request_until_success("POST", f"/v1/spaces/{FILL_SPACE}/tx", body)
 
-    async def leave_behind(self, victim: str, write: Callable[[], Awaitable[object]], *, rate: int = 0) -> set[str]:
+    async def make_follower_lag(
+        self, victim: str, write: Callable[[], Awaitable[object]], *, rate: int = 0
+    ) -> set[str]:
         """Isolates a follower while `write` runs, so that it needs a snapshot transfer once the caller heals it.
 
         `rate` limits its incoming transfer links to that many bytes per second in total; 0 means no limit. Returns the
@@ -290,7 +296,7 @@ class ArenaDrill:
     async def move_leader(self, node_id: str) -> bool:
         """Requests a leadership transfer to `node_id` through a random node. Returns whether it succeeded."""
         contact_node = self.rng.choice(self.ids)
-        response = await self.door.post(contact_node, "/v1/cluster/leader", {"id": node_id}, timeout_s=3)
+        response = await self.http_client.post(contact_node, "/v1/cluster/leader", {"id": node_id}, timeout_s=3)
         return response.outcome == "ok"
 
     async def _request_until_success(self, method: str, path: str, body: Any) -> None:
@@ -300,9 +306,9 @@ class ArenaDrill:
         while time.monotonic() < deadline:
             for node_id in self.ids:
                 if method == "POST":
-                    response = await self.door.post(node_id, path, body, key=key, timeout_s=5)
+                    response = await self.http_client.post(node_id, path, body, key=key, timeout_s=5)
                 else:
-                    response = await self.door.put(node_id, path, body)
+                    response = await self.http_client.put(node_id, path, body)
                 if response.outcome == "ok":
                     return
         raise NobodyLeads(
@@ -320,7 +326,7 @@ class ArenaDrill:
         await asyncio.to_thread(self.fabric.clear)
         await asyncio.to_thread(self._remove_halt_markers, self.ids)
         await asyncio.to_thread(self.cluster.start)
-        self.may_end.clear()
+        self.allowed_exits.clear()
         self.timeline.end()
 
     async def signal_all(self, signal_number: signal.Signals) -> None:

@@ -17,10 +17,10 @@ from functools import partial
 from pathlib import Path
 
 from lastgood_server.chaos import capabilities
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.sampler import Sampler
 from lastgood_server.chaos.clients.workload import OPERATION_WEIGHTS, Workload
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill, NobodyLeads
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, FaultDrill, NobodyLeads
 from lastgood_server.chaos.machines.namespaces import NamespaceError, in_namespaces, set_up_namespaces
 from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.machines.shim import ShimError
@@ -31,7 +31,7 @@ from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.history import append_to_file
 from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge
-from lastgood_server.tools.cli.output import counted
+from lastgood_server.tools.cli.output import format_count
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
 PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # the next argument is the name of the bug
@@ -192,7 +192,7 @@ async def _run_with_workload(context: _RunContext) -> None:
     report = context.report
     timeline = context.timeline
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeClient(urls) as client:
+    async with SingleAttemptClient(urls) as client:
         workload = Workload(client, seed=report.seed, shape=scenario.shape)
         await workload.prepare()
         judge = Judge(client, workload.spaces)
@@ -235,7 +235,7 @@ async def _run_with_workload(context: _RunContext) -> None:
 async def _run_own_clients(context: _RunContext) -> None:
     """Runs a scenario that has its own clients. They record their operations in the workload, which stays idle."""
     cluster = context.cluster
-    async with JudgeClient({node.id: node.http for node in cluster.nodes}, trust=cluster.trust()) as client:
+    async with SingleAttemptClient({node.id: node.http for node in cluster.nodes}, trust=cluster.trust()) as client:
         workload = Workload(client, seed=context.report.seed)
         drill = _create_drill(context, workload, client)
         if context.plant is not None:
@@ -245,14 +245,14 @@ async def _run_own_clients(context: _RunContext) -> None:
             await context.scenario.run(drill)
         finally:
             sampler_task.cancel()
-            context.may_end = drill.may_end
+            context.may_end = drill.allowed_exits
             append_to_file(context.history_path, workload.history.ops, origin=context.timeline.started)
             _add_findings(drill, context.report)
 
 
-def _create_drill(context: _RunContext, workload: Workload, client: JudgeClient) -> ArenaDrill:
+def _create_drill(context: _RunContext, workload: Workload, client: SingleAttemptClient) -> FaultDrill:
     report = context.report
-    drill = ArenaDrill(
+    drill = FaultDrill(
         context.cluster,
         context.fabric,
         workload,
@@ -269,13 +269,13 @@ def _create_drill(context: _RunContext, workload: Workload, client: JudgeClient)
     return drill
 
 
-def _add_findings(drill: ArenaDrill, report: Report) -> None:
+def _add_findings(drill: FaultDrill, report: Report) -> None:
     report.notes |= drill.notes
     report.findings += drill.findings
     report.findings += [Finding("the scenario's own checks", False, text) for text in drill.failures]
 
 
-async def _check_window(context: _RunContext, drill: ArenaDrill, judge: Judge) -> HistoryPiece:
+async def _check_window(context: _RunContext, drill: FaultDrill, judge: Judge) -> HistoryPiece:
     """Pauses the clients, reads from every node, and checks the operations since the previous window."""
     workload = drill.workload
     await workload.pause()
@@ -285,7 +285,7 @@ async def _check_window(context: _RunContext, drill: ArenaDrill, judge: Judge) -
     piece = await judge.check_piece(ops)
     if unresponsive_nodes:
         piece.failures.append(_responsiveness_finding(unresponsive_nodes, drill.ids))
-    for node_id in drill.ended():
+    for node_id in drill.unexpected_exits():
         detail = f"{node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}"
         piece.failures.append(Finding("nodes stay up", False, detail))
     if not piece.failures and len(judge.pieces) % WINDOWS_PER_REPLICA_COMPARISON == 0:
@@ -304,7 +304,7 @@ def _responsiveness_finding(unresponsive_nodes: list[str], all_nodes: Collection
     return Finding("every node comes back", not unresponsive_nodes, detail)
 
 
-async def _recover(drill: ArenaDrill, report: Report) -> None:
+async def _recover(drill: FaultDrill, report: Report) -> None:
     """Ends the faults and measures how long it takes until writes are acknowledged again."""
     healed_at = time.monotonic()
     await drill.end_all_faults()
@@ -320,7 +320,7 @@ async def _recover(drill: ArenaDrill, report: Report) -> None:
         await drill.workload.wait_for_each_kind(within_s=RECOVERY_S_MAX)
 
 
-def _add_workload_summary(scenario: Scenario, drill: ArenaDrill, report: Report, judge: Judge) -> None:
+def _add_workload_summary(scenario: Scenario, drill: FaultDrill, report: Report, judge: Judge) -> None:
     """Reports the operation counts, and fails a run that lacked faults or a successful operation of each kind."""
     counts = judge.counts
     kinds = list(OPERATION_WEIGHTS)
@@ -329,10 +329,14 @@ def _add_workload_summary(scenario: Scenario, drill: ArenaDrill, report: Report,
         f"{sum(counts[kind, outcome] for kind in kinds)} {text}"
         for outcome, text in (("fail", "refused"), ("info", "of unknown outcome"))
     )
-    has_expected_faults = drill.faults > 0 or not scenario.injects_faults
+    has_expected_faults = drill.fault_count > 0 or not scenario.injects_faults
     has_coverage = has_expected_faults and all(counts[kind, "ok"] for kind in kinds)
     report.findings.append(
-        Finding("something happened", has_coverage, f"{counted(drill.faults, 'fault')}; {successes}; {other_outcomes}")
+        Finding(
+            "something happened",
+            has_coverage,
+            f"{format_count(drill.fault_count, 'fault')}; {successes}; {other_outcomes}",
+        )
     )
     report.notes["refused with"] = ", ".join(
         f"{code or 'nothing'} {count}" for code, count in judge.refusals.most_common()
@@ -341,7 +345,7 @@ def _add_workload_summary(scenario: Scenario, drill: ArenaDrill, report: Report,
     report.notes["judging"] = f"{sum(piece.seconds for piece in judge.pieces):.1f} s (longest: {slowest_s:.1f} s)"
 
 
-async def _transfer_notes(drill: ArenaDrill) -> dict[str, str]:
+async def _transfer_notes(drill: FaultDrill) -> dict[str, str]:
     transfers = [
         transfer
         for node_id in drill.ids
@@ -352,7 +356,7 @@ async def _transfer_notes(drill: ArenaDrill) -> dict[str, str]:
         return {}
     total_bytes = sum(transfer["total_bytes"] for transfer in transfers)
     resumes = sum(transfer["resumes"] for transfer in transfers)
-    summary = f"{len(transfers)}, {total_bytes:,} bytes, {counted(resumes, 'resume')}"
+    summary = f"{len(transfers)}, {total_bytes:,} bytes, {format_count(resumes, 'resume')}"
     return {"transfers since the nodes' last start": summary}
 
 

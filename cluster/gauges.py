@@ -23,12 +23,12 @@ def sample_node_gauges(
     metrics.set("has_leader", 1 if replica.leader is not None else 0)
     peers = replica.peers()
     metrics.set("raft_peers_reachable", sum(peer.reachable for peer in peers))
-    metrics.set("raft_voters", sum(peer.voter for peer in peers) + replica.votes)
-    metrics.set("raft_voters_reachable", sum(peer.voter and peer.reachable for peer in peers) + replica.votes)
+    metrics.set("raft_voters", sum(peer.voter for peer in peers) + replica.is_voter)
+    metrics.set("raft_voters_reachable", sum(peer.voter and peer.reachable for peer in peers) + replica.is_voter)
     metrics.set("journal_bytes", journal.bytes_kept)
     metrics.set("journal_first_index", journal.first_index)
     metrics.counters["journal_syncs"] = replica.syncs
-    metrics.set("undo_bytes", registry.book.bytes)
+    metrics.set("undo_bytes", registry.undo_book.bytes)
     metrics.set("undo_disk_bytes", undo.bytes_on_disk)
     metrics.set("spaces", len(registry.by_name))
     metrics.set("snapshots", registry.spaces.snapshots)
@@ -38,7 +38,7 @@ def sample_node_gauges(
     heaps = registry.heaps.heaps.values()
     metrics.set("heap_bytes", sum(heap.slots * heap.page_size for heap in heaps))
     metrics.set("heap_used_bytes", sum(heap.used_slots * heap.page_size for heap in heaps))
-    disk = disks.own
+    disk = disks.local_disk
     metrics.set("disk_free_bytes", disk.free_bytes)
     metrics.set("disk_free_ratio", disk.free_bytes / disk.total_bytes if disk.total_bytes else 0)
     metrics.set("disk_needed_bytes", disk.needed_bytes)

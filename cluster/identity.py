@@ -18,8 +18,8 @@ from isal.isal_zlib import crc32
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, install_file
 
-NAME: Final = "identity"
-STAGED: Final = "identity.new"
+IDENTITY_FILE: Final = "identity"
+STAGED_IDENTITY_FILE: Final = "identity.new"
 INCARNATION_BYTES: Final = 16
 
 
@@ -44,11 +44,11 @@ def load_or_create(disk: Disk, directory: str, *, cluster_id: str, node_id: str)
     identity = load(disk, directory, cluster_id=cluster_id, node_id=node_id)
     if identity is None:
         identity = stage(disk, directory, cluster_id=cluster_id, node_id=node_id)
-        settle(disk, directory)
+        activate_staged(disk, directory)
     return identity
 
 
-def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str = NAME) -> Identity | None:
+def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str = IDENTITY_FILE) -> Identity | None:
     """Returns the directory's identity, or None if it has none. Raises WrongFolder or Corrupt."""
     identity = read(disk, directory, name=name)
     if identity is None:
@@ -65,7 +65,7 @@ def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str
     return identity
 
 
-def read(disk: Disk, directory: str, *, name: str = NAME) -> Identity | None:
+def read(disk: Disk, directory: str, *, name: str = IDENTITY_FILE) -> Identity | None:
     """Returns the directory's identity without checking its owner, or None if it has none. Raises Corrupt."""
     path = posixpath.join(directory, name)
     try:
@@ -82,20 +82,25 @@ def read(disk: Disk, directory: str, *, name: str = NAME) -> Identity | None:
 def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: str) -> None:
     """Assigns the directory to a new cluster. It keeps its journal and incarnation."""
     install_file(
-        disk, posixpath.join(directory, NAME), _encode(Identity(cluster_id, identity.node_id, identity.incarnation))
+        disk,
+        posixpath.join(directory, IDENTITY_FILE),
+        _encode(Identity(cluster_id, identity.node_id, identity.incarnation)),
     )
 
 
 def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:
-    """Durably writes `identity.new`, reusing any identity from an interrupted first start. `settle` activates it."""
+    """Durably writes `identity.new`, reusing any identity from an interrupted first start.
+
+    `activate_staged` activates it.
+    """
     disk.makedirs(directory)
     staged_identity = None
     with suppress(Corrupt):
-        staged_identity = load(disk, directory, cluster_id=cluster_id, node_id=node_id, name=STAGED)
+        staged_identity = load(disk, directory, cluster_id=cluster_id, node_id=node_id, name=STAGED_IDENTITY_FILE)
     identity = staged_identity or Identity(cluster_id, node_id, disk.entropy(INCARNATION_BYTES).hex())
     # A staged identity is written again, because a killed process may have left it only in the page cache.
     # tests/unit/cluster/consensus/test_identity.py::test_identity_from_a_killed_start_survives_a_later_power_cut
-    file = disk.open(posixpath.join(directory, STAGED), create=True)
+    file = disk.open(posixpath.join(directory, STAGED_IDENTITY_FILE), create=True)
     try:
         if staged_identity is None:
             file.truncate(0)  # A valid file is never truncated, because the power may fail before it is rewritten.
@@ -107,9 +112,9 @@ def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Ident
     return identity
 
 
-def settle(disk: Disk, directory: str) -> None:
+def activate_staged(disk: Disk, directory: str) -> None:
     """Renames the staged identity to `identity`, which makes it valid."""
-    disk.rename(posixpath.join(directory, STAGED), posixpath.join(directory, NAME))
+    disk.rename(posixpath.join(directory, STAGED_IDENTITY_FILE), posixpath.join(directory, IDENTITY_FILE))
     disk.fsync_dir(directory)
 
 

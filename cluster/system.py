@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from lastgood_server.cluster.api.server import ApiRunner, serve
 from lastgood_server.cluster.service.peers.forward import DialStream
-from lastgood_server.cluster.service.peers.reachability import Knock, knock
+from lastgood_server.cluster.service.peers.reachability import AddressProbe, probe_address
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
-from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DataLock
 from lastgood_server.cluster.storage.node_storage import StorageSystem
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
@@ -36,7 +36,7 @@ class System(StorageSystem):
     lock_folder: Callable[[str], DataLock]  # locks the data directory
     dial_stream: DialStream | None  # connects to another node; None uses a WebSocket that authenticates as a member
     serve: Callable[..., Awaitable[ApiRunner]]  # starts the HTTP server
-    knock: Knock | None = None  # probes an address of another member; None disables these probes
+    knock: AddressProbe | None = None  # probes an address of another member; None disables these probes
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # opens a database file on `disk`
     work_s: Callable[[], float] = time.thread_time  # the CPU time of the calling thread
@@ -62,5 +62,5 @@ def real_system() -> System:
         dial_stream=None,
         serve=serve,
         heap_options={},
-        knock=knock,
+        knock=probe_address,
     )

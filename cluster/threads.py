@@ -83,7 +83,7 @@ def _run_into_future(future: Future[T], work: Callable[[], T]) -> None:
         future.set_exception(error)
 
 
-def done_elsewhere(
+def run_and_wait(
     threads: Threads, submit: Post, work: Callable[[], Any], interval_s: float, while_waiting: Callable[[], object]
 ) -> Any:
     """Runs `work` on another thread through `submit`, blocks until it finishes, and returns or raises its outcome.
@@ -101,7 +101,7 @@ def done_elsewhere(
             while_waiting()
 
 
-async def called_back(start: Callable[[Callable[[T], None]], object]) -> T:
+async def await_callback(start: Callable[[Callable[[T], None]], object]) -> T:
     """Calls `start` with a callback, and returns the first value that the callback receives.
 
     Later values are ignored, as is any value that arrives after a cancellation.
@@ -123,11 +123,11 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
         with suppress(RuntimeError):  # The event loop has closed, so no task is waiting any more.
             post(partial(on_done, outcome))
 
-    outcome: Future[T] = await called_back(lambda on_done: submit(partial(run, on_done)))
+    outcome: Future[T] = await await_callback(lambda on_done: submit(partial(run, on_done)))
     return outcome.result()
 
 
-async def joined(pieces: list[bytes]) -> bytes:
+async def join_without_blocking(pieces: list[bytes]) -> bytes:
     """Concatenates byte strings. Large results are built in a thread, because `bytes.join` releases the GIL
     for them.
     """
@@ -135,7 +135,7 @@ async def joined(pieces: list[bytes]) -> bytes:
     return b"".join(pieces) if is_short else await asyncio.to_thread(b"".join, pieces)
 
 
-async def drained(
+async def drain_slices(
     slices: Iterator[Any],
     now: Callable[[], float],
     wait_until_readable: Callable[[], Awaitable[None]],

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from lastgood_server.cluster.storage.folder_lock import process_ids
+from lastgood_server.cluster.storage.directory_lock import process_ids
 
 FILE: Final = Path(os.environ.get("COSTS", "costs.txt")).absolute()
 TICKS: Final = os.sysconf("SC_CLK_TCK")

@@ -21,14 +21,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lastgood_server.cluster.config import ID
+from lastgood_server.cluster.config import ID_PATTERN
 from lastgood_server.cluster.security.tls import NODE_URI
 from lastgood_server.tools.localfiles import CA_CERT, write_atomically
 
 CA_KEY: Final = "ca.key"
 CA_DAYS: Final = 3650
-DAYS: Final = 365
-DAYS_MAX: Final = 3650
+VALIDITY_DAYS_DEFAULT: Final = 365
+VALIDITY_DAYS_MAX: Final = 3650
 APPLE_DAYS: Final = 825  # macOS and iOS reject a node certificate that is valid for this long or longer
 CLOCK_SKEW_MARGIN: Final = timedelta(days=1)  # certificates are backdated, for machines whose clocks are behind
 _DNS_NAME_PATTERN: Final = re.compile(
@@ -43,7 +43,7 @@ class CertsError(Exception):
 
 
 @dataclass(frozen=True)
-class Issued:
+class IssuedCertificate:
     """Describes a new node certificate. `names` are its host names and IP addresses, and `expires` is in UTC."""
 
     id: str
@@ -57,7 +57,9 @@ def utc_now() -> datetime:
     return datetime.now(UTC).replace(microsecond=0)
 
 
-def make(directory: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAYS, now: datetime) -> list[Issued]:
+def create_certificates(
+    directory: Path, nodes: Mapping[str, Sequence[str]], *, days: int = VALIDITY_DAYS_DEFAULT, now: datetime
+) -> list[IssuedCertificate]:
     """Issues a certificate for each node, and creates a CA if the directory has none.
 
     `nodes` maps node IDs to their hosts. Raises CertsError instead of overwriting a file.
@@ -85,7 +87,9 @@ def make(directory: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAY
     return [_issue(directory, node_id, hosts, ca, ca_key, days=days, now=now) for node_id, hosts in nodes.items()]
 
 
-def renew(directory: Path, node_ids: Sequence[str] = (), *, days: int = DAYS, now: datetime) -> list[Issued]:
+def renew(
+    directory: Path, node_ids: Sequence[str] = (), *, days: int = VALIDITY_DAYS_DEFAULT, now: datetime
+) -> list[IssuedCertificate]:
     """Issues new keys and certificates for the same hosts. By default, it renews every node in the directory."""
     ca, ca_key = _load_ca(directory)
     existing_ids = sorted(path.stem for path in directory.glob("*.pem") if path.name != CA_CERT)
@@ -197,7 +201,7 @@ def hosts_of(certificate: x509.Certificate, node_id: str) -> tuple[str, ...]:
 
 def _issue(
     directory: Path, node_id: str, hosts: Sequence[str], ca: x509.Certificate, ca_key: Key, *, days: int, now: datetime
-) -> Issued:
+) -> IssuedCertificate:
     certificate, node_key = sign(
         node_id, hosts, ca, ca_key, start=now - CLOCK_SKEW_MARGIN, end=now + timedelta(days=days)
     )
@@ -205,13 +209,13 @@ def _issue(
     _write_key(directory / f"{node_id}.key", node_key)
     write_atomically(directory / f"{node_id}.pem", _pem(certificate))
     names = hosts_of(certificate, node_id)
-    return Issued(
+    return IssuedCertificate(
         node_id, directory / f"{node_id}.pem", directory / f"{node_id}.key", names, certificate.not_valid_after_utc
     )
 
 
 def _check_node(node_id: str, hosts: Sequence[str]) -> None:
-    if not ID.match(node_id) or node_id == "ca":
+    if not ID_PATTERN.match(node_id) or node_id == "ca":
         raise CertsError(
             f"{node_id!r} is not a valid node ID: it must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and must not be `ca`"
         )

@@ -23,9 +23,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from lastgood_server.cluster.config import field_values, load_config
+from lastgood_server.cluster.config import load_config, non_default_fields
 from lastgood_server.cluster.security.tokens import is_token_table
-from lastgood_server.cluster.storage.folder_lock import holder, started_with
+from lastgood_server.cluster.storage.directory_lock import lock_holder_pid, pid_started_with
 from lastgood_server.tools import local_secrets
 from lastgood_server.tools.local_config import (
     HOST,
@@ -180,7 +180,7 @@ class LocalCluster:
             per_node_settings = {"id", "data", "cluster_id", "http_listen", "raft_listen", "bulk_listen", "peers"}
             settings = {
                 item.name: getattr(template, item.name)
-                for item in field_values(template)
+                for item in non_default_fields(template)
                 if item.name not in per_node_settings
             }
             if local_secrets.is_secured(self.folder):
@@ -254,7 +254,7 @@ class LocalCluster:
 
     def trust(self, role: str = "admin") -> Secrets:
         """Returns the CA bundle and the token for a client with this role."""
-        return local_secrets.trust_of(self.folder, role)
+        return local_secrets.read_client_secrets(self.folder, role)
 
     def node(self, node_id: str) -> LocalNode:
         """Returns a node. Raises LocalClusterError for an unknown id."""
@@ -268,8 +268,8 @@ class LocalCluster:
         child = self._children.get(node_id)
         if child is not None and child.poll() is None:
             return child.pid
-        pid = holder(self.node(node_id).data)
-        return pid if pid is not None else started_with(self.folder / node_id / "node.toml")
+        pid = lock_holder_pid(self.node(node_id).data)
+        return pid if pid is not None else pid_started_with(self.folder / node_id / "node.toml")
 
     def running(self) -> list[str]:
         return [node_id for node_id in self.ids if self.pid_of(node_id) is not None]

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from lastgood_server.cluster.config import Peer
-from lastgood_server.cluster.storage.folder_lock import holder
+from lastgood_server.cluster.storage.directory_lock import lock_holder_pid
 from lastgood_server.tools.localfiles import LocalNode, write_atomically
 from lastgood_server.tools.probe import wait_until
 
@@ -49,7 +49,7 @@ class LocalProxies:
         return (self._directory / LINKS_FILE).exists()
 
     def pid(self) -> int | None:
-        return holder(self._directory)
+        return lock_holder_pid(self._directory)
 
     def configure(self, nodes: Sequence[LocalNode], ports: Iterator[int]) -> dict[str, list[Peer]]:
         """Assigns a port to each listener of each ordered pair of nodes. Returns the `peers` setting of every node."""

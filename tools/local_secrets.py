@@ -18,7 +18,7 @@ from lastgood_server.cluster.security.tokens import ROLES, new_token, token_line
 from lastgood_server.tools.localfiles import CA_CERT, write_atomically
 
 CERTS_DIRECTORY: Final = "certs"
-TOKENS: Final = "tokens"
+TOKEN_TABLE_FILE: Final = "tokens"
 HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -43,33 +43,33 @@ def make_secrets(root: Path, node_ids: Sequence[str], copy_from: Path | None = N
         for name in (
             f"{CERTS_DIRECTORY}/{CA_CERT}",
             f"{CERTS_DIRECTORY}/{certs.CA_KEY}",
-            TOKENS,
+            TOKEN_TABLE_FILE,
             *(f"token.{role}" for role in ROLES),
         ):
             write_atomically(root / name, (copy_from / name).read_text(encoding="utf-8"), mode=0o600)
-        certs.make(root / CERTS_DIRECTORY, dict.fromkeys(node_ids, HOSTS), now=certs.utc_now())
+        certs.create_certificates(root / CERTS_DIRECTORY, dict.fromkeys(node_ids, HOSTS), now=certs.utc_now())
         return
-    certs.make(root / CERTS_DIRECTORY, dict.fromkeys(node_ids, HOSTS), now=certs.utc_now())
+    certs.create_certificates(root / CERTS_DIRECTORY, dict.fromkeys(node_ids, HOSTS), now=certs.utc_now())
     lines = ["# role, SHA-256 of the token, name; the tokens themselves are in token.<role>"]
     for role in ROLES:
         token = new_token()
         write_atomically(root / f"token.{role}", token + "\n", mode=0o600)
         lines.append(token_line(token, role, f"local-{role}"))
-    write_atomically(root / TOKENS, "\n".join(lines) + "\n", mode=0o600)
+    write_atomically(root / TOKEN_TABLE_FILE, "\n".join(lines) + "\n", mode=0o600)
 
 
 def add_certificate(root: Path, node_id: str) -> None:
     """Issues a certificate for an additional node, signed by the cluster's CA."""
     from lastgood_server.tools import certs
 
-    certs.make(root / CERTS_DIRECTORY, {node_id: HOSTS}, now=certs.utc_now())
+    certs.create_certificates(root / CERTS_DIRECTORY, {node_id: HOSTS}, now=certs.utc_now())
 
 
 def security_settings(root: Path, node_id: str) -> dict[str, Any]:
     """Returns the settings for certificates and tokens in a node's configuration."""
     directory = root / CERTS_DIRECTORY
     return {
-        "token_file": str(root / TOKENS),
+        "token_file": str(root / TOKEN_TABLE_FILE),
         "tls_cert": str(directory / f"{node_id}.pem"),
         "tls_key": str(directory / f"{node_id}.key"),
         "tls_ca": str(directory / CA_CERT),
@@ -78,10 +78,10 @@ def security_settings(root: Path, node_id: str) -> dict[str, Any]:
 
 def is_secured(root: Path) -> bool:
     """Returns whether the cluster in this directory has certificates and tokens."""
-    return (root / CERTS_DIRECTORY / CA_CERT).exists() and (root / TOKENS).exists()
+    return (root / CERTS_DIRECTORY / CA_CERT).exists() and (root / TOKEN_TABLE_FILE).exists()
 
 
-def trust_of(root: Path, role: str = "admin") -> Secrets:
+def read_client_secrets(root: Path, role: str = "admin") -> Secrets:
     """Returns the credentials for a client with this role. They are empty if the cluster is not secured."""
     if not is_secured(root):
         return Secrets()

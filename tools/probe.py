@@ -44,7 +44,7 @@ def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = 
         connection.close()
 
 
-def ask(
+def fetch_json(
     url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S
 ) -> tuple[int, Any] | None:
     """Sends a GET request, and returns the status and the decoded body, which is None unless it is valid JSON.
@@ -61,7 +61,7 @@ def ask(
 
 
 def _fetch_checks(url: str, trust: Secrets) -> list[dict[str, Any]]:
-    response = ask(url, "/readyz", trust=trust)
+    response = fetch_json(url, "/readyz", trust=trust)
     if response is None:
         return []
     _, body = response
@@ -97,7 +97,7 @@ def usable(checks: dict[str, bool]) -> bool:
 
 def cluster_view(url: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> dict[str, Any] | None:
     """Returns a node's response to `GET /v1/cluster`, or None if the request failed."""
-    response = ask(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
+    response = fetch_json(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
     if response is None:
         return None
     status, body = response

@@ -63,7 +63,7 @@ class GroupSync:
         self.marks_synced = mark.number
 
     def write(self, mark: SyncMark) -> File | None:
-        """Writes a small mark that needs just one fdatasync, and returns the file to sync before calling `written`.
+        """Writes a small mark that needs just one fdatasync, and returns the file to sync before `finish_write`.
 
         Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
         fails.
@@ -80,7 +80,7 @@ class GroupSync:
             raise self._record_failure(mark, error) from error
         return file
 
-    def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
+    def finish_write(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
         """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
         try:
             fdatasync()

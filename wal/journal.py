@@ -4,7 +4,7 @@ The event loop owns all state in memory. A record passes through three states:
 
 1. Pending: `append` or another method has added it to a buffer.
 2. Flushed: `flush` has moved the buffer into a `SyncMark`, which a worker thread passes to `sync`.
-3. Durable: the sync has completed, and the event loop has called `synced`.
+3. Durable: the sync has completed, and the event loop has called `mark_durable`.
 
 Marks are synced in the order of their creation. A failed sync stops the process, because a second fdatasync would
 report success for bytes that the kernel has discarded. Truncations, compactions and resets are records too, so the log
@@ -139,7 +139,7 @@ class RaftJournal:
         return sum(segment.capacity for segment in self.segments)
 
     @property
-    def room_bytes(self) -> int:
+    def appendable_bytes(self) -> int:
         """The number of bytes that can be appended without allocating disk space, including the spare segment."""
         active = self.segments[-1]
         has_unclaimed_spare = self._directory.spare_ready and not self._uncreated_segment_count
@@ -188,7 +188,7 @@ class RaftJournal:
         return entries
 
     @property
-    def knows_last_dropped(self) -> bool:
+    def knows_last_dropped_term(self) -> bool:
         """Whether the term of the entry before `first_index` is known, so the log can continue a state ending there."""
         start_indexes = self.terms.start_indexes
         return bool(start_indexes) and start_indexes[0] < self.first_index
@@ -198,7 +198,7 @@ class RaftJournal:
         terms = self.terms
         if self.first_index <= index <= self.last_index and terms.start_indexes[-1] <= index:
             return terms.values[-1]
-        first_known_index = self.first_index - 1 if self.knows_last_dropped else self.first_index
+        first_known_index = self.first_index - 1 if self.knows_last_dropped_term else self.first_index
         if not first_known_index <= index <= self.last_index:
             return None
         return terms.at(index)
@@ -528,12 +528,12 @@ class RaftJournal:
         """
         return self._group_sync.write(mark)
 
-    def written(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
+    def finish_write(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
         """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
-        self._group_sync.written(mark, fdatasync)
+        self._group_sync.finish_write(mark, fdatasync)
 
-    def synced(self, mark: SyncMark) -> None:
-        """Marks the records up to `mark` as durable. Call this on the event loop after `sync` or `written`."""
+    def mark_durable(self, mark: SyncMark) -> None:
+        """Marks the records up to `mark` as durable. Call this on the event loop after `sync` or `finish_write`."""
         if mark.number > self._group_sync.marks_synced:
             raise InvariantViolation("only what was synced is durable", number=mark.number)
         self.durable_lsn = mark.lsn
@@ -547,11 +547,11 @@ class RaftJournal:
             recent.evict(first_unsynced_index)
 
     def sync_now(self) -> None:
-        """Calls `flush`, `sync` and `synced`, for callers that may block."""
+        """Calls `flush`, `sync` and `mark_durable`, for callers that may block."""
         mark = self.flush()
         if mark is not None:
             self.sync(mark)
-            self.synced(mark)
+            self.mark_durable(mark)
 
     def close(self) -> None:
         """Syncs all records and closes the files.

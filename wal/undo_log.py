@@ -57,7 +57,7 @@ class UndoConfig:
     buffer_bytes: int = 256 << 10
 
 
-class Content(IntEnum):
+class UndoPayloadKind(IntEnum):
     """The type of a record, for sequential readers.
 
     It is stored in the frame's `synced` field, which older releases ignore in the undo log.
@@ -98,7 +98,7 @@ class UndoHold:
 
 
 @dataclass(eq=False)
-class UndoFollower:
+class UndoLogCursor:
     """The cursor of a sequential reader. All segments from `position` on are retained while it exists."""
 
     position: int
@@ -137,7 +137,7 @@ class UndoLog:
     def __init__(self, directory: SegmentDirectory, config: UndoConfig) -> None:
         """Creates an empty log. Use `open` instead."""
         self._holds: WeakSet[UndoHold] = WeakSet()
-        self._cursors: WeakSet[UndoFollower] = WeakSet()
+        self._cursors: WeakSet[UndoLogCursor] = WeakSet()
         self.durable_tail = 0  # the tail at the newest durable checkpoint; later positions are reused after a crash
         self.config = config
         self.failure: str | None = None  # the I/O error that has made the log unusable
@@ -172,7 +172,7 @@ class UndoLog:
             return self._active.segment_id << OFFSET_BITS | self._active.end
         return (max(self._segments, default=0) + 1) << OFFSET_BITS
 
-    def append(self, record: Buffer, content: Content = Content.COPY) -> int:
+    def append(self, record: Buffer, content: UndoPayloadKind = UndoPayloadKind.COPY) -> int:
         """Appends a live record, without syncing it, and returns its position. Raises FailStop if a write fails."""
         nbytes = HEAD_BYTES + len(record)
         active = self._active
@@ -194,7 +194,7 @@ class UndoLog:
         """Sets the function that frees disk space if the disk is full while an entry is applied."""
         self._directory.free_disk = free_disk
 
-    def make_room(self, nbytes: int) -> bool:
+    def ensure_capacity(self, nbytes: int) -> bool:
         """Allocates the next segment if necessary, and returns whether `nbytes` (including headers) will fit.
 
         Returns False if the disk is full or `nbytes` exceeds a segment. Raises FailStop if the disk fails.
@@ -214,11 +214,11 @@ class UndoLog:
         """The path of the log's directory."""
         return self._directory.directory
 
-    def holds(self, path: str) -> bool:
+    def contains_file(self, path: str) -> bool:
         """Returns whether the file `path` is in the log's directory."""
         return path.startswith(f"{self._directory.directory}/")
 
-    def room_bytes(self) -> int:
+    def appendable_bytes(self) -> int:
         """Returns how many bytes, including frame headers, can be appended without allocating disk space."""
         active = self._active
         active_free_bytes = active.capacity - active.end if active is not None else 0
@@ -362,14 +362,14 @@ class UndoLog:
 
     # ------------------------------------------------------------------ sequential readers
 
-    def follow(self, position: int) -> UndoFollower:
+    def follow(self, position: int) -> UndoLogCursor:
         """Returns a cursor that keeps all records from `position` on readable."""
-        cursor = UndoFollower(position)
+        cursor = UndoLogCursor(position)
         self._cursors.add(cursor)
         return cursor
 
     @property
-    def is_followed(self) -> bool:
+    def has_cursors(self) -> bool:
         return bool(self._cursors)
 
     def extents(self, position: int) -> list[Extent]:

@@ -9,12 +9,12 @@ import uvloop
 import lastgood
 from benchmarks.harness import MIB, local_cluster
 from benchmarks.transfer.measures import Results
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.transfer_cuts.cases import CASES, CaseOutcome, run_case
-from lastgood_server.chaos.transfer_cuts.lag import SETTINGS, Lag, TransferTimeout
+from lastgood_server.chaos.transfer_cuts.lag import SHORT_JOURNAL_SETTINGS, LaggingFollower, TransferTimeout
 from lastgood_server.tools.local import LocalCluster
 
 LINK_RATE = 32 * MIB  # bytes/s towards the receiver, all links together
@@ -23,14 +23,14 @@ LINK_RATE = 32 * MIB  # bytes/s towards the receiver, all links together
 def run(results: Results, folder: str | None, size_mib: int, *, link_rate: int = LINK_RATE) -> None:
     """Prints `cut_lastgood_CASE_…`: bytes twice, time to the first byte after the fault, rate after it over the rate
     of an install to which nothing happens."""
-    with Fabric() as fabric, local_cluster(folder, fabric=fabric, settings=SETTINGS) as cluster:
+    with Fabric() as fabric, local_cluster(folder, fabric=fabric, settings=SHORT_JOURNAL_SETTINGS) as cluster:
         uvloop.run(_cases(results, cluster, fabric, size_mib, link_rate))
 
 
 async def _cases(results: Results, cluster: LocalCluster, fabric: Fabric, size_mib: int, link_rate: int) -> None:
     calm_rate = 0.0
     async with (
-        JudgeClient({node.id: node.http for node in cluster.nodes}) as door,
+        SingleAttemptClient({node.id: node.http for node in cluster.nodes}) as door,
         lastgood.connect(cluster.endpoints) as store,
     ):
         for number, case in enumerate(CASES.values()):
@@ -38,8 +38,8 @@ async def _cases(results: Results, cluster: LocalCluster, fabric: Fabric, size_m
             for turn in range(results.runs):
                 seed = number * 100 + turn
                 workload = Workload(door, seed=seed)
-                arena = ArenaDrill(cluster, fabric, workload, client=door, seconds=0, seed=seed, out=lambda text: None)
-                lag = Lag(arena, store, (await arena.followers())[0], seed=seed)
+                arena = FaultDrill(cluster, fabric, workload, client=door, seconds=0, seed=seed, out=lambda text: None)
+                lag = LaggingFollower(arena, store, (await arena.followers())[0], seed=seed)
                 try:
                     outcomes.append(await run_case(case, lag, size_mib * MIB, rate=link_rate))
                     await lag.snapshot_roots()

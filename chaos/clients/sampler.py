@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import Any, Final
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.timeline import FaultTimeline
 
@@ -17,7 +17,7 @@ REQUEST_TIMEOUT_S: Final = 0.7
 class Sampler:
     """Adds samples to the timeline until the task that executes `run` is cancelled."""
 
-    def __init__(self, client: JudgeClient, workload: Workload, timeline: FaultTimeline) -> None:
+    def __init__(self, client: SingleAttemptClient, workload: Workload, timeline: FaultTimeline) -> None:
         self._client = client
         self._workload = workload
         self._timeline = timeline
@@ -71,8 +71,8 @@ class Sampler:
 
     def _sample_load(self) -> None:
         """Records the outcomes and latencies of the operations that finished since the previous sample."""
-        finished_ops = self._workload.finished
-        self._workload.finished = []
+        finished_ops = self._workload.finished_ops
+        self._workload.finished_ops = []
         latencies_s = sorted(seconds for _, outcome, seconds in finished_ops if outcome == "ok")
         self._timeline.add(
             "load",

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
+from lastgood_server.chaos.clients.http_client import AttemptResult, SingleAttemptClient
 from lastgood_server.chaos.verdict.history import Kind, Op, OperationHistory
 from lastgood_server.chaos.verdict.model import PAGE, decode, encode, length_of, offset_of
 
@@ -48,7 +48,7 @@ class SpaceView:
 
 
 @dataclass(frozen=True)
-class Shape:
+class WorkloadShape:
     """The size and intensity of a workload."""
 
     clients: int = 20
@@ -68,15 +68,15 @@ class Workload:
 
     def __init__(
         self,
-        client: JudgeClient,
+        client: SingleAttemptClient,
         *,
         seed: int,
-        shape: Shape | None = None,
+        shape: WorkloadShape | None = None,
         prefix: str = "chaos",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.history = OperationHistory()
-        self.shape = shape or Shape()
+        self.shape = shape or WorkloadShape()
         self.spaces = [SpaceView(f"{prefix}-{number}", self.shape.registers) for number in range(self.shape.spaces)]
         self._http = client
         self._seed = seed
@@ -91,8 +91,10 @@ class Workload:
         self._unpaused = asyncio.Event()
         self._unpaused.set()
         self.acknowledged_at = clock()  # the time of the latest acknowledged write
-        self.acknowledged = 0  # the number of acknowledged writes
-        self.finished: list[tuple[str, str, float]] = []  # (kind, outcome, latency in seconds), drained by `Sampler`
+        self.acknowledged_writes = 0  # the number of acknowledged writes
+        self.finished_ops: list[
+            tuple[str, str, float]
+        ] = []  # (kind, outcome, latency in seconds), drained by `Sampler`
 
     async def prepare(self) -> None:
         """Creates the spaces and reads their initial states. Raises RuntimeError if that fails."""
@@ -224,7 +226,7 @@ class Workload:
 
     def _record_finished(self, op: Op) -> Op:
         """Records an operation that has already returned. Changes, in contrast, are recorded before they are sent."""
-        self.finished.append((op.kind, op.outcome, (op.returned or op.called) - op.called))
+        self.finished_ops.append((op.kind, op.outcome, (op.returned or op.called) - op.called))
         return self.history.add(op)
 
     async def _change(
@@ -243,7 +245,7 @@ class Workload:
         key = f"{self._seed}-{self._last_key_number}" if rng.random() < self.shape.idempotent_fraction else None
         op = self.history.add(Op(process, kind, space.name, args, self._clock(), node=home_node))
         response = await self._send_with_retries(op, home_node, f"/v1/spaces/{space.name}/{path}", body, key, rng)
-        self.finished.append((kind, HISTORY_OUTCOMES[response.outcome], self._clock() - op.called))
+        self.finished_ops.append((kind, HISTORY_OUTCOMES[response.outcome], self._clock() - op.called))
         if response.outcome == "unknown":
             op.result = {"why": response.code}
             return op
@@ -258,7 +260,7 @@ class Workload:
 
     async def _send_with_retries(
         self, op: Op, home_node: str, path: str, body: dict[str, Any], key: str | None, rng: random.Random
-    ) -> JudgeReply:
+    ) -> AttemptResult:
         """Retries a change until its outcome is final, or until the time or the attempts run out."""
         node = home_node
         deadline = op.called + self.shape.op_deadline_s
@@ -324,7 +326,7 @@ class Workload:
 
     # ------------------------------------------------------------------ helpers
 
-    def _record_success(self, op: Op, space: SpaceView, response: JudgeReply) -> None:
+    def _record_success(self, op: Op, space: SpaceView, response: AttemptResult) -> None:
         result_fields = {
             "write": ("lvc", "epoch"),
             "snapshot": ("id", "lvc", "epoch", "root"),
@@ -339,21 +341,21 @@ class Workload:
                 space.pinned.append(op.result["id"])
         elif op.kind == "write" and op.returned is not None:
             self.acknowledged_at = op.returned
-            self.acknowledged += 1
+            self.acknowledged_writes += 1
 
     def _new_process_id(self) -> int:
         self._last_process_id += 1
         return self._last_process_id
 
-    async def _create(self, node: str, space: SpaceView) -> JudgeReply:
+    async def _create(self, node: str, space: SpaceView) -> AttemptResult:
         return await self._http.put(node, f"/v1/spaces/{space.name}", {})
 
-    async def _read_bytes(self, node: str, space: SpaceView, timeout_s: float | None = None) -> JudgeReply:
+    async def _read_bytes(self, node: str, space: SpaceView, timeout_s: float | None = None) -> AttemptResult:
         params = {"offset": "0", "length": str(length_of(space.registers))}
         return await self._http.get(node, f"/v1/spaces/{space.name}/data", params=params, timeout_s=timeout_s)
 
-    async def _require_success(self, attempt: Callable[[str], Awaitable[JudgeReply]]) -> JudgeReply:
-        response = JudgeReply("unknown")
+    async def _require_success(self, attempt: Callable[[str], Awaitable[AttemptResult]]) -> AttemptResult:
+        response = AttemptResult("unknown")
         for number in range(50):
             response = await attempt(self._nodes[number % len(self._nodes)])
             if response.outcome == "ok":

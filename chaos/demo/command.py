@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from lastgood_server.chaos.signals import exit_on_sigterm
-from lastgood_server.tools.cli.output import voice
+from lastgood_server.tools.cli.output import status_printer
 
 EXAMPLE: Final = "\b\nExample:\n  lastgood demo\n  lastgood demo --input save.db --keep"
 WELCOME: Final = """\
@@ -35,7 +35,7 @@ def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     checks the result of each step. It takes up to 90 seconds.
     """
     exit_on_sigterm()
-    say = voice(as_json=as_json)
+    say = status_printer(as_json=as_json)
     say(WELCOME)
     from lastgood_server.chaos.demo.story import run_demo
 

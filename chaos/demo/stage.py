@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import lastgood
 from lastgood_server.chaos.demo.game import Game
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.network.proxied import Fabric
-from lastgood_server.tools.cli.output import wrapped
+from lastgood_server.tools.cli.output import wrap_to_terminal
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import ask
+from lastgood_server.tools.probe import fetch_json
 
 ROOM: Final = "room-17"
 COMMAND: Final = (sys.executable, "-m", "lastgood_server.tools.cli.main")
@@ -42,7 +42,7 @@ class StepResult:
         return bool(self.checks) and all(passed for _, passed in self.checks)
 
 
-class DemoDrill(ArenaDrill):
+class DemoDrill(FaultDrill):
     """Prints the drill's messages as indented sentences of the current step, without timestamps."""
 
     def say(self, text: str) -> None:
@@ -57,7 +57,7 @@ class DemoStage:
     fabric: Fabric
     cluster: LocalCluster
     store: lastgood.Store
-    drill: ArenaDrill
+    drill: FaultDrill
     say: Callable[[str], None]
     steps: list[StepResult] = field(default_factory=list)
     game: Game = field(default_factory=Game)
@@ -98,7 +98,7 @@ class DemoStage:
             self._print_paragraph("   ", text)
 
     def _print_paragraph(self, marker: str, text: str) -> None:
-        lines = wrapped(text, " " * len(marker)) if sys.stdout.isatty() else [text]
+        lines = wrap_to_terminal(text, " " * len(marker)) if sys.stdout.isatty() else [text]
         self.say(marker + "\n".join(lines).lstrip())
 
     @property
@@ -130,7 +130,7 @@ class DemoStage:
         """Returns this node's JSON response to a GET request, with retries. Raises RuntimeError on timeout."""
         deadline = time.monotonic() + RESPONSE_S_MAX
         while True:
-            response = await asyncio.to_thread(ask, self.cluster.node(node_id).http, path, timeout_s=10.0)
+            response = await asyncio.to_thread(fetch_json, self.cluster.node(node_id).http, path, timeout_s=10.0)
             if response is not None:
                 status, body = response
                 if status == 200:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import click
 
 import lastgood
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.demo import faults, steps
 from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, StepResult
@@ -89,7 +89,7 @@ async def _run_steps(
     step_results: list[StepResult],
 ) -> bool:
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeClient(urls) as client, lastgood.connect(cluster.endpoints) as store:
+    async with SingleAttemptClient(urls) as client, lastgood.connect(cluster.endpoints) as store:
         idle_workload = Workload(client, seed=SEED)
         drill = DemoDrill(cluster, fabric, idle_workload, client=client, seconds=0, seed=SEED, out=say)
         stage = DemoStage(directory, fabric, cluster, store, drill, say, steps=step_results)

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 
 Undo = Callable[[], Awaitable[None]]
-StartFault = Callable[[ArenaDrill, list[str]], Awaitable[Undo]]
+StartFault = Callable[[FaultDrill, list[str]], Awaitable[Undo]]
 FaultKind = Literal["cut", "link", "process", "disk", "clock", "load"]
 FaultTarget = Literal["leader", "follower", "one", "minority", "all"]
 
@@ -36,7 +36,7 @@ class Fault:
     duration_s: tuple[float, float] = DEFAULT_DURATION_S
 
 
-async def choose_victims(drill: ArenaDrill, fault: Fault, *, excluding: list[str], leader: str | None) -> list[str]:
+async def choose_victims(drill: FaultDrill, fault: Fault, *, excluding: list[str], leader: str | None) -> list[str]:
     """Chooses random nodes for this fault. Returns an empty list if no candidate remains."""
     candidates = [node_id for node_id in drill.ids if node_id not in excluding]
     if fault.target == "all":

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from lastgood_server.chaos.damage.kinds import flip
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 from lastgood_server.chaos.faults.processes import kill
 
@@ -23,7 +23,7 @@ STOPS_WITHIN_S: Final = 5.0  # the time that a node gets to exit after a failed 
 SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
 
 
-async def cut_power(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def cut_power(drill: FaultDrill, victims: list[str]) -> Undo:
     """Cuts the power of the disks and then kills the processes, so that unsynced data is lost.
 
     Half of the time, syncs are stalled first, so that a prematurely acknowledged write is certain to be lost.
@@ -35,7 +35,7 @@ async def cut_power(drill: ArenaDrill, victims: list[str]) -> Undo:
         await asyncio.sleep(STALL_BEFORE_CUT_S)
         with suppress(TimeoutError):  # a correct cluster acknowledges nothing while a quorum waits for its disks
             await asyncio.wait_for(drill.next_write(), STALL_BEFORE_CUT_S)
-    drill.may_end.update(victims)
+    drill.allowed_exits.update(victims)
     drill.timeline.begin("power-cut", victims)
     await asyncio.gather(*(asyncio.to_thread(drill.machines.cut_power, victim) for victim in victims))
     await asyncio.gather(*(drill.kill(victim) for victim in victims))
@@ -48,7 +48,7 @@ async def cut_power(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def cut_power_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def cut_power_repeatedly(drill: FaultDrill, victims: list[str]) -> Undo:
     """Restores and cuts the power several times, at random points during recovery."""
     for _ in range(drill.rng.randint(1, 3)):
         restore_power = await cut_power(drill, victims)
@@ -57,7 +57,7 @@ async def cut_power_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
     return await cut_power(drill, victims)
 
 
-async def fill(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def fill(drill: FaultDrill, victims: list[str]) -> Undo:
     """Fills the disks. A node may reject requests, but must neither exit nor lose data."""
     drill.timeline.begin("disk-full", victims)
     for victim in victims:
@@ -71,9 +71,9 @@ async def fill(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def fail_syncs(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def fail_syncs(drill: FaultDrill, victims: list[str]) -> Undo:
     """Makes every sync fail with EIO. The node must exit, because a retried sync would report lost data as durable."""
-    drill.may_end.update(victims)
+    drill.allowed_exits.update(victims)
     drill.timeline.begin("fsync-error", victims)
     shims = {victim: drill.machines.shim(victim) for victim in victims}
     errors_before = {victim: shim.sync_errors for victim, shim in shims.items()}
@@ -103,7 +103,7 @@ async def fail_syncs(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def freeze(drill: FaultDrill, victims: list[str]) -> Undo:
     """Makes writes and syncs block, without failing."""
     drill.timeline.begin("disk-frozen", victims)
     for victim in victims:
@@ -117,9 +117,9 @@ async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def make_read_only(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def make_read_only(drill: FaultDrill, victims: list[str]) -> Undo:
     """Makes the file systems read-only. A node may exit, but must not acknowledge data that it could not write."""
-    drill.may_end.update(victims)
+    drill.allowed_exits.update(victims)
     drill.timeline.begin("read-only", victims)
     for victim in victims:
         await asyncio.to_thread(drill.machines.fail_read_only, victim)
@@ -131,7 +131,7 @@ async def make_read_only(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def corrupt_heap(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def corrupt_heap(drill: FaultDrill, victims: list[str]) -> Undo:
     """Flips bits in the heap while the node is down. The node must detect this and fetch intact pages from others."""
     undo = await kill(drill, victims)
     for victim in victims:
@@ -145,7 +145,7 @@ async def corrupt_heap(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def slow_down_syncs(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def slow_down_syncs(drill: FaultDrill, victims: list[str]) -> Undo:
     drill.timeline.begin("slow-disk", victims)
     for victim in victims:
         drill.machines.shim(victim).slow_syncs(SLOW_SYNC_DELAY_S)

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.drill import FaultDrill, NobodyLeads
 from lastgood_server.chaos.faults.base import Fault, Undo
 from lastgood_server.chaos.faults.partitions import NEEDS_CUTS, isolate
 
@@ -15,7 +15,7 @@ FLOOD_S_MAX: Final = 8.0
 LEADERSHIP_TRANSFERS: Final = 4
 
 
-async def force_snapshot_transfer(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def force_snapshot_transfer(drill: FaultDrill, victims: list[str]) -> Undo:
     """Isolates a node until the log entries that it needs have been compacted.
 
     The next fault then hits the sender or the receiver of a snapshot transfer.
@@ -27,7 +27,7 @@ async def force_snapshot_transfer(drill: ArenaDrill, victims: list[str]) -> Undo
     return _undo_nothing
 
 
-async def transfer_leadership(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def transfer_leadership(drill: FaultDrill, victims: list[str]) -> Undo:
     """Requests several leadership transfers to random nodes."""
     successes = 0
     for _ in range(LEADERSHIP_TRANSFERS):

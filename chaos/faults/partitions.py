@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 
 FLAP_S: Final = 0.2
@@ -16,7 +16,7 @@ NEEDS_SWITCH: Final = frozenset({"namespaces", "switch"})
 MEGABIT_BYTES: Final = 125_000
 
 
-async def isolate(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def isolate(drill: FaultDrill, victims: list[str]) -> Undo:
     """Partitions the victims from the other nodes, in both directions."""
     others = [node_id for node_id in drill.ids if node_id not in victims]
     pairs = [(victim, other) for victim in victims for other in others]
@@ -24,21 +24,21 @@ async def isolate(drill: ArenaDrill, victims: list[str]) -> Undo:
     return drill.heal
 
 
-async def block_incoming(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def block_incoming(drill: FaultDrill, victims: list[str]) -> Undo:
     """The victims can send, but receive nothing."""
     pairs = [(other, victim) for victim in victims for other in drill.ids if other != victim]
     await drill.cut_pairs(pairs, "deaf")
     return drill.heal
 
 
-async def block_outgoing(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def block_outgoing(drill: FaultDrill, victims: list[str]) -> Undo:
     """The victims can receive, but nothing that they send arrives."""
     pairs = [(victim, other) for victim in victims for other in drill.ids if other != victim]
     await drill.cut_pairs(pairs, "mute")
     return drill.heal
 
 
-async def connect_as_chain(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def connect_as_chain(drill: FaultDrill, victims: list[str]) -> Undo:
     """Arranges the nodes in a random line, in which each can reach only its neighbours."""
     order = drill.rng.sample(drill.ids, len(drill.ids))
     drill.timeline.begin("chain", ["-".join(order)])
@@ -46,7 +46,7 @@ async def connect_as_chain(drill: ArenaDrill, victims: list[str]) -> Undo:
     return drill.heal
 
 
-async def connect_as_ring(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def connect_as_ring(drill: FaultDrill, victims: list[str]) -> Undo:
     """Cuts links so that each node receives from a different majority."""
     order = drill.rng.sample(drill.ids, len(drill.ids))
     drill.timeline.begin("ring", ["-".join(order)])
@@ -54,7 +54,7 @@ async def connect_as_ring(drill: ArenaDrill, victims: list[str]) -> Undo:
     return drill.heal
 
 
-async def flap_links(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def flap_links(drill: FaultDrill, victims: list[str]) -> Undo:
     """Alternately isolates and reconnects the victims, every `FLAP_S` seconds."""
     drill.timeline.begin("flapping", victims)
 
@@ -69,7 +69,7 @@ async def flap_links(drill: ArenaDrill, victims: list[str]) -> Undo:
     return _run_until_undone(drill, flap())
 
 
-async def reset_connections(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def reset_connections(drill: FaultDrill, victims: list[str]) -> Undo:
     """Repeatedly resets the TCP connections between two random nodes."""
     drill.timeline.begin("resets", ["-".join(victims)])
 
@@ -88,7 +88,7 @@ async def reset_connections(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo_and_record
 
 
-def _run_until_undone(drill: ArenaDrill, work: Coroutine[Any, Any, None]) -> Undo:
+def _run_until_undone(drill: FaultDrill, work: Coroutine[Any, Any, None]) -> Undo:
     task = asyncio.create_task(work)
 
     async def undo() -> None:
@@ -107,7 +107,7 @@ def _run_until_undone(drill: ArenaDrill, work: Coroutine[Any, Any, None]) -> Und
 def _traffic_shaping(**rule: float) -> Any:
     """Returns a start function that applies this rule to every link to and from the victims."""
 
-    async def start(drill: ArenaDrill, victims: list[str]) -> Undo:
+    async def start(drill: FaultDrill, victims: list[str]) -> Undo:
         links = [(src, dst) for src in drill.ids for dst in drill.ids if src != dst and {src, dst} & set(victims)]
         for src, dst in links:
             await drill.shape(src, dst, listener="all", **rule)

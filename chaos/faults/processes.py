@@ -6,7 +6,7 @@ import asyncio
 import signal
 from typing import Final
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 
 HOUR_S: Final = 3600.0
@@ -16,9 +16,9 @@ NEEDS_NAMESPACES: Final = frozenset({"namespaces"})
 NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})
 
 
-async def kill(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def kill(drill: FaultDrill, victims: list[str]) -> Undo:
     """Sends SIGKILL. The undo function restarts the nodes from the data on their disks."""
-    drill.may_end.update(victims)
+    drill.allowed_exits.update(victims)
     await asyncio.gather(*(drill.kill(victim) for victim in victims))
 
     async def undo() -> None:
@@ -27,7 +27,7 @@ async def kill(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def kill_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def kill_repeatedly(drill: FaultDrill, victims: list[str]) -> Undo:
     """Kills the nodes at random points after a restart: during recovery, catch-up or a snapshot transfer."""
     for _ in range(drill.rng.randint(2, 4)):
         await kill(drill, victims)
@@ -36,9 +36,9 @@ async def kill_repeatedly(drill: ArenaDrill, victims: list[str]) -> Undo:
     return await kill(drill, victims)
 
 
-async def shut_down(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def shut_down(drill: FaultDrill, victims: list[str]) -> Undo:
     """Sends SIGTERM, so that the nodes shut down gracefully."""
-    drill.may_end.update(victims)
+    drill.allowed_exits.update(victims)
     drill.timeline.begin("killed", victims, "SIGTERM")
     await asyncio.to_thread(drill.cluster.stop, victims, grace_s=GRACE_S)
 
@@ -48,7 +48,7 @@ async def shut_down(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def stop(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def stop(drill: FaultDrill, victims: list[str]) -> Undo:
     """Pauses the nodes with SIGSTOP."""
     for victim in victims:
         await drill.pause(victim)
@@ -60,14 +60,14 @@ async def stop(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def kill_all(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def kill_all(drill: FaultDrill, victims: list[str]) -> Undo:
     """Pauses all nodes before killing them, so that none can process a message that is still in flight."""
-    drill.may_end.update(drill.ids)
+    drill.allowed_exits.update(drill.ids)
     await drill.signal_all(signal.SIGSTOP)
     return await kill(drill, list(drill.ids))
 
 
-async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def freeze(drill: FaultDrill, victims: list[str]) -> Undo:
     """Freezes the nodes through their control groups."""
     drill.timeline.begin("frozen", victims)
     for victim in victims:
@@ -83,7 +83,7 @@ async def freeze(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def limit_cpu(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def limit_cpu(drill: FaultDrill, victims: list[str]) -> Undo:
     """Limits each victim to `CPU_SHARE` of one core."""
     drill.timeline.begin("cpu-quota", victims)
     for victim in victims:
@@ -99,7 +99,7 @@ async def limit_cpu(drill: ArenaDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def skew_clocks(drill: ArenaDrill, victims: list[str]) -> Undo:
+async def skew_clocks(drill: FaultDrill, victims: list[str]) -> Undo:
     """Gives the wall clock of each node a random offset and speed. The undo function corrects the running clocks."""
     skews = [(HOUR_S, 1.0), (-HOUR_S, 1.0), (0.0, 2.0), (0.0, 0.5), (HOUR_S, 2.0), (-HOUR_S, 0.5)]
     for node_id in drill.ids:

@@ -7,10 +7,10 @@ from zlib import crc32
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.identity import WrongFolder, load_or_create
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.progress_file import (
-    FILE_HEAD,
     MAGIC,
+    PROGRESS_FILE_HEADER,
     VERSION,
     ProgressFile,
     ProgressRecord,
@@ -74,7 +74,7 @@ def progress_file(raw: bytes) -> None:
     """
     content = raw[1:]
     if raw[:1] and raw[0] & 1:
-        content = FILE_HEAD.pack(MAGIC, VERSION, 0, SALT)
+        content = PROGRESS_FILE_HEADER.pack(MAGIC, VERSION, 0, SALT)
         offset = 1
         seq = 0
         while offset + 2 <= len(raw):
@@ -91,7 +91,7 @@ def progress_file(raw: bytes) -> None:
         if record.kind is ProgressRecord.PLAN:
             try:
                 decode_plan(record.payload)
-            except Damaged:
+            except InvalidTransferData:
                 continue
     progress.append(ProgressRecord.PLAN, b"x")
 

@@ -12,7 +12,7 @@ import msgspec
 from lastgood_server.cluster.consensus import frames as raft
 from lastgood_server.cluster.consensus.peer_session import PeerSession
 from lastgood_server.cluster.transfer import frames as transfer
-from lastgood_server.cluster.transfer.compression import unpack
+from lastgood_server.cluster.transfer.compression import decompress_body
 from lastgood_server.cluster.transfer.leaf_entries import decode_leaves
 from lastgood_server.cluster.transfer.manifest import decode_manifest, manifest_digest
 from lastgood_server.cluster.transfer.state_wire import decode_state
@@ -168,40 +168,40 @@ def transfer_header(raw: bytes) -> None:
     for encoded_header in (raw[:24].ljust(24, b"\0"), fields + zlib.crc32(fields).to_bytes(4, "big")):
         try:
             header = transfer.decode_header(encoded_header)
-        except transfer.Damaged:
+        except transfer.InvalidTransferData:
             continue
         invariant(header.body_bytes <= transfer.BODY_BYTES_MAX, "an accepted body size must be within the limit")
 
 
 def transfer_control(raw: bytes) -> None:
     """Decodes a control message. The first input byte selects its kind."""
-    kinds = list(transfer.CONTROL)
+    kinds = list(transfer.CONTROL_BODY_TYPES)
     if raw:
         try:
             transfer.decode_control(kinds[raw[0] % len(kinds)], raw[1:])
-        except transfer.Damaged:
+        except transfer.InvalidTransferData:
             return
 
 
 def transfer_columns(raw: bytes) -> None:
     """Decodes the input as each kind of frame body that consists of numeric columns, and as a manifest part."""
     for decode in (
-        transfer.decode_page_asks,
-        transfer.decode_leaf_asks,
-        transfer.decode_chunk_asks,
+        transfer.decode_page_requests,
+        transfer.decode_leaf_requests,
+        transfer.decode_chunk_requests,
         transfer.decode_manifest_part,
         transfer.decode_refs_body,
     ):
         try:
             decode(raw)
-        except transfer.Damaged:
+        except transfer.InvalidTransferData:
             continue
 
 
 def transfer_leaves(raw: bytes) -> None:
     try:
         leaves = decode_leaves(raw)
-    except transfer.Damaged:
+    except transfer.InvalidTransferData:
         return
     for _, positions, entries, encoded_entries in leaves:
         invariant(len(positions) <= 256, "a leaf must have at most 256 positions")
@@ -215,7 +215,7 @@ def transfer_manifest_sealed(raw: bytes) -> None:
     for encoded_manifest in (raw, manifest_digest(memoryview(raw)) + raw):
         try:
             manifest = decode_manifest(encoded_manifest)
-        except transfer.Damaged:
+        except transfer.InvalidTransferData:
             continue
         invariant(
             len(manifest.leaves) * manifest.leaves.itemsize <= len(encoded_manifest),
@@ -226,7 +226,7 @@ def transfer_manifest_sealed(raw: bytes) -> None:
 def transfer_state(raw: bytes) -> None:
     try:
         decode_state(raw)
-    except transfer.Damaged:
+    except transfer.InvalidTransferData:
         return
 
 
@@ -236,7 +236,7 @@ def transfer_packed(raw: bytes) -> None:
         return
     declared_bytes = min(int.from_bytes(raw[:3], "big"), UNPACKED_BYTES_MAX)
     try:
-        pages = unpack(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), declared_bytes)
-    except transfer.Damaged:
+        pages = decompress_body(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), declared_bytes)
+    except transfer.InvalidTransferData:
         return
     invariant(len(pages) == declared_bytes, "the output must have the declared size")

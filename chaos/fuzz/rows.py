@@ -18,7 +18,7 @@ from lastgood_server.node.checkpoint.rows import (
 from lastgood_server.node.log.results import KvRow, UpdateInfo
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.state.image import KeyImage, SessionImage, StageImage
-from lastgood_server.node.state.packed_checkpoint import check_packed, load
+from lastgood_server.node.state.packed_checkpoint import check_packed, decode_checkpoint_row
 from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.undo.record import Pieces, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
@@ -72,6 +72,6 @@ def checkpoint_leaf(raw: bytes) -> None:
 
 def checkpoint_packed(raw: bytes) -> None:
     try:
-        check_packed(load(raw, FILE_PATH), FILE_PATH)
+        check_packed(decode_checkpoint_row(raw, FILE_PATH), FILE_PATH)
     except Corrupt as error:
         invariant(error.path == FILE_PATH, "the error must name the corrupt file")

@@ -6,7 +6,14 @@ import struct
 
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.digest_tables import decode_table
-from lastgood_server.tools.backups.documents import Backup, Doom, Intent, decode_document, moment_of, seal_document
+from lastgood_server.tools.backups.documents import (
+    Backup,
+    DeletionMark,
+    Intent,
+    decode_document,
+    parse_utc_time,
+    seal_document,
+)
 from lastgood_server.tools.streams.format import (
     END_FRAME,
     HEAD_FRAME,
@@ -86,10 +93,10 @@ def backup_table(raw: bytes) -> None:
 
 def backup_document(raw: bytes) -> None:
     """Decodes a backup document with a valid checksum. The first input byte selects its type."""
-    document_types: dict[bytes, type[Backup | Intent | Doom]] = {b"\1": Intent, b"\2": Doom}
+    document_types: dict[bytes, type[Backup | Intent | DeletionMark]] = {b"\1": Intent, b"\2": DeletionMark}
     name = "spaces/a/20260120T010000Z-00000001/backup.json"
     try:
         document = decode_document(name, seal_document(raw[1:]), document_types.get(raw[:1], Backup))
-        moment_of(document.created if isinstance(document, Backup) else document.begun)
+        parse_utc_time(document.created if isinstance(document, Backup) else document.begun)
     except DamagedStream:
         return

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 import lastgood
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, FaultDrill
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import BackupRun, GameRecord, ObservedState
 from lastgood_server.chaos.game_day.traffic import PREFIX
@@ -22,7 +22,7 @@ RUNS_KEPT: Final = 3
 class BackupRunner:
     """Takes backups, restores them, and records the restored states for the final checks."""
 
-    def __init__(self, drill: ArenaDrill, operator: Operator, record: GameRecord) -> None:
+    def __init__(self, drill: FaultDrill, operator: Operator, record: GameRecord) -> None:
         self._drill = drill
         self._operator = operator
         self._runs = record.backups

@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
-from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
+from lastgood_server.chaos.drill import FaultDrill, NobodyLeads
 from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.game_day.backups import RUNS_KEPT, BackupRunner
 from lastgood_server.chaos.game_day.final_checks import FinalChecks
@@ -29,7 +29,7 @@ from lastgood_server.chaos.game_day.record import Deploy, GameRecord
 from lastgood_server.chaos.game_day.traffic import PREFIX, REQUEST_TIMEOUT_S, Traffic
 from lastgood_server.chaos.timeline import SERVICE
 from lastgood_server.tools.local import LocalClusterError
-from lastgood_server.tools.local_secrets import TOKENS
+from lastgood_server.tools.local_secrets import TOKEN_TABLE_FILE
 
 Event = tuple[str, Callable[[], Awaitable[None]]]  # a name, and the function that performs the event
 Schedule = list[tuple[float, Event]]  # events with the monotonic times at which they are due
@@ -38,7 +38,7 @@ DEPLOY_S: Final = 10.0
 BACKUP_PAUSE_S: Final = 15.0
 
 
-async def game_day(drill: ArenaDrill) -> None:
+async def game_day(drill: FaultDrill) -> None:
     """Creates limited tokens for the game and the operator, and runs the scenario."""
     operator = Operator(drill)
     directory = drill.cluster.folder
@@ -49,12 +49,12 @@ async def game_day(drill: ArenaDrill) -> None:
     for name, scope_options in scopes_by_token.items():
         options = "--role", "write", "--name", name, *scope_options, "--out", str(directory / f"{name}.token")
         output = await operator.run("token", "new", *options)
-        with open(directory / TOKENS, "a", encoding="utf-8") as tokens_file:
+        with open(directory / TOKEN_TABLE_FILE, "a", encoding="utf-8") as tokens_file:
             tokens_file.writelines(re.findall(r"^write .*\n", output, re.MULTILINE))
     await asyncio.sleep(2.0)  # the nodes reload their tokens within a second
     game_token = (directory / "game.token").read_text(encoding="utf-8").strip()
     trust = replace(drill.cluster.trust(), token=game_token)
-    async with JudgeClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
+    async with SingleAttemptClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
         record = GameRecord()
         await GameDay(drill, operator, record, Traffic(drill, record, http, trust), http).run()
 
@@ -63,7 +63,7 @@ class GameDay:
     """Runs the traffic, the backups and the scheduled events concurrently, and then starts the final checks."""
 
     def __init__(
-        self, drill: ArenaDrill, operator: Operator, record: GameRecord, traffic: Traffic, http: JudgeClient
+        self, drill: FaultDrill, operator: Operator, record: GameRecord, traffic: Traffic, http: SingleAttemptClient
     ) -> None:
         self._drill = drill
         self._operator = operator
@@ -201,4 +201,4 @@ class GameDay:
 
     def _update_endpoints(self) -> None:
         self._http.urls = self._operator.urls
-        self._drill.door.urls = {node.id: node.http for node in self._drill.cluster.nodes}
+        self._drill.http_client.urls = {node.id: node.http for node in self._drill.cluster.nodes}

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final, TypeVar, cast
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_loss
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.network.proxied import SharedFabric
@@ -40,7 +40,7 @@ async def wait_until(condition: Callable[[], Awaitable[T | None]], subject: str)
 class Incidents:
     """Injects node faults and performs maintenance. It calls `update_endpoints` whenever the members change."""
 
-    def __init__(self, drill: ArenaDrill, operator: Operator, update_endpoints: Callable[[], None]) -> None:
+    def __init__(self, drill: FaultDrill, operator: Operator, update_endpoints: Callable[[], None]) -> None:
         self._drill = drill
         self._operator = operator
         self._update_endpoints = update_endpoints
@@ -69,7 +69,7 @@ class Incidents:
         drill = self._drill
         async with self._process_lock:  # a kill would move the guard's client to another node, or cost the quorum
             victim = (await drill.followers())[0]
-            await wait_until(lambda: drill.ask(victim, "/readyz"), f"{victim} to be ready")
+            await wait_until(lambda: drill.get_json(victim, "/readyz"), f"{victim} to be ready")
             drill.say(f"isolating {victim} during a guard, until it needs a snapshot transfer")
             finding = await deploy_during_loss(self._operator.urls, self._cluster.trust(), victim, drill.isolate)
             drill.findings.append(finding)
@@ -108,7 +108,7 @@ class Incidents:
         for other in others:
             await drill.shape(other, victim)
         await drill.heal()
-        await wait_until(lambda: drill.ask(victim, "/readyz"), f"{victim} to complete its transfer")
+        await wait_until(lambda: drill.get_json(victim, "/readyz"), f"{victim} to complete its transfer")
 
     async def replace(self, old_id: str, *, reuse_id: bool) -> None:
         """Replaces a member by following "Replacing a node" in docs/operations.md."""
@@ -159,11 +159,11 @@ class Incidents:
     async def _changing_processes(self) -> AsyncIterator[None]:
         """Lets one event at a time stop or start nodes. First checks for crashes, which a start would hide."""
         async with self._process_lock:
-            for node_id in self._drill.ended():
+            for node_id in self._drill.unexpected_exits():
                 raise EventFailed(f"{node_id} exited unexpectedly:\n{self._cluster.log_tail(node_id)}")
-            self._drill.may_end.update(self._drill.ids)
+            self._drill.allowed_exits.update(self._drill.ids)
             yield
-            self._drill.may_end.clear()
+            self._drill.allowed_exits.clear()
 
     async def _are_responding(self, node_ids: list[str]) -> bool:
         urls = [self._cluster.node(node_id).http for node_id in node_ids]
@@ -172,6 +172,6 @@ class Incidents:
 
     async def _read_metric(self, node_id: str, name: str) -> float:
         """Returns the value of a node's metric, or 0 if the node does not respond."""
-        response = await self._drill.door.get(node_id, "/metrics")
+        response = await self._drill.http_client.get(node_id, "/metrics")
         match = re.search(rf"^lastgood_{name} (\S+)$", response.raw.decode(), re.MULTILINE)
         return float(match[1]) if match else 0.0

@@ -11,7 +11,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 from typing import Final, cast
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.tools.local import LocalCluster
 
@@ -26,7 +26,7 @@ class EventFailed(RuntimeError):
 class Operator:
     """Runs `lastgood` commands against the cluster in subprocesses."""
 
-    def __init__(self, drill: ArenaDrill) -> None:
+    def __init__(self, drill: FaultDrill) -> None:
         self._drill = drill
         self.outage_ended_at = 0.0  # when the cluster recovered from the last kill, or infinity during an outage
 

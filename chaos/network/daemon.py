@@ -17,7 +17,7 @@ from typing import Any
 import uvloop
 
 from lastgood_server.chaos.network.proxy import HOST, ProxyNetwork
-from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DataLock
 from lastgood_server.tools.local_proxies import CONTROL_SOCKET, LINKS_FILE
 
 

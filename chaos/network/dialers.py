@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from lastgood_server.cluster.storage.folder_lock import holder
+from lastgood_server.cluster.storage.directory_lock import lock_holder_pid
 
 # Columns of /proc/net/tcp. An address ends with a colon and the port in four hexadecimal digits.
 LOCAL_ADDRESS = 1
@@ -21,7 +21,7 @@ def dialer_of(source_port: int, destination_port: int, data_directories: dict[st
     sockets = {f"socket:[{row[INODE]}]" for row in rows if (row[LOCAL_ADDRESS][-5:], row[REMOTE_ADDRESS][-5:]) == ports}
     for node_id, directory in data_directories.items():
         # A process can exit, or close a descriptor, at any time.
-        with suppress(OSError), os.scandir(f"/proc/{holder(directory)}/fd") as descriptors:
+        with suppress(OSError), os.scandir(f"/proc/{lock_holder_pid(directory)}/fd") as descriptors:
             for descriptor in descriptors:
                 with suppress(OSError):
                     if os.readlink(descriptor) in sockets:

@@ -1,4 +1,4 @@
-"""Definition of a fault scenario: a coroutine that injects faults into an `ArenaDrill` until its time is over."""
+"""Definition of a fault scenario: a coroutine that injects faults into an `FaultDrill` until its time is over."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from lastgood_server.chaos.clients.workload import Shape
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.clients.workload import WorkloadShape
+from lastgood_server.chaos.drill import FaultDrill
 
 
 @dataclass(frozen=True)
@@ -16,9 +16,9 @@ class Scenario:
 
     name: str
     description: str
-    run: Callable[[ArenaDrill], Awaitable[None]]
+    run: Callable[[FaultDrill], Awaitable[None]]
     settings: Mapping[str, Any] = field(default_factory=dict)
-    shape: Shape = field(default_factory=Shape)
+    shape: WorkloadShape = field(default_factory=WorkloadShape)
     # The longest acceptable time without an acknowledged write, or None if the faults can cause a loss of quorum.
     gap_s_max: float | None = 10.0
     injects_faults: bool = True  # if so, a run without any fault proves nothing and fails
@@ -29,7 +29,7 @@ class Scenario:
 
 
 # The writes are large enough that a node needs a snapshot transfer after a few seconds offline.
-PADDED_WORKLOAD = Shape(pad_bytes=12_288, big_bytes=1_500_000)
+PADDED_WORKLOAD = WorkloadShape(pad_bytes=12_288, big_bytes=1_500_000)
 
 # The limits are small enough that checkpoints and compaction happen every few seconds.
 SMALL_SETTINGS: Mapping[str, Any] = {

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, FaultDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import choose_victims
 from lastgood_server.chaos.scenarios.base import DISK_FAULT_SETTINGS, PADDED_WORKLOAD, Scenario
@@ -45,7 +45,7 @@ SCENARIO_NAMES: Final = {
 }
 
 
-async def _check_failover(drill: ArenaDrill, fault: Fault, victims: list[str]) -> None:
+async def _check_failover(drill: FaultDrill, fault: Fault, victims: list[str]) -> None:
     """Checks that another node becomes the leader and acknowledges writes while the fault lasts."""
     leader = await drill.new_leader(excluding=tuple(victims))
     if leader is None:
@@ -56,13 +56,13 @@ async def _check_failover(drill: ArenaDrill, fault: Fault, victims: list[str]) -
         drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
 
 
-def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
+def repeat_faults(*faults: Fault) -> Callable[[FaultDrill], Awaitable[None]]:
     """Returns a scenario that injects these faults in rotation, and waits for writes to resume after each."""
 
-    async def run(drill: ArenaDrill) -> None:
+    async def run(drill: FaultDrill) -> None:
         recovery_times_s: list[float] = []
         while drill.should_inject_fault():
-            fault = faults[drill.faults % len(faults)]
+            fault = faults[drill.fault_count % len(faults)]
             victims = await choose_victims(drill, fault, excluding=[], leader=await drill.leader())
             drill.say(f"{fault.name} {' '.join(victims)}: {fault.description}")
             # This guarantees a recent write for the fault to endanger, however slow the machine is.
@@ -70,11 +70,11 @@ def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                 drill.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s before {fault.name}")
                 return
             undo = await fault.start(drill, victims)
-            drill.faults += 1
+            drill.fault_count += 1
             if fault.target == "leader":
                 await _check_failover(drill, fault, victims)
             await asyncio.sleep(drill.rng.uniform(*fault.duration_s))
-            for node_id in drill.ended():
+            for node_id in drill.unexpected_exits():
                 drill.fail(f"{node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}")
             await undo()
             ended_at = time.monotonic()
@@ -84,7 +84,7 @@ def repeat_faults(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                 return
             recovery_times_s.append(time.monotonic() - ended_at)
             drill.say(f"ended; writes resumed after {recovery_times_s[-1]:.2f} s")
-            drill.may_end.clear()
+            drill.allowed_exits.clear()
             if fault.name in GAPS_S_MAX:  # during a snapshot transfer, a node cannot replace the next victim
                 await asyncio.to_thread(drill.cluster.wait_ready, installed=True)
             await drill.pause_between(*PAUSE_S)

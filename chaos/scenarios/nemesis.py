@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from lastgood_server.chaos.clients.workload import Shape
-from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
+from lastgood_server.chaos.clients.workload import WorkloadShape
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, FaultDrill
 from lastgood_server.chaos.faults import FAULTS, Fault, Undo
 from lastgood_server.chaos.faults.base import choose_victims
 from lastgood_server.chaos.scenarios.base import DISK_FAULT_SETTINGS, Scenario
@@ -22,7 +22,7 @@ from lastgood_server.chaos.verdict.titles import title_of
 
 WINDOW_S: Final = 10.0
 SINGLE_FAULT_PROBABILITY: Final = 0.15
-SHAPE: Final = Shape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
+SHAPE: Final = WorkloadShape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
 
 
 def _can_overlap(first: Fault, second: Fault) -> bool:
@@ -30,7 +30,7 @@ def _can_overlap(first: Fault, second: Fault) -> bool:
     return first.kind != second.kind and not both_disable_all_nodes
 
 
-def choose_faults(drill: ArenaDrill, available: Sequence[Fault]) -> list[Fault]:
+def choose_faults(drill: FaultDrill, available: Sequence[Fault]) -> list[Fault]:
     """Chooses one random fault, or two of different kinds."""
     first = drill.rng.choice(available)
     compatible = [fault for fault in available if _can_overlap(first, fault)]
@@ -39,7 +39,7 @@ def choose_faults(drill: ArenaDrill, available: Sequence[Fault]) -> list[Fault]:
     return [first, drill.rng.choice(compatible)]
 
 
-async def start_faults(drill: ArenaDrill, faults: list[Fault], leader: str | None) -> tuple[list[Undo], str]:
+async def start_faults(drill: FaultDrill, faults: list[Fault], leader: str | None) -> tuple[list[Undo], str]:
     """Starts the faults a short time apart. Returns the functions that end them, and a description."""
     undo_functions: list[Undo] = []
     descriptions: list[str] = []
@@ -52,14 +52,14 @@ async def start_faults(drill: ArenaDrill, faults: list[Fault], leader: str | Non
             continue
         affects_all = fault.target == "all"
         undo_functions.append(await fault.start(drill, victims))
-        drill.faults += 1
+        drill.fault_count += 1
         if fault.kind in ("process", "disk"):
             impaired_nodes += victims
         descriptions.append(fault.name if affects_all else f"{fault.name} {' '.join(victims)}")
     return undo_functions, " + ".join(descriptions)
 
 
-async def _wait_for_recovery(drill: ArenaDrill) -> str | None:
+async def _wait_for_recovery(drill: FaultDrill) -> str | None:
     """Waits for a leader and a write. Returns a description of the recovery, or fails the run and returns None."""
     started = time.monotonic()
     leader = await drill.new_leader(excluding=())
@@ -73,7 +73,7 @@ async def _wait_for_recovery(drill: ArenaDrill) -> str | None:
     return f"{leader} elected after {election_s:.2f} s, writes after {time.monotonic() - started:.2f} s"
 
 
-async def nemesis(drill: ArenaDrill) -> None:
+async def nemesis(drill: FaultDrill) -> None:
     """Runs windows until the time is over or one of them fails."""
     number = 0
     fault_counts = Counter[str]()
@@ -93,7 +93,7 @@ async def nemesis(drill: ArenaDrill) -> None:
         only_leader_disk_is_full = [fault.name for fault in faults] == ["disk-full-leader"]
         if only_leader_disk_is_full and write_gap_s > GAPS_S_MAX["disk-full-leader"]:
             drill.fail(f"window {number}: no write for {write_gap_s:.1f} s, though only the leader's disk was full")
-        for node_id in drill.ended():
+        for node_id in drill.unexpected_exits():
             drill.fail(
                 f"window {number} ({description}): {node_id} exited unexpectedly:\n{drill.cluster.log_tail(node_id)}"
             )
@@ -112,7 +112,7 @@ async def nemesis(drill: ArenaDrill) -> None:
     drill.notes["faults"] = ", ".join(f"{name} {count}" for name, count in fault_counts.most_common())
 
 
-async def _check_window(drill: ArenaDrill, number: int, description: str, recovery: str) -> None:
+async def _check_window(drill: FaultDrill, number: int, description: str, recovery: str) -> None:
     """Checks the history of the window, and reports the result in the output and the timeline."""
     if drill.check_history is None:
         raise RuntimeError("the nemesis scenario must be checked after each window")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import FaultTarget
 from lastgood_server.chaos.game_day.day import ROUND_S, game_day
@@ -29,7 +29,7 @@ def _variant(name: str, target: FaultTarget | None = None, duration_s: tuple[flo
     return replace(fault, target=target or fault.target, duration_s=duration_s)
 
 
-async def run_mixed(drill: ArenaDrill) -> None:
+async def run_mixed(drill: FaultDrill) -> None:
     """Injects one or two faults at a time, without waiting for a full recovery in between."""
     while drill.should_inject_fault():
         faults = choose_faults(drill, [FAULTS[name] for name in MIXED_FAULTS])
@@ -42,7 +42,7 @@ async def run_mixed(drill: ArenaDrill) -> None:
         await drill.pause_between(*PAUSE_S)
 
 
-async def run_without_faults(drill: ArenaDrill) -> None:
+async def run_without_faults(drill: FaultDrill) -> None:
     """Injects no fault. It finds the bugs that every other scenario would blame on its faults."""
     while drill.time_left() > 0:
         await drill.pause_between(1.0, 1.0)

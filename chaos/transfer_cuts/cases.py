@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from lastgood_server.chaos.transfer_cuts.lag import Lag, describe_progress, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.lag import LaggingFollower, describe_progress, resent_bytes_max
 from lastgood_server.chaos.verdict.findings import Finding
 
 CUT_S: Final = 2.0  # longer than the timeout after which a receiver reconnects
@@ -23,12 +23,12 @@ TRANSFER_LISTENERS: Final = ("bulk",)
 
 
 @dataclass(frozen=True)
-class Case:
+class InterruptionCase:
     """One way to interrupt a snapshot transfer. `run` injects the faults while the transfer is in progress."""
 
     name: str
     description: str
-    run: Callable[[Lag], Awaitable[None]]
+    run: Callable[[LaggingFollower], Awaitable[None]]
     fault_count: int = 1  # the number of cuts or kills, each of which may lose the data in flight
 
 
@@ -36,7 +36,7 @@ class Case:
 class CaseOutcome:
     """The measurements of one case. Rates are in bytes per second, and None if they could not be measured."""
 
-    case: Case
+    case: InterruptionCase
     transfer: dict[str, Any]  # the receiver's final entry in `GET /v1/transfers`
     wire_bytes: int  # all bytes sent to the receiver on the transfer links, as counted by the proxies
     # The time from the end of the fault to the next byte. A kill of the receiver ends when its new process responds,
@@ -82,7 +82,7 @@ class CaseOutcome:
         ]
 
 
-async def run_case(case: Case, follower: Lag, missed_bytes: int, *, rate: int) -> CaseOutcome:
+async def run_case(case: InterruptionCase, follower: LaggingFollower, missed_bytes: int, *, rate: int) -> CaseOutcome:
     """Makes the follower miss `missed_bytes` of writes, injects the case's faults, and waits for the transfer to end.
 
     Raises TransferTimeout. The links are restored even if the case fails.
@@ -90,7 +90,7 @@ async def run_case(case: Case, follower: Lag, missed_bytes: int, *, rate: int) -
     try:
         await follower.fall_behind(missed_bytes, rate=rate)
         await case.run(follower)
-        transfer = await follower.done()
+        transfer = await follower.wait_for_transfer_end()
         follower.drill.say(
             f"the transfer is {transfer['state']}: {describe_progress(transfer)}, "
             f"{transfer['resent_bytes']:,} of them twice"
@@ -109,19 +109,21 @@ async def run_case(case: Case, follower: Lag, missed_bytes: int, *, rate: int) -
         await follower.stop()
 
 
-async def _no_fault(follower: Lag) -> None:
+async def _no_fault(follower: LaggingFollower) -> None:
     """Leaves the transfer undisturbed, as a baseline for the other cases."""
 
 
-def cut(fraction: float, direction: str, seconds: float = CUT_S) -> Callable[[Lag], Awaitable[None]]:
+def link_cut_fault(
+    fraction: float, direction: str, seconds: float = CUT_S
+) -> Callable[[LaggingFollower], Awaitable[None]]:
     """Returns a fault that cuts links for `seconds`, once `fraction` of the bytes have arrived.
 
     The direction "in" blocks the data that is sent to the receiver, and "out" blocks its requests. These affect only
     the transfer links. "both" isolates the receiver completely.
     """
 
-    async def run(follower: Lag) -> None:
-        transfer = await follower.until(fraction)
+    async def run(follower: LaggingFollower) -> None:
+        transfer = await follower.wait_for_fraction(fraction)
         follower.drill.say(f"cut for {seconds:g} s ({DIRECTIONS[direction]}): {describe_progress(transfer)}")
         if direction == "both":
             await follower.drill.isolate(follower.victim)
@@ -137,8 +139,8 @@ def cut(fraction: float, direction: str, seconds: float = CUT_S) -> Callable[[La
     return run
 
 
-async def _flap_links(follower: Lag) -> None:
-    await follower.until(0.2)
+async def _flap_links(follower: LaggingFollower) -> None:
+    await follower.wait_for_fraction(0.2)
     for _ in range(FLAP_COUNT):
         await follower.drill.isolate(follower.victim)
         await asyncio.sleep(FLAP_S)
@@ -147,16 +149,16 @@ async def _flap_links(follower: Lag) -> None:
         await asyncio.sleep(FLAP_S)
 
 
-async def _kill_receiver(follower: Lag) -> None:
-    await follower.until(0.5)
+async def _kill_receiver(follower: LaggingFollower) -> None:
+    await follower.wait_for_fraction(0.5)
     await follower.drill.kill(follower.victim)
     await follower.drill.restart(follower.victim)
     await follower.wait_until_live(follower.victim)
     follower.mark_fault_ended()
 
 
-async def _kill_sender(follower: Lag) -> None:
-    transfer = await follower.until(0.5)
+async def _kill_sender(follower: LaggingFollower) -> None:
+    transfer = await follower.wait_for_fraction(0.5)
     sender = transfer["peer"] or follower.others[0]
     await follower.drill.kill(sender)
     follower.mark_fault_ended()
@@ -164,8 +166,8 @@ async def _kill_sender(follower: Lag) -> None:
     await follower.drill.restart(sender)
 
 
-async def _change_leader(follower: Lag) -> None:
-    await follower.until(0.5)
+async def _change_leader(follower: LaggingFollower) -> None:
+    await follower.wait_for_fraction(0.5)
     leader = await follower.drill.leader()
     successor = next(node_id for node_id in follower.others if node_id != leader)
     follower.mark_fault_ended()
@@ -174,18 +176,22 @@ async def _change_leader(follower: Lag) -> None:
 
 
 DIRECTIONS: Final = {"in": "one way, what comes", "out": "one way, what is asked for", "both": "both ways, all links"}
-CASES: Final[dict[str, Case]] = {
+CASES: Final[dict[str, InterruptionCase]] = {
     case.name: case
     for case in (
-        Case("uncut", "nothing happens", _no_fault, fault_count=0),
+        InterruptionCase("uncut", "nothing happens", _no_fault, fault_count=0),
         *(
-            Case(f"cut-{direction}-{percent}", f"cut at {percent} %, {description}", cut(percent / 100, direction))
+            InterruptionCase(
+                f"cut-{direction}-{percent}",
+                f"cut at {percent} %, {description}",
+                link_cut_fault(percent / 100, direction),
+            )
             for direction, description in DIRECTIONS.items()
             for percent in (10, 50, 90)
         ),
-        Case("flapping", f"cut {FLAP_COUNT} times for {FLAP_S:g} s", _flap_links, fault_count=FLAP_COUNT),
-        Case("receiver-killed", "the receiver killed half way", _kill_receiver),
-        Case("sender-killed", "the sender killed half way", _kill_sender),
-        Case("leader-changed", "the leader changed half way", _change_leader),
+        InterruptionCase("flapping", f"cut {FLAP_COUNT} times for {FLAP_S:g} s", _flap_links, fault_count=FLAP_COUNT),
+        InterruptionCase("receiver-killed", "the receiver killed half way", _kill_receiver),
+        InterruptionCase("sender-killed", "the sender killed half way", _kill_sender),
+        InterruptionCase("leader-changed", "the leader changed half way", _change_leader),
     )
 }

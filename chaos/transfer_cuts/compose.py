@@ -23,8 +23,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
-from lastgood_server.chaos.clients.workload import Shape, Workload
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
+from lastgood_server.chaos.clients.workload import Workload, WorkloadShape
 from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.titles import title_of
@@ -163,7 +163,7 @@ def _ip_address(node: str) -> str:
     return _run("docker", "inspect", "-f", template, _container_id(node))
 
 
-async def _wait_until_ready(client: JudgeClient, nodes: Sequence[str]) -> None:
+async def _wait_until_ready(client: SingleAttemptClient, nodes: Sequence[str]) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     for node in nodes:
         while (await client.get(node, "/readyz")).outcome != "ok":
@@ -172,7 +172,7 @@ async def _wait_until_ready(client: JudgeClient, nodes: Sequence[str]) -> None:
             await asyncio.sleep(0.1)
 
 
-async def _write_random_data(client: JudgeClient, nodes: Sequence[str], size: int) -> None:
+async def _write_random_data(client: SingleAttemptClient, nodes: Sequence[str], size: int) -> None:
     """Writes `size` random bytes through the two running nodes. Raises RuntimeError if a write keeps failing."""
     rng = random.Random("fill")
     await client.put(nodes[0], "/v1/spaces/fill", {})
@@ -190,7 +190,7 @@ async def _write_random_data(client: JudgeClient, nodes: Sequence[str], size: in
 async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
     """Forces a snapshot transfer and cuts it halfway. Raises RuntimeError if a step fails or times out."""
     half_s = seconds / 2
-    async with JudgeClient(NODE_URLS, trust=trust) as client:
+    async with SingleAttemptClient(NODE_URLS, trust=trust) as client:
         await _wait_until_ready(client, list(NODE_URLS))
         view = (await client.get("n1", "/v1/cluster")).body
         victim = next(node for node in NODE_URLS if node != view["leader"])
@@ -198,7 +198,7 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
         print(f"{victim} is stopped until the log that it needs is gone", flush=True)
         _run("docker", "stop", _container_id(victim))
         await _write_random_data(client, others, int(LINK_RATE * half_s))
-        workload = Workload(client, seed=1, shape=Shape(clients=6, think_s=0.05))
+        workload = Workload(client, seed=1, shape=WorkloadShape(clients=6, think_s=0.05))
         await workload.prepare()
         clients = asyncio.create_task(workload.run())
         _run("docker", "start", _container_id(victim))
@@ -212,7 +212,9 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
             await clients
 
 
-async def _wait_for_progress(client: JudgeClient, victim: str, fraction: float, above_bytes: int = 0) -> dict[str, Any]:
+async def _wait_for_progress(
+    client: SingleAttemptClient, victim: str, fraction: float, above_bytes: int = 0
+) -> dict[str, Any]:
     """Returns the victim's first incoming transfer once it has `fraction` of its bytes, and more than `above_bytes`."""
     deadline = time.monotonic() + TIMEOUT_S
     response = None
@@ -230,7 +232,7 @@ async def _wait_for_progress(client: JudgeClient, victim: str, fraction: float, 
 
 
 async def _interrupt_transfer(
-    client: JudgeClient, workload: Workload, firewall: TransferFirewall, victim: str, silent_s: float
+    client: SingleAttemptClient, workload: Workload, firewall: TransferFirewall, victim: str, silent_s: float
 ) -> list[Finding]:
     """Cuts the victim's transfer halfway for `silent_s`, and checks that it resumes afterwards."""
     await _wait_for_progress(client, victim, 0.5)
@@ -240,10 +242,10 @@ async def _interrupt_transfer(
 
     stalled_transfer = await _wait_for_progress(client, victim, 0)
     bytes_before = await asyncio.to_thread(firewall.passed_bytes)
-    writes_before = workload.acknowledged
+    writes_before = workload.acknowledged_writes
     await asyncio.sleep(silent_s)
     bytes_during_cut = await asyncio.to_thread(firewall.passed_bytes) - bytes_before
-    writes_during_cut = workload.acknowledged - writes_before
+    writes_during_cut = workload.acknowledged_writes - writes_before
 
     await asyncio.to_thread(firewall.heal)
     healed_at = time.monotonic()

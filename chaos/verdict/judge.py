@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
+from lastgood_server.chaos.clients.http_client import AttemptResult, SingleAttemptClient
 from lastgood_server.chaos.clients.workload import SpaceView
 from lastgood_server.chaos.verdict.checker import Verdict
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.history import Op
 from lastgood_server.chaos.verdict.model import ModelCheckpoint, SpaceModel, check_from, decode, length_of
-from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
+from lastgood_server.chaos.verdict.replicas import ComparisonFailed, ReplicaComparer
 
 RETRY_TIMEOUT_S = 20.0
 SEARCH_STEPS_MAX = 1_000_000
@@ -34,7 +34,7 @@ SNAPSHOTS_MAX: Final = 96
 CARRIED_PIECES_MAX: Final = 4  # after this many pieces, an unknown operation is assumed never to take effect
 
 
-async def patiently(attempt: Callable[[], Awaitable[JudgeReply]]) -> JudgeReply:
+async def retry_transient_errors(attempt: Callable[[], Awaitable[AttemptResult]]) -> AttemptResult:
     """Retries a request after retryable errors for up to `RETRY_TIMEOUT_S`, and returns the last response."""
     started = time.monotonic()
     while True:
@@ -44,7 +44,7 @@ async def patiently(attempt: Callable[[], Awaitable[JudgeReply]]) -> JudgeReply:
         await asyncio.sleep(0.1)
 
 
-async def read_undo_log(client: JudgeClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
+async def read_undo_log(client: SingleAttemptClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
     """Returns the undo records of a space from `from_seq` on, oldest first, and whether they are complete."""
     records: list[dict[str, Any]] = []
     node = next(iter(client.urls))
@@ -52,7 +52,7 @@ async def read_undo_log(client: JudgeClient, space: str, from_seq: int) -> tuple
     path = f"/v1/spaces/{space}/wal"
     while True:
         params = {"from_seq": str(next_seq), "limit": "1000"}
-        response = await patiently(partial(client.get, node, path, params=params, timeout_s=5))
+        response = await retry_transient_errors(partial(client.get, node, path, params=params, timeout_s=5))
         if response.outcome != "ok" or not isinstance(response.body, list):
             return records, False
         if not response.body:
@@ -97,7 +97,7 @@ class Judge:
     After a violation in a space, that space is not judged any further, because later findings would mean nothing.
     """
 
-    def __init__(self, client: JudgeClient, spaces: Iterable[SpaceView]) -> None:
+    def __init__(self, client: SingleAttemptClient, spaces: Iterable[SpaceView]) -> None:
         self._client = client
         self._nodes = list(client.urls)
         self._views = list(spaces)
@@ -277,7 +277,7 @@ class Judge:
     async def compare_replicas(self) -> Finding:
         """Compares every space of the cluster on all nodes, including the spaces that the workload does not use."""
         name = "nodes are equal"
-        replicas = Replicas(self._client, RETRY_TIMEOUT_S)
+        replicas = ReplicaComparer(self._client, RETRY_TIMEOUT_S)
         try:
             spaces = sorted({*self._spaces, *await replicas.space_names()})
             sizes = [await replicas.compare(space, keep_snapshot=space in self._spaces) for space in spaces]
@@ -325,10 +325,10 @@ class Judge:
             return f"{space.name}@{snapshot_id} on {node}: root {metadata.body['root']}, was {op.result['root']}", None
         return "", decode(content.raw, space.registers)
 
-    async def _stale_read(self, node: str, path: str, params: Mapping[str, str] | None = None) -> JudgeReply:
+    async def _stale_read(self, node: str, path: str, params: Mapping[str, str] | None = None) -> AttemptResult:
         """Reads this node's own state, with retries while the node recovers from the faults."""
         params = {**(params or {}), "consistency": "stale"}
-        return await patiently(lambda: self._client.get(node, path, params=params, timeout_s=5))
+        return await retry_transient_errors(lambda: self._client.get(node, path, params=params, timeout_s=5))
 
 
 def _lvcs_by_transaction(records: list[dict[str, Any]]) -> dict[str, list[int]]:

@@ -15,7 +15,7 @@ import hmac
 from lastgood_server.cluster.security.tokens import NODE_AUTH_SCHEME, membership_proof
 
 
-class NodePass:
+class NodeAuthenticator:
     """Authenticates nodes that forward requests. `secret` is the secret of this process."""
 
     def __init__(self, node_id: str, secret: str) -> None:

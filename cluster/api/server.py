@@ -38,14 +38,14 @@ class ApiRunner:
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{self._scheme}://{host}:{self.port}"
 
-    def refuse_new(self) -> None:
+    def stop_accepting(self) -> None:
         """Stops accepting connections. Open connections, except streams, are closed after their next response."""
         self._listener.close()
         self._api.disable_keepalive()
 
     async def drain(self, timeout_s: float) -> None:
         """Stops accepting connections, and waits up to `timeout_s` for requests and streams to finish."""
-        self.refuse_new()
+        self.stop_accepting()
         await self._api.drain(timeout_s)
         self._server.close_idle()
 

@@ -22,9 +22,9 @@ class AddressBook:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._configured_peers = {peer.id: peer for peer in (*config.others, config.advertised)}
-        self._peers: dict[str, Peer] = {peer.id: peer for peer in config.others}
-        self.me = config.advertised  # the addresses at which the other members reach this node
+        self._configured_peers = {peer.id: peer for peer in (*config.other_peers, config.advertised)}
+        self._peers: dict[str, Peer] = {peer.id: peer for peer in config.other_peers}
+        self.own_addresses = config.advertised  # the addresses at which the other members reach this node
         self._contacts: Callable[[], Mapping[str, MemberRecord | None]] = dict
         self._configuration: Callable[[], Configuration | None] = lambda: None
 
@@ -47,12 +47,12 @@ class AddressBook:
         config = self._config
         configuration = self._configuration()
         own_record = configuration.find(config.id) if configuration else None
-        previous_addresses = self.me
-        self.me = self._resolve(config.id, own_record) or self.me
-        differs_from_file = config.advertised in config.peers and self.me != config.advertised
-        if self.me != previous_addresses and differs_from_file:
-            addresses = f"{self.me.raft}, {self.me.bulk} and {self.me.http}"
-            remedy = f"if it has moved, run `lastgood members update {self.me.id} …`"
+        previous_addresses = self.own_addresses
+        self.own_addresses = self._resolve(config.id, own_record) or self.own_addresses
+        differs_from_file = config.advertised in config.peers and self.own_addresses != config.advertised
+        if self.own_addresses != previous_addresses and differs_from_file:
+            addresses = f"{self.own_addresses.raft}, {self.own_addresses.bulk} and {self.own_addresses.http}"
+            remedy = f"if it has moved, run `lastgood members update {self.own_addresses.id} …`"
             log.warning(
                 "member.other_addresses", reason=f"the cluster knows this node at {addresses}, unlike `peers`; {remedy}"
             )
@@ -66,7 +66,7 @@ class AddressBook:
             return configured_peer
         return Peer(name, member.raft, member.bulk, member.http)
 
-    def known(self) -> list[Peer]:
+    def configured_members(self) -> list[Peer]:
         """Returns all members in the configuration file, including this node."""
         return list(self._configured_peers.values())
 

@@ -11,7 +11,7 @@ from lastgood_server.cluster.consensus.engine import Engine
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
 from lastgood_server.cluster.consensus.messages import RaftMessage
 from lastgood_server.cluster.consensus.progress import Progress
-from lastgood_server.cluster.consensus.seams import CoreIO, CoreSettings, News, ReplicatedMachine
+from lastgood_server.cluster.consensus.seams import CoreIO, CoreSettings, FollowerStatus, ReplicatedMachine
 
 
 class CoreState:
@@ -42,9 +42,11 @@ class CoreState:
         self.on_members: Callable[[], None] | None = None  # called when members or contacts change
         # While the state is invalid, this node does not apply entries, serve reads or campaign.
         self.state_invalid = state_invalid
-        self.full = False  # the disk is too full for commands that need space, so another node should lead
+        self.is_disk_full = False  # the disk is too full for commands that need space, so another node should lead
         self.append_refused_at = float("-inf")  # when this node last refused entries for lack of disk space
-        self.news: News | None = None  # this node's status, which the next acknowledgement carries to the leader
+        self.unsent_status: FollowerStatus | None = (
+            None  # this node's status, which the next acknowledgement carries to the leader
+        )
         self._term_opening_entry = (0, 0)  # (term, index) of the command that `open_term` appended
 
     def peer(self, peer_id: str) -> Progress:

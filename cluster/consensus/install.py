@@ -46,7 +46,7 @@ class Installer:
     def fetching(self) -> Base | None:
         return self._fetching
 
-    def copy_state_from(self, source: str, index: int) -> None:
+    def fetch_snapshot_from(self, source: str, index: int) -> None:
         """Fetches a snapshot that includes entry `index`, which this node cannot apply.
 
         The local state remains valid during the transfer.
@@ -56,7 +56,7 @@ class Installer:
             self._core.io.fetch(self._fetching, source, self._on_fetched)
 
     # ---------------------------------------------------------------- replacing an invalid state
-    def copy_state_again(self) -> None:
+    def discard_and_fetch_state(self) -> None:
         """Marks the state as invalid, so that a snapshot is fetched and the journal is replayed on it.
 
         The journal is intact, so this node continues to vote and acknowledge. It does not campaign, apply entries or

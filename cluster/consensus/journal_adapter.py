@@ -40,7 +40,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
     # ---------------------------------------------------------------- reading
     @property
     def first_index(self) -> int:
-        return self.log.first_index - self.log.knows_last_dropped
+        return self.log.first_index - self.log.knows_last_dropped_term
 
     @property
     def last_index(self) -> int:

@@ -18,7 +18,14 @@ import msgspec
 from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.progress import Progress
-from lastgood_server.cluster.consensus.seams import Declined, Done, EntryCommitted, NotLeader, NotSubmitted, Outcome
+from lastgood_server.cluster.consensus.seams import (
+    Declined,
+    EntryCommitted,
+    NotLeader,
+    NotSubmitted,
+    Outcome,
+    OutcomeCallback,
+)
 from lastgood_server.node.log.commands import Configure, RequestId, encode_command
 from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberRecord
 
@@ -31,14 +38,16 @@ class Changes:
     Each `done` callback receives EntryCommitted once the change is committed, or else the reason for the failure.
     """
 
-    def __init__(self, core: CoreState, membership: Membership, propose: Callable[[bytes, Done], None]) -> None:
+    def __init__(
+        self, core: CoreState, membership: Membership, propose: Callable[[bytes, OutcomeCallback], None]
+    ) -> None:
         self._core = core
         self._membership = membership
         self._replicate = propose
         self._proposing = False
 
     # ---------------------------------------------------------------- requests from operators
-    def add(self, member: MemberRecord, done: Done, request_id: RequestId | None = None) -> None:
+    def add(self, member: MemberRecord, done: OutcomeCallback, request_id: RequestId | None = None) -> None:
         """Adds `member` as a learner. If it exists with the same addresses, this succeeds immediately with index 0."""
         refusal = self._leader_refusal()
         if refusal is not None:
@@ -66,7 +75,7 @@ class Changes:
         learner = msgspec.structs.replace(member, incarnation="", voter=False, since=configuration.number + 1)
         return self._append(with_addresses.with_member(learner), done, request_id)
 
-    def update(self, addresses: MemberRecord, done: Done, request_id: RequestId | None = None) -> None:
+    def update(self, addresses: MemberRecord, done: OutcomeCallback, request_id: RequestId | None = None) -> None:
         """Sets the addresses of member `addresses.id`. They take precedence over every node's configuration file.
 
         This is allowed while a learner joins, because the learner may need the new addresses to catch up.
@@ -88,7 +97,7 @@ class Changes:
             return done(conflict)
         return self._append(configuration.with_member(updated_member), done, request_id)
 
-    def remove(self, member_id: str, done: Done, request_id: RequestId | None = None) -> None:
+    def remove(self, member_id: str, done: OutcomeCallback, request_id: RequestId | None = None) -> None:
         """Removes a member. For the leader itself, it declines with `leads`: leadership must be transferred first."""
         refusal = self._leader_refusal()
         if refusal is not None:
@@ -221,7 +230,7 @@ class Changes:
             members.append(member)
         return Configuration(configuration.number, tuple(members))
 
-    def _append(self, configuration: Configuration, done: Done, request_id: RequestId | None = None) -> None:
+    def _append(self, configuration: Configuration, done: OutcomeCallback, request_id: RequestId | None = None) -> None:
         def on_outcome(outcome: Outcome) -> None:
             self._proposing = False
             done(outcome)

@@ -145,12 +145,12 @@ class Membership:
             for peer_configuration in (self.reported, peer.reported_members)
             if peer_configuration is not None and peer_configuration.number > oldest_number
         ]
-        if any(configuration.records(peer.id, peer.incarnation) for configuration in configurations):
+        if any(configuration.has_incarnation(peer.id, peer.incarnation) for configuration in configurations):
             return True
-        return self.founds and peer.id in self._core.settings.peers
+        return self.is_bootstrapping and peer.id in self._core.settings.peers
 
     @property
-    def founds(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """True if this node takes part in bootstrapping a cluster.
 
         That requires a log without a configuration. Peers may have reported only an initial configuration that includes
@@ -160,7 +160,9 @@ class Membership:
         reported = self.reported
         if self._configurations or settings.join or self._core.state_invalid:
             return False
-        return reported is None or (reported.number == 0 and reported.records(settings.node_id, settings.incarnation))
+        return reported is None or (
+            reported.number == 0 and reported.has_incarnation(settings.node_id, settings.incarnation)
+        )
 
     @property
     def is_waiting_to_bootstrap(self) -> bool:
@@ -179,8 +181,8 @@ class Membership:
         if self.lost_disk_reason is not None or self.non_member_reason is not None:
             return False
         if configuration is None:
-            return self.founds
-        return settings.node_id in self.voters and configuration.records(settings.node_id, settings.incarnation)
+            return self.is_bootstrapping
+        return settings.node_id in self.voters and configuration.has_incarnation(settings.node_id, settings.incarnation)
 
     def has_enough_prevotes(self, granted_by: set[str]) -> bool:
         """True if a quorum has granted pre-votes or, in a new cluster, if all initial members have.
@@ -340,7 +342,7 @@ class Membership:
         ):
             return False
         return (
-            peer_configuration.records(peer, incarnation)
+            peer_configuration.has_incarnation(peer, incarnation)
             and peer_configuration.find(self._core.settings.node_id) is not None
         )
 
@@ -374,9 +376,11 @@ class Membership:
         reported_record = peer_configuration.find(own_id)
         if reported_record is None or reported_record.incarnation in ("", settings.incarnation):
             return
-        if configuration is None or not configuration.records(own_id, settings.incarnation):
+        if configuration is None or not configuration.has_incarnation(own_id, settings.incarnation):
             return
-        if not any(peer_configuration.records(member.id, member.incarnation) for member in configuration.members):
+        if not any(
+            peer_configuration.has_incarnation(member.id, member.incarnation) for member in configuration.members
+        ):
             member_ids = ", ".join(peer_configuration.incarnations)
             raise SecondCluster(
                 f"cluster {settings.cluster_id} has the members {member_ids}, and knows "
@@ -464,7 +468,7 @@ class Membership:
             return
         if self.configuration is None:
             peer_incarnations = {peer.id: peer.incarnation for peer in self.followers if peer.incarnation is not None}
-            if len(peer_incarnations) == len(self.followers) and self.founds:
+            if len(peer_incarnations) == len(self.followers) and self.is_bootstrapping:
                 incarnations = {core.settings.node_id: core.settings.incarnation} | peer_incarnations
                 self._propose("init", core.io.init_command(dict(sorted(incarnations.items()))))
         elif self.opened_at is None and self._is_durable_on_all(self.configured_at):

@@ -8,7 +8,7 @@ The paper's leaderId and candidateId are implied by the connection. Unless noted
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
 
-from lastgood_server.cluster.consensus.seams import News
+from lastgood_server.cluster.consensus.seams import FollowerStatus
 
 
 class AppendEntries(TypedDict):
@@ -57,7 +57,7 @@ class AppendResponse(TypedDict):
     success: bool
     reset: bool  # the logs do not match, so the leader must reset nextIndex
     inc: str | None  # the sender's incarnation; None in a compact frame, which implies the one in the hello
-    news: NotRequired[News]  # the follower's status report
+    news: NotRequired[FollowerStatus]  # the follower's status report
 
 
 class RequestVote(TypedDict):

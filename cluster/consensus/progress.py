@@ -9,7 +9,7 @@ from typing import Final
 from pysyncobj.node import Node
 
 from lastgood_server.cluster.consensus.messages import RaftMessage
-from lastgood_server.cluster.consensus.seams import News
+from lastgood_server.cluster.consensus.seams import FollowerStatus
 from lastgood_server.node.log.members import Configuration
 
 LONG_AGO: Final = -1e9  # the monotonic time of an event that has not happened yet
@@ -57,6 +57,7 @@ class Progress:
         "clock_ahead_ms",
         "connection_id",
         "disk_full_refusals",
+        "follower_status",
         "heartbeat_at",
         "hello_received",
         "id",
@@ -66,7 +67,6 @@ class Progress:
         "last_acked_seq",
         "last_sent_index",
         "last_sent_seq",
-        "news",
         "node",
         "outbox",
         "ping_at",
@@ -116,7 +116,7 @@ class Progress:
         self.heartbeat_at = LONG_AGO
         self.snapshot_offered_at = LONG_AGO
         self.ping_at = LONG_AGO
-        self.news: News | None = None  # the member's latest status report
+        self.follower_status: FollowerStatus | None = None  # the member's latest status report
         self.clock_ahead_ms = 0  # the member's wall clock minus this node's
         self.disk_full_refusals = 0  # consecutive appends that it refused for lack of disk space
         self.retry_append_at = LONG_AGO  # end of the backoff after such a refusal

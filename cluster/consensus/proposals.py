@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.seams import Done, EntryCommitted, NotLeader, NotSubmitted, Unknown
+from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, OutcomeCallback, Unknown
 
 
 class CommandTooLarge(ValueError):
@@ -24,8 +24,8 @@ class Proposals:
     def __init__(self, core: CoreState) -> None:
         self._core = core
         self.send_now: Callable[[], None]  # sends new entries to the followers; set by the core
-        self.queue: deque[tuple[bytes, Done]] = deque()
-        self._pending: dict[int, tuple[int, int, Done]] = {}  # index -> (term, bytes, done)
+        self.queue: deque[tuple[bytes, OutcomeCallback]] = deque()
+        self._pending: dict[int, tuple[int, int, OutcomeCallback]] = {}  # index -> (term, bytes, done)
         self.bytes = 0  # size of all queued and pending commands
 
     def __len__(self) -> int:
@@ -43,7 +43,7 @@ class Proposals:
         if not 1 < len(command) <= bytes_max:
             raise CommandTooLarge(f"{len(command)} bytes, allowed are 2 to {bytes_max}")
 
-    def propose(self, command: bytes, done: Done) -> None:
+    def propose(self, command: bytes, done: OutcomeCallback) -> None:
         """Queues a command, or immediately calls `done` with NotLeader or NotSubmitted. Raises CommandTooLarge."""
         settings = self._core.settings
         self.check_size(command)

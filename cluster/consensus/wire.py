@@ -91,9 +91,9 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             "reset": reset,
             "inc": core.settings.incarnation,
         }
-        if core.news is not None:
-            response["news"] = core.news
-            core.news = None
+        if core.unsent_status is not None:
+            response["news"] = core.unsent_status
+            core.unsent_status = None
         self._queue(peer, core.journal.log.lsn if success else 0, response)
 
     def _queue(self, peer: Progress, required_lsn: int, message: OrderedMessage) -> None:

@@ -16,7 +16,7 @@ from lastgood_server.cluster.history.messages import GetAuthors, GetCoverage, Ge
 from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.run import is_same_state
-from lastgood_server.node.archive.step import Authored, Back, add_authors
+from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta, add_authors
 from lastgood_server.node.archive.worker import Coverage
 from lastgood_server.node.log.results import VersionRow
 from lastgood_server.node.machine import StateMachine
@@ -24,7 +24,7 @@ from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.undo.record import MEDIUM_BYTES
 
 
-class Missing(NamedTuple):
+class MissingRange(NamedTuple):
     """The changes after `low`, up to `high`, that no reachable member has."""
 
     low: int
@@ -46,14 +46,14 @@ class Missing(NamedTuple):
 class MissingHistory(ProblemError):
     """Refuses a read that would have to skip a missing range."""
 
-    def __init__(self, space: str, missing: Missing) -> None:
+    def __init__(self, space: str, missing: MissingRange) -> None:
         super().__init__(
             "outside_window", f"space {space!r}: {missing.reason}", before_lvc=None, after_lvc=missing.high
         )
         self.missing = missing
 
 
-def is_single(step: Back) -> bool:
+def is_single_change(step: ReverseDelta) -> bool:
     """Returns whether a step spans at most one change."""
     return step.lvc + 1 == step.newer_lvc or is_same_state(step.lvc, step.newer_lvc)
 
@@ -63,12 +63,12 @@ def _intersect_holes(holes: Iterable[tuple[int, int]], others: list[tuple[int, i
     return [(low, high) for low, high in overlaps if low < high and not is_same_state(low, high)]
 
 
-def _count_attributed(authors: dict[int, Authored]) -> int:
+def _count_attributed(authors: dict[int, AuthorSummary]) -> int:
     """Counts the changes whose author is known."""
     return sum(totals.changes for author, totals in authors.items() if author)
 
 
-class History:
+class ClusterHistory:
     """Combines this node's history with that of the other members. Use it only on the event loop's thread.
 
     Stale reads pass `is_local`, which prevents requests to other members.
@@ -89,15 +89,17 @@ class History:
         coverage = await self._archivist.coverage(uid, low, high)
         return coverage._replace(copy_age_s=self._peers.copy_age_s(uid))
 
-    def mark(self) -> float:
-        """Returns the time at which a read begins, for `missing` and `require`."""
+    def read_start_time(self) -> float:
+        """Returns the time at which a read begins, for `find_missing_range` and `require_complete_range`."""
         return self._peers.now()
 
     def has_copied_since(self, uid: int, began_s: float) -> bool:
         """Returns whether this node may have stored copied history of the space since the read began."""
         return self._peers.copy_age_s(uid) <= self._peers.now() - began_s
 
-    async def missing(self, uid: int, low: int, high: int, began_s: float, *, is_local: bool = False) -> Missing | None:
+    async def find_missing_range(
+        self, uid: int, low: int, high: int, began_s: float, *, is_local: bool = False
+    ) -> MissingRange | None:
         """Returns the newest part of a range that was unavailable to the read that began at `began_s`.
 
         If nothing is missing, the reader concludes that whatever it did not find was thinned. That conclusion is wrong
@@ -131,19 +133,19 @@ class History:
             return None
         hole_low, hole_high = holes[0]
         is_beginning = is_final and hole_high <= oldest_lvc
-        return Missing(hole_low, hole_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
+        return MissingRange(hole_low, hole_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
 
-    async def require(
+    async def require_complete_range(
         self, pinned: PinnedVersion, low: int, high: int, began_s: float, *, is_local: bool = False
     ) -> None:
         """Raises MissingHistory unless a reader may step from the version `high` directly to `low`."""
-        if (missing := await self.missing(pinned.uid, low, high, began_s, is_local=is_local)) is not None:
+        if (missing := await self.find_missing_range(pinned.uid, low, high, began_s, is_local=is_local)) is not None:
             raise MissingHistory(pinned.space, missing)
 
-    async def until_hole(self, uid: int, steps: list[Back]) -> list[Back]:
+    async def truncate_at_hole(self, uid: int, steps: list[ReverseDelta]) -> list[ReverseDelta]:
         """Truncates this node's steps, which are ordered newest first, so that none of them crosses a hole."""
-        if not steps or is_single(steps[0]):
-            steps = [*takewhile(is_single, steps)]
+        if not steps or is_single_change(steps[0]):
+            steps = [*takewhile(is_single_change, steps)]
             # The samples around a single missed change are consecutive versions too, but they lack its author.
             if all(step.author for step in steps):
                 return steps
@@ -153,10 +155,12 @@ class History:
         _, newest_hole_high = holes[0]
         return [step for step in steps if step.lvc >= newest_hole_high]
 
-    async def finest_steps(self, pinned: PinnedVersion, steps: list[Back], steps_max: int) -> list[Back]:
+    async def finest_steps(
+        self, pinned: PinnedVersion, steps: list[ReverseDelta], steps_max: int
+    ) -> list[ReverseDelta]:
         """Returns another member's steps if they are finer than this node's own `steps`."""
         for peer in self._peers.members:
-            if not pinned.lvc or (steps and is_single(steps[0])):
+            if not pinned.lvc or (steps and is_single_change(steps[0])):
                 break
             if not steps:
                 above_lvc = -1  # any step is an improvement
@@ -168,11 +172,11 @@ class History:
             steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above_lvc, steps_max)) or steps
         return steps
 
-    async def own_authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
+    async def own_authors(self, uid: int, low: int, high: int) -> dict[int, AuthorSummary]:
         """Counts the changes of a range in this node's archive, by author."""
         return {} if self._archivist is None else (await self._archivist.authors([(uid, low, high)]))[0]
 
-    async def authors(self, uid: int, low: int, high: int) -> dict[int, Authored]:
+    async def authors(self, uid: int, low: int, high: int) -> dict[int, AuthorSummary]:
         """Counts the archived changes of a range by author, omitting those that no reachable member has."""
         authors = await self.own_authors(uid, low, high)
         if _count_attributed(authors) == high - low or not self._peers.members:

@@ -32,7 +32,7 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.gaps import Kind, Summary
+from lastgood_server.node.archive.gaps import GapKind, GapSummary
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.wal.checks import FailStop
 
@@ -43,7 +43,7 @@ RETRY_DELAYS_S: Final = (0.25, 0.5, 1.0, 2.0, 5.0, 15.0)  # indexed by the numbe
 GRACE_SWEEPS: Final = 2  # sweeps without progress that are tolerated, because a member may lag briefly
 
 
-class Filler:
+class GapFiller:
     """Schedules the sweeps that fill the archive's gaps. Use it only on the event loop's thread.
 
     `bucket` is the rate limit that they share with snapshot transfers.
@@ -85,13 +85,13 @@ class Filler:
             return HistoryStatus("disabled")
         runs = archivist.archive.changes.opened
         error = archivist.error
-        summary = Summary() if runs is None else runs.gaps.summary
+        summary = GapSummary() if runs is None else runs.gaps.summary
         knows_gaps = self._is_current and archivist.recorder.knows_gaps and runs is not None and runs.gaps.is_complete
         if error:
             state = "unavailable"
         elif not summary.open:
             state = "complete" if knows_gaps else "checking"
-        elif archivist.archive.room.free_bytes <= 0:
+        elif archivist.archive.disk_budget.free_bytes <= 0:
             state = "full"
         else:
             is_stuck = self._sweeps_without_progress > GRACE_SWEEPS and not (self._sweep and self._sweep.has_stored)
@@ -99,7 +99,7 @@ class Filler:
         waiting_for = self._waiting_for if state == "waiting" else []
         return HistoryStatus(state, summary.open, summary.lost, self._peers.copied_bytes, waiting_for, error or None)
 
-    def sample(self, metrics: Metrics) -> None:
+    def update_metrics(self, metrics: Metrics) -> None:
         status = self.status()
         metrics.set("history_incomplete", status.state not in ("complete", "disabled"))
         metrics.set("history_gaps", status.gaps)
@@ -125,18 +125,18 @@ class Filler:
             return
         if archivist.error or not self._is_current:
             return
-        conditions = runs, runs.gaps.additions, self._replica.linked, sorted(self._peers.members)
+        conditions = runs, runs.gaps.additions, self._replica.connected_peer_ids, sorted(self._peers.members)
         conditions_changed = conditions != self._conditions
         if conditions_changed:
             self._conditions = conditions
             self._required_index = self._machine.applied_index
             self._sweeps_without_progress = 0
             self._due_s = 0
-        kinds = [Kind.CHANGES]
+        kinds = [GapKind.CHANGES]
         if conditions_changed and runs.gaps.summary.lost > 0:
             # Lost ranges are retried whenever a member connects, because an operator may have restored an archive.
-            kinds.append(Kind.LOST)
-        has_work = runs.gaps.summary.open or Kind.LOST in kinds
+            kinds.append(GapKind.LOST)
+        has_work = runs.gaps.summary.open or GapKind.LOST in kinds
         if self._replica.now() < self._due_s or not has_work:
             return
 
@@ -159,7 +159,7 @@ class Filler:
         finally:
             self._sweep = None
 
-        await sweep.with_runs(lambda runs: runs.gaps.sum_up())
+        await sweep.with_runs(lambda runs: runs.gaps.refresh_summary())
         if sweep.has_stored or sample_sweep.waits_for_sampler:
             self._sweeps_without_progress = 0
         else:

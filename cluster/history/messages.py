@@ -14,8 +14,8 @@ import zstandard
 from lastgood.api.operation import Request
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.run_copy import Parcel
-from lastgood_server.node.archive.sample_copy import Offer
-from lastgood_server.node.archive.step import Authored, Back
+from lastgood_server.node.archive.sample_copy import SampleOffer
+from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta
 from lastgood_server.node.archive.worker import Coverage
 from lastgood_server.node.log.results import VersionRow
 
@@ -42,7 +42,7 @@ class GetCoverage(_Query):
 class GetAuthors(_Query):
     """Requests the authors of the changes after `low`, up to `high`."""
 
-    response = dict[int, Authored]
+    response = dict[int, AuthorSummary]
     uid: int
     low: int
     high: int
@@ -61,7 +61,7 @@ class GetVersions(_Query):
 class GetSteps(_Query):
     """Requests the steps back from `lvc`. The response is empty unless the first leads to a version after `above`."""
 
-    response = list[Back]
+    response = list[ReverseDelta]
     uid: int
     lvc: int
     above: int
@@ -88,7 +88,7 @@ class GetSamples(_Query):
     For each gap, the response also states whether the member's own samples of that range are complete.
     """
 
-    response = list[tuple[Offer | None, bool]]
+    response = list[tuple[SampleOffer | None, bool]]
     index: int
     gaps: list[Gap]
     since_ms: int

@@ -113,7 +113,9 @@ class PeerHistory:
         for forwarder in [*self._forwarders.values()]:
             await forwarder.close()
 
-    async def find(self, space: str, at: str, live: PinnedVersion, refusal: Answer, index: int = 0) -> OlderState:
+    async def fetch_state_at(
+        self, space: str, at: str, live: PinnedVersion, refusal: Answer, index: int = 0
+    ) -> OlderState:
         """Fetches the state of a space at the moment `at`, as the pages in which it differs from `live`.
 
         `refusal` is this node's own response for that moment. Only members that have applied `index` are used. If none
@@ -138,14 +140,18 @@ class PeerHistory:
                     f"lvc:{body['lvc']} is on member {peer.id} and has {body['size']} bytes, "
                     f"but the limit for reading a state from another member is {SIZE_MAX}"
                 )
-            if is_outside(response):
+            if is_outside_window_error(response):
                 refusals.append(response)
             else:
                 self._note_failure(peer.id)
         merged_refusal = _merge_refusals(space, refusals)
-        raise TooLargeToCopy(merged_refusal, too_large_reason) if too_large_reason else ProblemError.of(merged_refusal)
+        raise (
+            TooLargeToCopy(merged_refusal, too_large_reason)
+            if too_large_reason
+            else ProblemError.from_response(merged_refusal)
+        )
 
-    async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
+    async def read_legacy_field_log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
         """Returns the values of a field before version `lvc`, from the first member older than 0.7.0 that has any.
 
         Such members offer no other way to traverse their history. Newer members are not queried in this way, because
@@ -225,12 +231,14 @@ class PeerHistory:
     async def _request_body(self, peer: str, op: str, args: requests.Request) -> Any:
         """Returns the body of a successful response, or None. Any error except `outside_window` counts as a failure."""
         response = await self._call(peer, op, args)
-        if response.status != 200 and not is_outside(response):
+        if response.status != 200 and not is_outside_window_error(response):
             self._note_failure(peer)
         return response.body if response.status == 200 else None
 
     async def _call(self, peer: str, op: str, args: requests.Request) -> Answer:
-        if peer not in self._replica.linked or (peer in self._silent_peers and not self._replica.hears(peer)):
+        if peer not in self._replica.connected_peer_ids or (
+            peer in self._silent_peers and not self._replica.has_recent_contact(peer)
+        ):
             return problem("no_leader", f"member {peer} is unreachable")
         self._silent_peers.discard(peer)
         if (forwarder := self._forwarders.get(peer)) is None:
@@ -240,14 +248,14 @@ class PeerHistory:
         failed_checks = 0
         while not response.done():
             await asyncio.wait([response], timeout=LIVENESS_CHECK_S)
-            failed_checks = 0 if self._replica.hears(peer) else failed_checks + 1
+            failed_checks = 0 if self._replica.has_recent_contact(peer) else failed_checks + 1
             if failed_checks > 1:  # closing fails all requests to the member, and the next request reconnects
                 self._silent_peers.add(peer)
                 await forwarder.close()
         return response.result()
 
 
-def is_outside(response: Answer) -> bool:
+def is_outside_window_error(response: Answer) -> bool:
     return is_problem(response.body) and bool(response.body["code"] == "outside_window")
 
 

@@ -18,12 +18,12 @@ from lastgood_server.cluster.history import messages
 from lastgood_server.cluster.history.sweep import THROTTLE_RATIO, Interrupted, Sweep
 from lastgood_server.node.archive import sample_copy
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.gaps import Gap, Kind
-from lastgood_server.node.archive.run_copy import PARCEL_BYTES, Rejected
+from lastgood_server.node.archive.gaps import Gap, GapKind
+from lastgood_server.node.archive.retention_tiers import MINUTE_MS, SPANS_MS
+from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
 from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sample_copy import Offer
+from lastgood_server.node.archive.sample_copy import SampleOffer
 from lastgood_server.node.archive.sampling import Samples
-from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
 from lastgood_server.node.pages.digest import LEAF_PAGES, page_digest
 
 GAP_TOLERANCE_MS: Final = MINUTE_MS  # a distance between samples may exceed their tier's interval by this much
@@ -34,22 +34,22 @@ T = TypeVar("T")
 class GapOffers(NamedTuple):
     """What the other members offer for one gap."""
 
-    by_member: dict[str, Offer]
+    by_member: dict[str, SampleOffer]
     has_complete_source: bool  # a member that has no gap in this range has responded
     is_conclusive: bool  # there is a complete source, or all members have responded
 
 
-def _leaves_gap(offer: Offer, hole: Gap) -> bool:
+def _leaves_gap(offer: SampleOffer, hole: Gap) -> bool:
     """Returns whether the offered sample is older than thinning explains, which means that its member has a gap too."""
-    return hole.until_ms - offer.place.until_ms > SPANS_MS[offer.level] + GAP_TOLERANCE_MS
+    return hole.until_ms - offer.newest_sample.until_ms > SPANS_MS[offer.tier] + GAP_TOLERANCE_MS
 
 
-def _rank_offer(hole: Gap, member_offer: tuple[str, Offer]) -> tuple[int, ...]:
+def _rank_offer(hole: Gap, member_offer: tuple[str, SampleOffer]) -> tuple[int, ...]:
     """Ranks offers without a gap highest, preferring a finer tier and then ready deltas. Others rank by version."""
     _, offer = member_offer
     if _leaves_gap(offer, hole):
-        return 0, offer.place.lvc
-    return 1, -offer.level, offer.has_rows
+        return 0, offer.newest_sample.lvc
+    return 1, -offer.tier, offer.has_rows
 
 
 def _digests(state: StateRef, pages: range) -> list[bytes]:
@@ -69,7 +69,7 @@ class SampleSweep:
         self.waits_for_sampler = False
 
     async def run(self) -> None:
-        async for gaps in self._sweep.gap_batches(Kind.SAMPLES):
+        async for gaps in self._sweep.gap_batches(GapKind.SAMPLES):
             settled_gaps = []
             # Include version `high`, because this node did not sample the state that a snapshot transfer installed.
             inclusive_gaps = [gap._replace(high=gap.high + 1) for gap in gaps]
@@ -88,8 +88,8 @@ class SampleSweep:
 
     async def _with_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
         """Runs throttled work on the archive's thread. Returns None if the file of samples is unavailable."""
-        task = partial(self._archivist.archive.of_samples, gap.uid, work, None)
-        outcome: T | None = await self._archivist.thread.do_gently(task, THROTTLE_RATIO)
+        task = partial(self._archivist.archive.run_on_samples, gap.uid, work, None)
+        outcome: T | None = await self._archivist.thread.do_throttled(task, THROTTLE_RATIO)
         self._sweep.raise_if_interrupted()
         return outcome
 
@@ -136,7 +136,7 @@ class SampleSweep:
                 if offer is not None and await self._extend_chain(hole, peer, offer):
                     self._sweep.has_stored |= peer not in self._sweep.waiting_for
                     continue
-            except Rejected as error:
+            except HistoryRejected as error:
                 self._sweep.mark_failed(peer, error)
                 continue
             await self._close_hole(hole, is_filled=offer is None and offers.has_complete_source)
@@ -147,9 +147,9 @@ class SampleSweep:
         """Records that no more samples are available for a hole. Unless it `is_filled`, its history is lost."""
         await self._store(hole, partial(sample_copy.close, hole=hole, is_filled=is_filled))
         if not is_filled:
-            await self._archivist.thread.do(partial(self._archivist.archive.give_up, hole, Kind.SAMPLES))
+            await self._archivist.thread.do(partial(self._archivist.archive.abandon_gap, hole, GapKind.SAMPLES))
 
-    async def _extend_chain(self, hole: Gap, peer: str, offer: Offer) -> bool | None:
+    async def _extend_chain(self, hole: Gap, peer: str, offer: SampleOffer) -> bool | None:
         """Takes one step to extend the chain of deltas backwards into a hole.
 
         Returns False or None if this node cannot store the result. If the member fails, it returns True, so that the
@@ -168,25 +168,25 @@ class SampleSweep:
             return False
         newer_state = newer_state._replace(at_ms=hole.until_ms)
         if is_bridged:
-            return await self._store(hole, partial(sample_copy.open_up, hole=hole, upper=newer_state))
+            return await self._store(hole, partial(sample_copy.split_chain_at_hole, hole=hole, upper=newer_state))
         if (older_state := await self._fetch_state(peer, newer_state, offer)) is None:
             return True
         return await self._store(
             hole, partial(sample_copy.add_bridge, upper=newer_state, older=older_state, offer=offer)
         )
 
-    async def _fetch_state(self, peer: str, newer_state: StateRef, offer: Offer) -> StateRef | None:
+    async def _fetch_state(self, peer: str, newer_state: StateRef, offer: SampleOffer) -> StateRef | None:
         """Downloads a member's sample, transferring only the pages that differ from the local state.
 
-        Returns None if the member fails. Raises Rejected if the checksum is wrong.
+        Returns None if the member fails. Raises HistoryRejected if the checksum is wrong.
         """
         uid = newer_state.uid
-        lvc = offer.place.lvc
+        lvc = offer.newest_sample.lvc
         thread = self._archivist.thread
         if (facts := await self._sweep.request(peer, messages.GetSample(uid, lvc))) is None:
             return None
         state = self._partial_states.get(uid, newer_state)
-        state = state._replace(lvc=lvc, epoch=facts.epoch, size=facts.size, at_ms=offer.place.made_ms)
+        state = state._replace(lvc=lvc, epoch=facts.epoch, size=facts.size, at_ms=offer.newest_sample.made_ms)
         pages_per_request = max(1, min(LEAF_PAGES, PARCEL_BYTES // state.heap.page_size))
         for leaf in sorted({*facts.leaves, *state.leaves}):
             for first in range(leaf * LEAF_PAGES, (leaf + 1) * LEAF_PAGES, pages_per_request):
@@ -200,10 +200,10 @@ class SampleSweep:
                 state = updated_state
         self._partial_states.clear()
         if await thread.do(state.checksum) != facts.checksum:
-            raise Rejected(f"the sample of version {lvc} does not have its checksum", uid)
+            raise HistoryRejected(f"the sample of version {lvc} does not have its checksum", uid)
         return state
 
 
 def _remove_gaps(runs: Runs, gaps: list[Gap]) -> None:
-    runs.gaps.remove(Kind.SAMPLES, gaps)
+    runs.gaps.remove(GapKind.SAMPLES, gaps)
     runs.commit()

@@ -8,15 +8,15 @@ from typing import Protocol
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.history import messages
-from lastgood_server.cluster.history.complete import History
+from lastgood_server.cluster.history.complete import ClusterHistory
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.gaps import Gap, Kind
+from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sample_copy import Offer
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.sample_copy import SampleOffer
+from lastgood_server.node.archive.step import ReverseDelta
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
@@ -26,27 +26,27 @@ from lastgood_server.node.reads.pinned import PinnedVersion
 class LocalReads(Protocol):
     """Reads of this node's own history; see cluster/service/reading/reads.py."""
 
-    history: History
+    history: ClusterHistory
 
-    async def pin_own(self, space: str, lvc: int) -> PinnedVersion: ...
+    async def pin_local_version(self, space: str, lvc: int) -> PinnedVersion: ...
 
-    async def own_steps(self, pinned: PinnedVersion, steps_max: int) -> list[Back]: ...
+    async def local_steps_back(self, pinned: PinnedVersion, steps_max: int) -> list[ReverseDelta]: ...
 
 
 def _make_offers(
     archive: Archive, query: messages.GetSamples, knows_gaps: bool
-) -> list[tuple[Offer | None, bool]] | None:
+) -> list[tuple[SampleOffer | None, bool]] | None:
     """Builds the response to `GetSamples` on the archive's thread. Returns None if the archive fails meanwhile."""
 
     def has_no_gap(runs: Runs, gap: Gap) -> bool:
-        return runs.gaps.is_complete and not runs.gaps.overlap(Kind.SAMPLES, gap)
+        return runs.gaps.is_complete and not runs.gaps.overlaps(GapKind.SAMPLES, gap)
 
     failures_before = archive.failures
-    offers: list[tuple[Offer | None, bool]] = []
+    offers: list[tuple[SampleOffer | None, bool]] = []
     for gap in query.gaps:
         make_offer = partial(sample_copy.offer_for, gap=gap, since_ms=query.since_ms, with_rows=query.with_rows)
         is_complete = knows_gaps and archive.changes.do(partial(has_no_gap, gap=gap), False)
-        offers.append((archive.of_samples(gap.uid, make_offer, None), is_complete))
+        offers.append((archive.run_on_samples(gap.uid, make_offer, None), is_complete))
     return offers if archive.samples.opened is not None and archive.failures == failures_before else None
 
 
@@ -78,7 +78,7 @@ class HistoryServer:
 
     async def read_history(self, args: messages.ReadHistory, reply: Reply) -> None:
         if self._archivist is not None:
-            await self._archivist.thread.quiet()
+            await self._archivist.thread.wait_until_readable()
         response = None if self._replica.state_invalid else await self._respond(args.query)
         if response is None:
             raise ProblemError("conflict", "this node cannot read that history now")
@@ -116,21 +116,21 @@ class HistoryServer:
     def _has_applied_version(self, uid: int, lvc: int) -> bool:
         """Returns whether this node has applied version `lvc`. It may lag behind the requesting member."""
         key = self._machine.of_versions.key_of(uid)
-        version = None if key is None else self._machine.of_versions.present(key)
+        version = None if key is None else self._machine.of_versions.current_version(key)
         if version is None:
             return False
         _, _, current_lvc = version
         return current_lvc >= lvc
 
-    async def _read_steps(self, query: messages.GetSteps) -> list[Back] | None:
+    async def _read_steps(self, query: messages.GetSteps) -> list[ReverseDelta] | None:
         if (key := self._machine.of_versions.key_of(query.uid)) is None:
             return None
-        pinned = await self._reads.pin_own(key, query.lvc)
+        pinned = await self._reads.pin_local_version(key, query.lvc)
         if pinned.uid != query.uid:
             return []
-        first_steps = await self._reads.own_steps(pinned, 1)
+        first_steps = await self._reads.local_steps_back(pinned, 1)
         is_finer = first_steps and first_steps[0].lvc > query.above
-        return await self._reads.own_steps(pinned, query.steps_max) if is_finer else []
+        return await self._reads.local_steps_back(pinned, query.steps_max) if is_finer else []
 
     async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
         has_applied = self._machine.applied_index >= query.index

@@ -20,11 +20,11 @@ from lastgood_server.cluster.integrity.page_references import PageReference, fin
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import Repairable
-from lastgood_server.node.pages.heap import HASHED, Heap, HeapSet, RottenSlot, StillRotten
+from lastgood_server.node.pages.heap import HASHED, CorruptSlot, Heap, HeapSet, SlotStillCorrupt
 
 log = get_log("cluster.repair")
 
@@ -125,7 +125,7 @@ class Repairer:
         self._waiters: list[tuple[Repairable, list[RepairCallback]]] = []
         self._wake = asyncio.Event()
         machine.repairs = True
-        heaps.tell_rotten(self.report_corrupt_slot)
+        heaps.set_corruption_callback(self.report_corrupt_slot)
 
     # ------------------------------------------------------------ interface
 
@@ -161,7 +161,9 @@ class Repairer:
         return f"{page.location} is corrupt on this node: {page.last_error}"
 
     def _page_of(self, damage: Repairable | None) -> CorruptPage | None:
-        return self._corrupt_pages.get((damage.heap.page_size, damage.slot)) if isinstance(damage, RottenSlot) else None
+        return (
+            self._corrupt_pages.get((damage.heap.page_size, damage.slot)) if isinstance(damage, CorruptSlot) else None
+        )
 
     # ------------------------------------------------------------ repair rounds
 
@@ -233,7 +235,7 @@ class Repairer:
             try:
                 fetch = partial(self._fetch, peer, heap.page_size, _build_request_rows(missing_pages))
                 contents = await in_thread(self._pool.submit, self._post, fetch)
-            except (OSError, Damaged) as error:
+            except (OSError, InvalidTransferData) as error:
                 self._unreachable_peers.add(peer.id)
                 errors.append(f"{peer.id} is unreachable ({error})")
                 continue
@@ -258,7 +260,7 @@ class Repairer:
         """Writes the received pages. The heap removes each repaired slot from its set of corrupt slots."""
         try:
             await in_thread(self._pool.submit, self._post, partial(heap.restore, data_by_slot))
-        except StillRotten as error:
+        except SlotStillCorrupt as error:
             errors.append(str(error))
         except asyncio.CancelledError:
             raise
@@ -323,7 +325,7 @@ class Repairer:
         for damage, pending_callback in self._waiters:
             if not pending_callback:
                 continue
-            if damage.settled:
+            if damage.is_resolved:
                 (callback,) = pending_callback
                 pending_callback.clear()
                 callback(None)
@@ -333,8 +335,11 @@ class Repairer:
 
 
 def _build_request_rows(pages: list[CorruptPage]) -> np.ndarray:
-    """Builds a frames.WANT row for each page. Each round uses another reference as a hint for finding the page."""
-    rows = np.zeros(len(pages), frames.WANT)
+    """Builds a frames.REPAIR_REQUEST_ROW for each page.
+
+    Each round uses another reference as a hint for finding the page.
+    """
+    rows = np.zeros(len(pages), frames.REPAIR_REQUEST_ROW)
     for row, page in zip(rows, pages, strict=True):
         row["digest"] = page.heap.digests[page.slot]
         if page.references:

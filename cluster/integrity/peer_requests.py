@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.frames import Damaged, FrameKind
+from lastgood_server.cluster.transfer.frames import FrameKind, InvalidTransferData
 from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.cluster.transfer.wire import dial
 from lastgood_server.node.pages.digest import page_digest
@@ -23,22 +23,27 @@ def fetch_pages(
 ) -> list[bytes | None]:
     """Returns the verified content of each requested page, or None for a page that `peer` does not have.
 
-    `request_rows` has the type frames.WANT, and the pages must fit into one frame. Raises OSError if the peer is
-    unreachable, or Damaged if it violates the protocol.
+    `request_rows` has the type frames.REPAIR_REQUEST_ROW, and the pages must fit into one frame. Raises OSError if the
+    peer is unreachable, or InvalidTransferData if it violates the protocol.
     """
-    request = frames.encode_frame(FrameKind.FIND_PAGES, REQUEST_ID, frames.encode_wants(page_size, request_rows))
+    request = frames.encode_frame(
+        FrameKind.FIND_PAGES, REQUEST_ID, frames.encode_repair_requests(page_size, request_rows)
+    )
     kind, body = _send_request(context, peer, "", request)
     if kind is not FrameKind.FOUND_PAGES:
-        raise Damaged(f"expected pages, got {kind.name}")
-    pages = frames.decode_found(body, len(request_rows), page_size)
+        raise InvalidTransferData(f"expected pages, got {kind.name}")
+    pages = frames.decode_found_pages(body, len(request_rows), page_size)
     for page, row in zip(pages, request_rows, strict=True):
         if page is not None and page_digest(page) != row["digest"].tobytes():
-            raise Damaged(f"a page from {peer.id} does not match its digest")
+            raise InvalidTransferData(f"a page from {peer.id} does not match its digest")
     return pages
 
 
 def has_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
-    """Returns whether `peer` can serve a state that includes the entry `index_min`. Raises OSError or Damaged."""
+    """Returns whether `peer` can serve a state that includes the entry `index_min`.
+
+    Raises OSError or InvalidTransferData.
+    """
     request = frames.encode_control(FrameKind.GET_MANIFEST, frames.GetManifest(index_min, b""), REQUEST_ID)
     response_kind, _ = _send_request(context, peer, "probe", request)
     return response_kind is FrameKind.MANIFEST
@@ -67,7 +72,7 @@ def _send_request(
         body = connection.receive_body(header)
         if header.kind is not FrameKind.WELCOME:
             refusal = frames.decode_control(header.kind, body) if header.kind is FrameKind.REFUSED else header.kind.name
-            raise Damaged(f"the handshake was refused: {refusal}")
+            raise InvalidTransferData(f"the handshake was refused: {refusal}")
         connection.send(frame)
         for _ in range(WAIT_FRAMES_MAX):
             header = connection.receive_header()
@@ -76,4 +81,4 @@ def _send_request(
                 return header.kind, body
     finally:
         connection.release()
-    raise Damaged(f"the peer responded with WAIT {WAIT_FRAMES_MAX} times in a row")
+    raise InvalidTransferData(f"the peer responded with WAIT {WAIT_FRAMES_MAX} times in a row")

@@ -24,7 +24,7 @@ from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Threads, in_thread
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.scrub import ScrubReport, Steps, heap_steps, journal_steps, row_steps, undo_steps
@@ -77,17 +77,17 @@ class NodeRepairs:
             machine=storage.machine,
             heaps=storage.heaps,
             peers=transfers.peers,
-            fetch=partial(fetch_pages, transfers.link),
+            fetch=partial(fetch_pages, transfers.transfer_context),
             pool=self._repair_pool,
             post=post,
-            emit_event=feed.add_own,
+            emit_event=feed.add_local_event,
             on_fatal=on_fatal,
             on_stuck=self._on_apply_blocked,
         )
         self.damages = LogDamages(
             journal=storage.journal,
             keeper=keeper,
-            drop_segment=replica.cut_journal,
+            drop_segment=replica.drop_journal_through,
             on_undo_damage=self._on_undo_damage,
         )
         self.scrubber = Scrubber(
@@ -111,7 +111,9 @@ class NodeRepairs:
         return [
             journal_steps(storage.journal, report, damages.report_journal_damage),
             row_steps(self._keeper.checkpointer, report, damages.report_checkpoint_damage),
-            undo_steps(lambda: storage.machine.registry.book, storage.stored.undo, report, damages.report_undo_damage),
+            undo_steps(
+                lambda: storage.machine.registry.undo_book, storage.stored.undo, report, damages.report_undo_damage
+            ),
             heap_steps(storage.heaps, report),
         ]
 
@@ -128,7 +130,7 @@ class NodeRepairs:
         undo = self._storage.stored.undo
         if isinstance(damage, LocalCorruption):
             self.damages.on_damage(Corrupt(undo.path, 0, "this node's undo log", str(damage)))
-        elif undo.holds(damage.path):
+        elif undo.contains_file(damage.path):
             self.damages.on_damage(damage)
 
     async def run(self) -> None:
@@ -170,10 +172,10 @@ class NodeRepairs:
         blocked_index = self._storage.machine.applied_index + 1
         try:
             for peer in self._transfers.peers():
-                probe = partial(self._probe, self._transfers.link, peer, blocked_index)
+                probe = partial(self._probe, self._transfers.transfer_context, peer, blocked_index)
                 try:
                     is_peer_ahead = await in_thread(self._repair_pool.submit, self._post, probe)
-                except (OSError, Damaged) as error:
+                except (OSError, InvalidTransferData) as error:
                     log.info("repair.not_probed", peer=peer.id, reason=str(error))
                     continue
                 if is_peer_ahead:
@@ -193,7 +195,7 @@ class NodeRepairs:
         if self._replica.leader is not None and all(peer.reachable for peer in peers):
             self.on_state_damaged(f"the undo log is damaged: {damage}")
 
-    def sample(self, metrics: Metrics) -> None:
+    def update_repair_metrics(self, metrics: Metrics) -> None:
         repair_counts = self.repairer.counts
         scrub_counts = self.scrubber.counts
         metrics.counters["pages_found_rotten"] = repair_counts.detected

@@ -111,9 +111,9 @@ class Scrubber:
                 continue
             bytes_before = report.nbytes
             try:
-                findings = await in_thread(self._pool.submit, self._post, step.look)
+                findings = await in_thread(self._pool.submit, self._post, step.read_data)
             except BaseException:
-                step.drop()
+                step.cancel()
                 raise
             step.finish(findings)
             self.counts.nbytes += report.nbytes - bytes_before

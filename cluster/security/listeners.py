@@ -101,7 +101,7 @@ class TlsListener:
 Listener = asyncio.Server | TlsListener
 
 
-def listening(address: tuple[str, int], *, backlog: int) -> socket.socket:
+def create_listening_socket(address: tuple[str, int], *, backlog: int) -> socket.socket:
     """Creates a listening socket. `::` means all addresses, including IPv4. Raises OSError."""
     host, port = address
     if host == "::":
@@ -128,7 +128,7 @@ async def listen_on(
     """
     loop = asyncio.get_running_loop()
     if host == "::":
-        bind_options: dict[str, Any] = {"sock": listening((host, port), backlog=backlog)}
+        bind_options: dict[str, Any] = {"sock": create_listening_socket((host, port), backlog=backlog)}
     else:
         bind_options = {"host": host, "port": port, "reuse_address": True}
     if tls is None:

@@ -55,7 +55,7 @@ class RotatingContext(ssl.SSLContext):
 class NodeTls:
     """Provides the TLS contexts of one node, which remain the same objects across reloads.
 
-    - `between_server` and `between_client` are for mutual TLS 1.3 between nodes.
+    - `peer_server` and `peer_client` are for mutual TLS 1.3 between nodes.
     - `http_server` accepts TLS 1.2 or later, and requests no client certificate.
     - `http_client` connects to the HTTP API of other nodes.
 
@@ -68,7 +68,7 @@ class NodeTls:
         self.on_handshake_failed: Callable[[ssl.SSLError], None] = lambda error: None  # called for asyncio's listeners
         self._ssl_object_class = _reporting_ssl_object(lambda error: self.on_handshake_failed(error))
         self._contexts = [RotatingContext(context) for context in self._load()]
-        self.between_server, self.between_client, self.http_server, self.http_client = self._contexts
+        self.peer_server, self.peer_client, self.http_server, self.http_client = self._contexts
 
     def reload(self) -> None:
         """Reloads the files for new connections. If it raises TlsError, the previous contexts stay in effect."""
@@ -90,7 +90,7 @@ class NodeTls:
         http_client.minimum_version = ssl.TLSVersion.TLSv1_3
         _load_ca(http_client, files)
         certificate = _self_test(server, client, files)
-        names = node_names(certificate)
+        names = node_ids_in_certificate(certificate)
         if self._node_id not in names:
             subjects = ", ".join(sorted(names)) or "no node"
             raise TlsError(f"tls_cert {files.cert}: it was issued for {subjects}, but this node is {self._node_id}")
@@ -131,7 +131,7 @@ def create_peer_contexts(*, cert: str, key: str, ca: str) -> tuple[ssl.SSLContex
     return server, client
 
 
-def node_names(certificate: Mapping[str, Any]) -> frozenset[str]:
+def node_ids_in_certificate(certificate: Mapping[str, Any]) -> frozenset[str]:
     """Returns the node IDs in a certificate, which has the format of `getpeercert`."""
     alt_names = certificate.get("subjectAltName", ())
     uris = {value for kind, value in alt_names if kind == "URI" and value.startswith(NODE_URI)}

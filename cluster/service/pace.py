@@ -41,7 +41,7 @@ class LoopBudget:
         self._deadline_s = 0.0  # the earliest time at which the tick can expire
         self._cpu_deadline_s: float | None = None
 
-    def spent(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Returns whether the current tick has no time left, in which case the caller retries in the next one."""
         now_s = self._clock_s()
         if not self._is_tick_started:
@@ -64,11 +64,11 @@ class LoopBudget:
 
     async def wait(self) -> float:
         """Waits, in order of arrival, for a tick that has time left. Returns the waiting time in seconds."""
-        if not self.spent():
+        if not self.is_exhausted():
             return 0.0
         started_s = self._loop.time()
         await asyncio.sleep(0)
-        while self.spent():
+        while self.is_exhausted():
             await asyncio.sleep(0)
         return self._loop.time() - started_s
 
@@ -89,10 +89,10 @@ class Outbox:
 
     def add(self, send: Callable[[], None]) -> None:
         if not self._pending_sends and not self._deferred:
-            asyncio.get_running_loop().call_soon(self.empty)
+            asyncio.get_running_loop().call_soon(self.flush_sends)
         self._pending_sends.append(send)
 
-    def empty(self) -> None:
+    def flush_sends(self) -> None:
         sends = self._pending_sends
         self._pending_sends = []
         self._deferred = False
@@ -105,42 +105,42 @@ class ByteBudget:
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.held = 0
+        self.reserved_bytes = 0
 
-    def take(self, nbytes: int) -> bool:
+    def try_reserve(self, nbytes: int) -> bool:
         """Reserves `nbytes`. Returns False, and reserves nothing, if that would exceed the limit."""
-        if self.held + nbytes > self.bytes_max:
+        if self.reserved_bytes + nbytes > self.bytes_max:
             return False
-        self.held += nbytes
+        self.reserved_bytes += nbytes
         return True
 
-    def give_back(self, nbytes: int) -> None:
-        self.held -= nbytes
+    def release_bytes(self, nbytes: int) -> None:
+        self.reserved_bytes -= nbytes
 
 
-class Places:
+class ConcurrencyLimit:
     """A context manager that limits concurrent requests. At the limit, it raises ProblemError (rate_limited)."""
 
     def __init__(self, limit: int, error_suffix: str) -> None:
         """The error message consists of the number of running requests, followed by `error_suffix`."""
-        self.taken = 0
+        self.active_count = 0
         self._limit = limit
         self._error_suffix = error_suffix
 
     def __enter__(self) -> None:
-        if self.taken >= self._limit:
-            raise ProblemError("rate_limited", f"{self.taken} {self._error_suffix}")
-        self.taken += 1
+        if self.active_count >= self._limit:
+            raise ProblemError("rate_limited", f"{self.active_count} {self._error_suffix}")
+        self.active_count += 1
 
     def __exit__(self, *exc_info: object) -> None:
-        self.taken -= 1
+        self.active_count -= 1
 
 
 class ListingQueue:
     """Bounds the listings of a node. Each running listing holds a page in memory and takes time from every tick."""
 
     def __init__(self, accepted_max: int = 128, running_max: int = 16) -> None:
-        self._accepted = Places(accepted_max, "listings are in progress, which is this node's limit")
+        self._accepted = ConcurrencyLimit(accepted_max, "listings are in progress, which is this node's limit")
         self._running = asyncio.Semaphore(running_max)
 
     @asynccontextmanager

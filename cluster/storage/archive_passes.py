@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from lastgood_server.cluster.storage.archive_thread import REST, ArchiveThread
+from lastgood_server.cluster.storage.archive_thread import BACKGROUND_PAUSE_FACTOR, ArchiveThread
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.archive import erasure, inspection
 from lastgood_server.node.archive.deltas import StateRef
+from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS, TIER_RETENTION_MS
 from lastgood_server.node.archive.sampling import Samples
-from lastgood_server.node.archive.shelves import DAY_MS, KEPT_MS, MINUTE_MS
 from lastgood_server.node.archive.store import ChainHead
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.machine import StateMachine
@@ -64,7 +64,7 @@ class ArchivePasses:
         """The time before which no history is retained. It uses this node's clock, because log time stops
         while idle.
         """
-        return max(0, self._wall_ms() - min(self.age_ms_max or KEPT_MS[-1], KEPT_MS[-1]))
+        return max(0, self._wall_ms() - min(self.age_ms_max or TIER_RETENTION_MS[-1], TIER_RETENTION_MS[-1]))
 
     async def tick(self) -> None:
         archive = self._archive
@@ -90,7 +90,7 @@ class ArchivePasses:
         heads: list[tuple[int, ChainHead]] = await thread.do(partial(archive.samples.do, find_heads, []))
         for uid, head in heads:
             if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
-                await thread.do_gently(
+                await thread.do_throttled(
                     partial(archive.samples.do, partial(_anchor_at_head, head=head, state=state), None)
                 )
         await thread.do_steps(erasure.erase(archive, before_ms, bytes_max))
@@ -103,7 +103,7 @@ class ArchivePasses:
         have it.
         """
         if abs(self._wall_ms() - self._scrubbed_ms) >= DAY_MS:
-            await self.verify(REST)
+            await self.verify(BACKGROUND_PAUSE_FACTOR)
 
     async def verify(self, pause_factor: int = 0) -> list[str]:
         """Reads the whole archive and returns the damage that was found."""

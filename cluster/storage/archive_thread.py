@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
-from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
+from lastgood_server.cluster.threads import Post, Threads, drain_slices, in_thread
 from lastgood_server.node.machine import StateMachine
 
 BUSY_POLL_S: Final = 0.002
 # Background work is throttled, because the event loop needs the GIL: each task is followed by a pause of this multiple
 # of its CPU time.
-REST: Final = 20
+BACKGROUND_PAUSE_FACTOR: Final = 20
 SHORT_PAUSE_FACTOR: Final = 3  # for work that would otherwise fall behind
 PAUSE_S_MAX: Final = 1.0
 SLICE_S: Final = 0.01  # the CPU time that a long scan may use between pauses
@@ -46,7 +46,7 @@ class ArchiveThread:
     async def do(self, work: Callable[[], T]) -> T:
         return await in_thread(self._pool.submit, self._post, work)
 
-    async def do_gently(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
+    async def do_throttled(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
         """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
 
         def run_timed() -> tuple[T, float]:
@@ -65,18 +65,18 @@ class ArchiveThread:
             until_s = self._work_s() + SLICE_S
             return any(self._work_s() > until_s for _ in steps)
 
-        while await self.do_gently(run_slice, pause_factor):
+        while await self.do_throttled(run_slice, pause_factor):
             pass
 
-    async def quiet(self) -> None:
+    async def wait_until_readable(self) -> None:
         """Waits until no log entry is partly applied. Any other `await` ends that guarantee."""
         while self._machine.busy:
             await asyncio.sleep(BUSY_POLL_S)
 
     async def read_in_slices(self, start_read: Callable[[], Iterator[Any]]) -> Any:
         """Runs a long read of the node's state on the loop, in slices."""
-        await self.quiet()
-        return await drained(start_read(), self._now, self.quiet)
+        await self.wait_until_readable()
+        return await drain_slices(start_read(), self._now, self.wait_until_readable)
 
     def shutdown(self, work: Callable[[], object]) -> None:
         """Runs a final task, and blocks until the thread has exited."""
@@ -105,7 +105,7 @@ class ChangeTracker:
     @property
     def first_unsampled_ms(self) -> int:
         """The time of the first log entry since `take_unsampled`, or 0 if there was none."""
-        return self._first_unsampled_ms or self._machine.went_on_ms
+        return self._first_unsampled_ms or self._machine.first_new_entry_ms
 
     def take_unsampled(self) -> set[int]:
         self.collect()

@@ -19,7 +19,7 @@ import msgspec
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.node.checkpoint.recovery import CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER
+from lastgood_server.node.checkpoint.recovery import CHECKPOINT_DIRECTORY, HEAP_DIRECTORY, UNDO_DIRECTORY
 from lastgood_server.wal.disk import Disk, install_file
 
 log = get_log("cluster.state")
@@ -29,7 +29,7 @@ DAMAGED: Final = "damaged"
 
 SET_ASIDE_DIRECTORY: Final = "damaged"
 INVALID_MARKER_FILE: Final = "void"
-STATE_FOLDERS: Final = (CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER, "transfer")
+STATE_DIRECTORIES: Final = (CHECKPOINT_DIRECTORY, HEAP_DIRECTORY, UNDO_DIRECTORY, "transfer")
 
 
 class LostState:
@@ -85,7 +85,7 @@ class LostState:
         except OSError as error:  # a full disk; without the mark, only a restart right now would use the old state
             log.error("state.not_marked", error=error)
         self.on_lost()
-        self._replica.copy_state_again()
+        self._replica.discard_and_fetch_state()
 
     def _on_state_fetched(self) -> None:
         log.info("state.fetched", kind=self.kind, applied=self._replica.applied_index)
@@ -133,7 +133,7 @@ def set_aside(disk: Disk, directory: str) -> None:
     If an earlier attempt has left files there, those are kept as evidence, and the current files are deleted instead.
     """
     is_first_attempt = not _set_aside_files(disk, directory)
-    for name in STATE_FOLDERS:
+    for name in STATE_DIRECTORIES:
         subdirectory = f"{directory}/{name}"
         for file in list_if_exists(disk, subdirectory):
             if is_first_attempt:
@@ -156,7 +156,7 @@ def clear_invalid_marker(disk: Disk, directory: str) -> None:
 
 
 def _set_aside_files(disk: Disk, directory: str) -> list[str]:
-    subdirectories = [f"{directory}/{SET_ASIDE_DIRECTORY}/{name}" for name in STATE_FOLDERS]
+    subdirectories = [f"{directory}/{SET_ASIDE_DIRECTORY}/{name}" for name in STATE_DIRECTORIES]
     return [f"{subdirectory}/{file}" for subdirectory in subdirectories for file in list_if_exists(disk, subdirectory)]
 
 

@@ -22,15 +22,15 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Pool, Post
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer, Storage
 from lastgood_server.node.checkpoint.recovery import (
-    CHECKPOINT_FOLDER,
-    HEAP_FOLDER,
-    JOURNAL_FOLDER,
+    CHECKPOINT_DIRECTORY,
+    HEAP_DIRECTORY,
+    JOURNAL_DIRECTORY,
     open_storage,
-    require_pages,
+    verify_heap_sample,
 )
 from lastgood_server.node.checkpoint.store import CheckpointTarget
 from lastgood_server.node.log.commands import COMMAND_BYTES_MAX
-from lastgood_server.node.log.levels import THIS, Build
+from lastgood_server.node.log.levels import THIS_BUILD, Build
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.state.image import Base
@@ -57,7 +57,7 @@ class StorageSystem:
     work_ms: Callable[[], float]  # a clock with an arbitrary origin, which times the slices of apply
     open_store: Callable[..., CheckpointTarget]
     heap_options: dict[str, Any]
-    build: Build = THIS
+    build: Build = THIS_BUILD
 
 
 def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
@@ -75,17 +75,19 @@ def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post)
         raise startup_errors.identity_damaged(config.id, directory, f"The identity is damaged: {damage}") from damage
     had_identity = identity is not None
     has_journal = any(
-        name.endswith(SUFFIX) for name in lost_state.list_if_exists(disk, f"{directory}/{JOURNAL_FOLDER}")
+        name.endswith(SUFFIX) for name in lost_state.list_if_exists(disk, f"{directory}/{JOURNAL_DIRECTORY}")
     )
     if had_identity and not has_journal:
         raise startup_errors.journal_missing(config.id, directory)
     if identity is None:
-        if has_journal and not disk.exists(f"{directory}/{identities.STAGED}"):
-            raise startup_errors.identity_damaged(config.id, directory, f"{directory}/{identities.NAME} is missing")
+        if has_journal and not disk.exists(f"{directory}/{identities.STAGED_IDENTITY_FILE}"):
+            raise startup_errors.identity_damaged(
+                config.id, directory, f"{directory}/{identities.IDENTITY_FILE} is missing"
+            )
         identity = identities.stage(disk, directory, **ids)
     storage = NodeStorage(config, system, pool, post, owner=bytes.fromhex(identity.incarnation))
     if not had_identity:
-        identities.settle(disk, directory)
+        identities.activate_staged(disk, directory)
     return identity, storage
 
 
@@ -109,7 +111,7 @@ class NodeStorage:
         segment_bytes = config.journal_segment_bytes()
         journal_config = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
         try:
-            self.journal = RaftJournal.open(self._disk, f"{directory}/{JOURNAL_FOLDER}", journal_config, owner)
+            self.journal = RaftJournal.open(self._disk, f"{directory}/{JOURNAL_DIRECTORY}", journal_config, owner)
         except Corrupt as damage:
             raise startup_errors.journal_damaged(config.id, directory, damage) from damage
         undo_config = UndoConfig(segment_bytes=config.undo_segment_bytes())
@@ -155,9 +157,9 @@ class NodeStorage:
             except (ValueError, LookupError, InvariantViolation, struct.error) as error:
                 # The checksums are right, but the parts contradict each other: written by another version, or a mix of
                 # two copies.
-                self.damage = f"{self._directory}/{CHECKPOINT_FOLDER} does not fit together: {error}"
+                self.damage = f"{self._directory}/{CHECKPOINT_DIRECTORY} does not fit together: {error}"
             self._close_files()
-        if not self._config.others and self._is_journal_compacted:
+        if not self._config.other_peers and self._is_journal_compacted:
             raise startup_errors.only_copy_damaged(self._config.id, self._directory, self.damage)
         log.error("node.state_damaged", damage=self.damage, fetches=self._is_journal_compacted)
         lost_state.mark_invalid(self._disk, self._directory, self.damage)
@@ -167,8 +169,8 @@ class NodeStorage:
     def _open_files(self) -> None:
         disk = self._disk
         directory = self._directory
-        disk.makedirs(f"{directory}/{HEAP_FOLDER}")
-        self.heaps = HeapSet(disk, f"{directory}/{HEAP_FOLDER}", **self._system.heap_options)
+        disk.makedirs(f"{directory}/{HEAP_DIRECTORY}")
+        self.heaps = HeapSet(disk, f"{directory}/{HEAP_DIRECTORY}", **self._system.heap_options)
         self.stored = open_storage(
             disk,
             directory,
@@ -179,8 +181,8 @@ class NodeStorage:
             open_store=self._system.open_store,
             build=self._system.build,
         )
-        self.journal.on_disk_full(self.stored.ballast.give)
-        require_pages(self.heaps)
+        self.journal.on_disk_full(self.stored.ballast.release_bytes)
+        verify_heap_sample(self.heaps)
 
     def _close_files(self) -> None:
         stored: Storage | None = getattr(self, "stored", None)

@@ -25,21 +25,21 @@ from typing import Any, Final, TypeVar
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, ChangeTracker, log_ms
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, Gatherer, HeadReader, LogReader, Records
+from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, HeadReader, LogReader, RecordCollector, Records
+from lastgood_server.node.archive.retention_tiers import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.run import NewestVersion
 from lastgood_server.node.archive.run_lookup import newest_in
-from lastgood_server.node.archive.runs import Recorded, Runs, StateCopy, split_into_blocks
+from lastgood_server.node.archive.runs import ArchiveProgress, Runs, StateCopy, split_into_blocks
 from lastgood_server.node.archive.sampling import DiskBudget
-from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import LEAST_BYTES, Archive
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.pages.heap import RottenSlot
+from lastgood_server.node.pages.heap import CorruptSlot
 from lastgood_server.node.pages.page_table import read_leaves
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.undo.record import exact_bytes_max
 from lastgood_server.node.writes.catalogue import is_receiving
 from lastgood_server.wal.checks import Corrupt
-from lastgood_server.wal.undo_log import Extent, UndoFollower, UndoLog
+from lastgood_server.wal.undo_log import Extent, UndoLog, UndoLogCursor
 
 PERIOD_SHARE: Final = 4  # a period also ends when its records exceed 1/4 of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
@@ -67,11 +67,11 @@ def _copy_state(registry: Registry, uid: int) -> StateCopy | None:
         return None
     space, heap, slot = first_page
     prefix_bytes = exact_bytes_max(registry.level)
-    with suppress(RottenSlot):
+    with suppress(CorruptSlot):
         if not is_receiving(registry.spaces.name_of(uid)):
             if (nbytes := min(space.size, prefix_bytes)) <= heap.page_size:
                 return StateCopy(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[:nbytes]), prefix_bytes)
-            if (current_state := registry.spaces.present(uid)) is None:
+            if (current_state := registry.spaces.current_table(uid)) is None:
                 leaves = registry.by_uid[uid].table.leaves
             else:
                 _, _, leaves = current_state
@@ -92,7 +92,7 @@ def _copy_states(registry: Registry, uids: list[int]) -> tuple[list[int], dict[i
     return uids, copies
 
 
-def _records_by_block(gatherer: Gatherer, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
+def _records_by_block(gatherer: RecordCollector, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
     """Returns the changes of these spaces in small parts, because the event loop rarely gets the GIL during a task."""
     return [*split_into_blocks(gatherer.of(uids[0], uids[-1]), copies)]
 
@@ -122,7 +122,7 @@ class Recorder:
         self._registry = machine.registry  # the state that the unarchived records belong to
         self._invalid_registry: Registry | None = None  # a corrupt or diverged state, whose records are discarded
         # Position 0 retains the whole undo log until the file reveals where to resume. None means no archiving.
-        self._cursor: UndoFollower | None = undo.follow(0)
+        self._cursor: UndoLogCursor | None = undo.follow(0)
         self._startup_position = undo.tail  # earlier records were written before this process started
         self._runs: Runs | None = None  # the open file that the cursor belongs to
         self._lock = asyncio.Lock()  # held while a period is written or spaces are reconciled
@@ -157,7 +157,7 @@ class Recorder:
         if self._cursor is not None and not self._lock.locked():
             self._limit_lag(self._cursor, budget)
 
-    def _limit_lag(self, cursor: UndoFollower, budget: DiskBudget) -> None:
+    def _limit_lag(self, cursor: UndoLogCursor, budget: DiskBudget) -> None:
         """Makes the period due if many records are unarchived, and abandons them if there are too many to retain."""
         lag_bytes = self._undo.bytes_since(cursor.position or self._startup_position)
         is_stuck = budget.free_bytes <= 0 and (self._runs is None or self.is_failing)
@@ -290,7 +290,7 @@ class Recorder:
         async with self._unwritten_read_lock:
             if self._cursor is not None and self._undo.bytes_since(self._cursor.position) > UNWRITTEN_BYTES_MAX:
                 await self.end_period(urgent=True)
-            await self._thread.quiet()
+            await self._thread.wait_until_readable()
             if (
                 self._cursor is None
                 or self._registry is not self._machine.registry
@@ -317,20 +317,20 @@ class Recorder:
         cursor = self._cursor
         if self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNWRITTEN_BYTES_MAX):
             return await self._thread.do(work)
-        return await self._thread.do_gently(work)
+        return await self._thread.do_throttled(work)
 
     # ------------------------------------------------------------ writing a period
 
     async def _end_period(self) -> None:
-        await self._thread.quiet()
+        await self._thread.wait_until_readable()
         if self._runs is not self._archive.changes.opened:  # it was reopened after an error
-            self.update(self._archive.room)
+            self.update(self._archive.disk_budget)
         if self._registry is not self._machine.registry:
             # A snapshot transfer has replaced the state. The old one is still needed to archive its last records.
             await self._write_records(self._registry)
             self._adopt_current_registry()
             self._note_possible_gap()
-            await self._thread.quiet()
+            await self._thread.wait_until_readable()
         machine = self._machine
         cursor = self._cursor
         runs = self._runs
@@ -383,7 +383,7 @@ class Recorder:
         """
         until_ms, until_index = complete_until or (runs.recorded.until_ms, runs.recorded.until_index)
         # After a crash, the undo log reuses the positions that follow the last checkpoint.
-        recorded = Recorded(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
+        recorded = ArchiveProgress(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
 
         def record(opened: Runs) -> None:
             if opened is runs:
@@ -403,14 +403,14 @@ class Recorder:
         first_uid = 0
         held_cursor = self._undo.follow(self._cursor.position)
         while first_uid < NO_UID and self._cursor is not None and registry is not self._invalid_registry:
-            await self._thread.quiet()
-            gatherer = Gatherer(first_uid)
+            await self._thread.wait_until_readable()
+            gatherer = RecordCollector(first_uid)
             reconciled_uids += await self._write_pass(registry, gatherer, held_cursor.position)
             has_gap = has_gap or gatherer.has_gap
             first_uid = gatherer.stop_uid
         return reconciled_uids, has_gap
 
-    async def _write_pass(self, registry: Registry, gatherer: Gatherer, position: int) -> list[int]:
+    async def _write_pass(self, registry: Registry, gatherer: RecordCollector, position: int) -> list[int]:
         """Archives the records of as many spaces as the gatherer can hold. Returns the uids that this has
         reconciled.
         """
@@ -419,7 +419,7 @@ class Recorder:
         start = 0
         reconciled_uids: list[int] = []
         while start < len(uids) and uids[start] < gatherer.stop_uid:
-            await self._thread.quiet()
+            await self._thread.wait_until_readable()
             batch_uids, copies = _copy_states(registry, uids[start : start + SPACES_PER_BATCH])
             start += len(batch_uids)
             # The copies may include changes that were applied after the previous read.
@@ -465,7 +465,7 @@ class Recorder:
         if not self._reconcile_queue:
             return False
         async with self._lock:
-            await self._thread.quiet()
+            await self._thread.wait_until_readable()
             batch_uids = self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
             unreconciled = self._unreconciled
             gapless_since_ms = self.gapless_since_ms

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from lastgood_server.cluster.consensus.applying import REPLAYED
+from lastgood_server.cluster.consensus.applying import REPLAYED_SUFFIX
 from lastgood_server.cluster.storage.halt_file import HALTED, UNAPPLIABLE
 from lastgood_server.node.log.commands import Skip
 from lastgood_server.wal.checks import FailStop
@@ -37,10 +37,10 @@ def read_halt(disk: Disk, directory: str) -> Halt:
     match = UNAPPLIABLE.search(text)
     if match is None:
         return Halt()
-    return Halt(entry=int(match[1]), update=int(match[2] or 0), replayed=text.endswith(REPLAYED))
+    return Halt(entry=int(match[1]), update=int(match[2] or 0), replayed=text.endswith(REPLAYED_SUFFIX))
 
 
-def forget_halt(disk: Disk, directory: str) -> None:
+def delete_halt_file(disk: Disk, directory: str) -> None:
     with suppress(FileNotFoundError):
         disk.unlink(f"{directory}/{HALTED}")
     disk.fsync_dir(directory)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.node.checkpoint.recovery import JOURNAL_FOLDER
+from lastgood_server.node.checkpoint.recovery import JOURNAL_DIRECTORY
 from lastgood_server.wal.checks import Corrupt
 
 REJOIN_ADVICE: Final = (
@@ -35,7 +35,7 @@ def journal_damaged(node: str, directory: str, damage: Corrupt) -> FolderDamaged
 def journal_missing(node: str, directory: str) -> FolderDamaged:
     """Returns the error for a directory that has an identity, and must therefore once have had a journal."""
     return FolderDamaged(
-        f"{directory}/{JOURNAL_FOLDER} has no segment, though {directory} has been in use as {node}: "
+        f"{directory}/{JOURNAL_DIRECTORY} has no segment, though {directory} has been in use as {node}: "
         f"the votes that {node} gave and the entries that it acknowledged are gone, so it does not start. "
         "Nothing is lost as long as a majority of the members is whole. "
         f"{REJOIN_ADVICE.format(node=node, folder=directory)}"

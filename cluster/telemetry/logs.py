@@ -183,7 +183,7 @@ class _StdlibHandler(logging.Handler):
         EventLog(record.name).write(level, "library.message", **fields)
 
 
-def plain(error: BaseException) -> str:
+def format_error_for_user(error: BaseException) -> str:
     """Formats an error for users. An OSError is shown without its number, as in `FILE: Permission denied`."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror

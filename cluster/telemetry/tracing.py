@@ -23,7 +23,7 @@ import msgspec
 from lastgood.api import OPERATIONS
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.config import collector_address
-from lastgood_server.cluster.telemetry.logs import get_log, plain
+from lastgood_server.cluster.telemetry.logs import format_error_for_user, get_log
 
 if TYPE_CHECKING:
     from lastgood_server.node.machine import StateMachine
@@ -72,7 +72,7 @@ class Tracer:
         self._recent_syncs: deque[Interval] = deque(maxlen=RECENT_SYNCS_MAX)
         resource = {"service.name": "lastgood", "service.namespace": cluster_id, "service.instance.id": node_id}
         self._exporter = SpanExporter(collector_url, resource)
-        self.passing: str | None = None
+        self.outgoing_traceparent: str | None = None
         """The `traceparent` to send if the request that is being dispatched is forwarded to the leader."""
 
     def start_span(self, op: str, traceparent: str | None, reply: Reply) -> Reply:
@@ -80,7 +80,7 @@ class Tracer:
 
         Returns a reply callback that also ends the span, or `reply` itself if the request is not sampled.
         """
-        self.passing = None
+        self.outgoing_traceparent = None
         match = TRACEPARENT_PATTERN.fullmatch(traceparent) if traceparent is not None else None
         if match is not None:
             trace_id, parent_id, flags = match.groups()
@@ -94,7 +94,7 @@ class Tracer:
             return reply
         span_id = _new_span_id()
         start_ns = time.time_ns()
-        self.passing = f"00-{trace_id}-{span_id}-01"
+        self.outgoing_traceparent = f"00-{trace_id}-{span_id}-01"
 
         def end_span_and_reply(answer: Answer) -> None:
             # A batch is recorded just before its replies, so a write that was not refused belongs to the last batch.
@@ -153,15 +153,15 @@ class Tracer:
                 Span(trace_id, span_id, parent_id, name, kind, start_ns, end_ns, attributes or [], status or {})
             )
 
-    def batch_done(self, seconds: float) -> None:
+    def record_batch(self, seconds: float) -> None:
         """Records a batch that has just been applied, `seconds` after it was proposed."""
         self._last_batch = _interval_ending_now(seconds)
 
-    def synced(self, seconds: float) -> None:
+    def record_sync(self, seconds: float) -> None:
         """Records a journal sync that has just completed."""
         self._recent_syncs.append(_interval_ending_now(seconds))
 
-    def time(self, machine: StateMachine) -> None:
+    def instrument_apply(self, machine: StateMachine) -> None:
         """Measures each `apply` of the state machine from now on."""
         apply = machine.apply
 
@@ -206,7 +206,7 @@ class SpanExporter:
             status = self._post(body)
             failure = "" if status < 300 else f"status {status}"
         except (OSError, ValueError, http.client.HTTPException) as error:
-            failure = plain(error) or type(error).__name__
+            failure = format_error_for_user(error) or type(error).__name__
         if failure and not self._failing:
             log.warning("tracing.not_taken", why=failure)
         self._failing = bool(failure)

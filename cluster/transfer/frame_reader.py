@@ -1,6 +1,6 @@
 """Reads the frames that a sender returns on one connection, and passes them to the `TransferClient` as events.
 
-A protocol violation raises Damaged, which ends the connection.
+A protocol violation raises InvalidTransferData, which ends the connection.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header
+from lastgood_server.cluster.transfer.frames import FrameKind, Header, InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, decode_manifest
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.wire import TransferSocket
@@ -45,13 +45,13 @@ class FrameReader:
     def run(self) -> None:
         """Reads frames until the transfer is complete or closed.
 
-        Raises OSError if the connection ends, and Damaged if the peer violates the protocol.
+        Raises OSError if the connection ends, and InvalidTransferData if the peer violates the protocol.
         """
         while self._client.wait_until_response_expected(self._connection):
             header = self._connection.receive_header()
             handler = self._handlers.get(header.kind)
             if handler is None:
-                raise Damaged(f"unexpected {header.kind.name} frame from the sender")
+                raise InvalidTransferData(f"unexpected {header.kind.name} frame from the sender")
             if header.kind is not FrameKind.WAIT:
                 self._waits_without_progress = 0
             handler(header)
@@ -60,13 +60,13 @@ class FrameReader:
         """Returns the pending request that a frame responds to. A response's kind is that of its request plus 1."""
         request = self._client.pending_request(header.request)
         if request is None or request.kind + 1 != header.kind:
-            raise Damaged(f"unexpected {header.kind.name} frame for request {header.request}")
+            raise InvalidTransferData(f"unexpected {header.kind.name} frame for request {header.request}")
         return request
 
     def _read_pages(self, header: Header) -> None:
         request = self._request_for(header)
         if header.body_bytes > request.nbytes + frames.bitmap_bytes(request.stop - request.start):
-            raise Damaged(f"{header.body_bytes} bytes of pages, asked for {request.nbytes}")
+            raise InvalidTransferData(f"{header.body_bytes} bytes of pages, asked for {request.nbytes}")
         body = self._pages_buffer[: header.body_bytes]
         self._connection.receive_into([body])
         self._client.handle_response(request, header, body)
@@ -84,7 +84,7 @@ class FrameReader:
             return
         buffer = self._manifest_buffer
         if offset != len(buffer) or total_bytes > MANIFEST_BYTES_MAX or len(part) > frames.BODY_BYTES_MAX:
-            raise Damaged(f"manifest part at {offset} of {total_bytes}, expected {len(buffer)}")
+            raise InvalidTransferData(f"manifest part at {offset} of {total_bytes}, expected {len(buffer)}")
         buffer += part
         if len(buffer) == total_bytes:
             self._manifest_buffer = bytearray()
@@ -106,4 +106,4 @@ class FrameReader:
             self._waits_without_progress = 0
         self._peer_progress = progress
         if self._waits_without_progress > WAITS_MAX:
-            raise Damaged(f"the peer responded with WAIT {self._waits_without_progress} times in a row")
+            raise InvalidTransferData(f"the peer responded with WAIT {self._waits_without_progress} times in a row")

@@ -34,7 +34,7 @@ SPACES_BYTES_MAX: Final = 64 << 20  # all HAVE_SPACES frames together, enough fo
 BODY_BYTES_MAX: Final = 1024 * 1024  # A header that announces a larger body is invalid.
 LEAF_REQUEST: Final = np.dtype([("leaf", "<u4"), ("since", "<u8")])
 # A request for a page to repair: its digest, and where it was last seen. A uid of 0 means that this is unknown.
-WANT: Final = np.dtype([("digest", "u1", 16), ("uid", "<u8"), ("page", "<u8"), ("version", "<u8")])
+REPAIR_REQUEST_ROW: Final = np.dtype([("digest", "u1", 16), ("uid", "<u8"), ("page", "<u8"), ("version", "<u8")])
 
 
 class FrameKind(enum.IntEnum):
@@ -71,7 +71,7 @@ class PageCodec(enum.IntEnum):
     ZSTD = 2
 
 
-class Damaged(Exception):
+class InvalidTransferData(Exception):
     """Raised if received bytes are corrupt or violate the protocol."""
 
 
@@ -147,7 +147,7 @@ class RefusedBody(msgspec.Struct, frozen=True):
 
 
 ControlBody = TransferHello | Welcome | GetManifest | GetHoldings | Holdings | RefusedBody | ReceiverProgress
-CONTROL: Final[dict[FrameKind, type[ControlBody]]] = {
+CONTROL_BODY_TYPES: Final[dict[FrameKind, type[ControlBody]]] = {
     FrameKind.HELLO: TransferHello,
     FrameKind.WELCOME: Welcome,
     FrameKind.GET_MANIFEST: GetManifest,
@@ -181,36 +181,36 @@ def encode_control(kind: FrameKind, body: ControlBody, request_id: int = 0) -> b
 
 
 def decode_header(raw: bytes | bytearray | memoryview) -> Header:
-    """Decodes and verifies a header. Raises Damaged."""
+    """Decodes and verifies a header. Raises InvalidTransferData."""
     magic, version, kind, codec, reserved, request_id, body_bytes, body_crc, header_crc = HEADER.unpack_from(raw)
     if magic != MAGIC:
-        raise Damaged(f"frame magic {magic!r}, expected {MAGIC!r}")
+        raise InvalidTransferData(f"frame magic {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
-        raise Damaged(f"unsupported frame version {version}, expected {VERSION}")
+        raise InvalidTransferData(f"unsupported frame version {version}, expected {VERSION}")
     if header_crc != zlib.crc32(bytes(raw[:_HEADER_CRC_OFFSET])):
-        raise Damaged("frame header checksum mismatch")
+        raise InvalidTransferData("frame header checksum mismatch")
     if body_bytes > BODY_BYTES_MAX or reserved != 0:
-        raise Damaged(f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}")
+        raise InvalidTransferData(f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}")
     try:
         return Header(FrameKind(kind), PageCodec(codec), request_id, body_bytes, body_crc)
     except ValueError as error:
-        raise Damaged(f"frame kind {kind} codec {codec}") from error
+        raise InvalidTransferData(f"frame kind {kind} codec {codec}") from error
 
 
 def check_body(header: Header, body: bytes | bytearray | memoryview) -> None:
-    """Raises Damaged if the body's length or checksum does not match the header."""
+    """Raises InvalidTransferData if the body's length or checksum does not match the header."""
     if len(body) != header.body_bytes:
-        raise Damaged(f"body of {len(body)} bytes, header says {header.body_bytes}")
+        raise InvalidTransferData(f"body of {len(body)} bytes, header says {header.body_bytes}")
     if header.kind not in WITHOUT_CRC and zlib.crc32(body) != header.body_crc:
-        raise Damaged(f"checksum mismatch in a {header.kind.name} frame")
+        raise InvalidTransferData(f"checksum mismatch in a {header.kind.name} frame")
 
 
 def decode_control(kind: FrameKind, body: bytes | bytearray | memoryview) -> ControlBody:
-    """Decodes the body of a frame whose kind is in `CONTROL`. Raises Damaged."""
+    """Decodes the body of a frame whose kind is in `CONTROL_BODY_TYPES`. Raises InvalidTransferData."""
     try:
-        return msgspec.msgpack.decode(body, type=CONTROL[kind])
+        return msgspec.msgpack.decode(body, type=CONTROL_BODY_TYPES[kind])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise Damaged(f"body of {kind.name}: {error}") from error
+        raise InvalidTransferData(f"body of {kind.name}: {error}") from error
 
 
 # A manifest part begins with the total size and its offset. A total of 0 means that the receiver's manifest is current.
@@ -227,13 +227,13 @@ def encode_manifest_part(total_bytes: int, offset: int, part: bytes | memoryview
 
 
 def decode_manifest_part(body: bytes | memoryview) -> tuple[int, int, memoryview]:
-    """Returns (total bytes, offset, part). Raises Damaged."""
+    """Returns (total bytes, offset, part). Raises InvalidTransferData."""
     if len(body) < MANIFEST_PART.size:
-        raise Damaged(f"manifest part of {len(body)} bytes")
+        raise InvalidTransferData(f"manifest part of {len(body)} bytes")
     total_bytes, offset = MANIFEST_PART.unpack_from(body)
     part = memoryview(body)[MANIFEST_PART.size :]
     if offset + len(part) > total_bytes:
-        raise Damaged(f"manifest part ends at {offset + len(part)} of {total_bytes}")
+        raise InvalidTransferData(f"manifest part ends at {offset + len(part)} of {total_bytes}")
     return total_bytes, offset, part
 
 
@@ -245,8 +245,8 @@ def encode_page_requests(page_size: int, digests: np.ndarray) -> bytes:
     return PAGE_SHIFT_HEADER.pack(page_size.bit_length() - 1) + digests.tobytes()
 
 
-def decode_page_asks(body: bytes | memoryview) -> tuple[int, np.ndarray]:
-    """Returns (page size, digests as rows of 16 bytes). Raises Damaged."""
+def decode_page_requests(body: bytes | memoryview) -> tuple[int, np.ndarray]:
+    """Returns (page size, digests as rows of 16 bytes). Raises InvalidTransferData."""
     page_size, raw = _split_page_size(body, DIGEST_BYTES, PAGES_BYTES_MAX, "GET_PAGES")
     return page_size, np.frombuffer(raw, np.uint8).reshape(-1, DIGEST_BYTES)
 
@@ -262,13 +262,16 @@ def encode_bitmap(is_included: np.ndarray) -> bytes:
 
 
 def split_pages(body: memoryview, page_count: int) -> tuple[np.ndarray, memoryview]:
-    """Splits a PAGES body into a mask of the included pages and their still compressed bytes. Raises Damaged."""
+    """Splits a PAGES body into a mask of the included pages and their still compressed bytes.
+
+    Raises InvalidTransferData.
+    """
     bitmap_size = bitmap_bytes(page_count)
     if len(body) < bitmap_size:
-        raise Damaged(f"PAGES of {len(body)} bytes for {page_count} pages")
+        raise InvalidTransferData(f"PAGES of {len(body)} bytes for {page_count} pages")
     bits = np.unpackbits(np.frombuffer(body[len(body) - bitmap_size :], np.uint8), bitorder="little")
     if bits[page_count:].any():
-        raise Damaged("PAGES with marks of pages that were not asked for")
+        raise InvalidTransferData("PAGES with marks of pages that were not asked for")
     return bits[:page_count].astype(bool), body[: len(body) - bitmap_size]
 
 
@@ -277,40 +280,46 @@ def _split_page_size(
 ) -> tuple[int, memoryview]:
     """Splits a request for pages into its page size and its rows, of which there is one per page.
 
-    Raises Damaged if it is malformed, or requests more than `bytes_max` bytes of pages.
+    Raises InvalidTransferData if it is malformed, or requests more than `bytes_max` bytes of pages.
     """
     page_shift = body[0] if len(body) else 0
     rows = memoryview(body)[PAGE_SHIFT_HEADER.size :]
     page_count, extra_bytes = divmod(len(rows), row_bytes)
     is_well_formed = 12 <= page_shift <= 16 and page_count > 0 and extra_bytes == 0
     if not is_well_formed or page_count << page_shift > bytes_max:
-        raise Damaged(f"{kind_name} of {len(rows)} bytes for pages of {1 << min(page_shift, 63)} bytes")
+        raise InvalidTransferData(f"{kind_name} of {len(rows)} bytes for pages of {1 << min(page_shift, 63)} bytes")
     return 1 << page_shift, rows
 
 
-def encode_wants(page_size: int, requests: np.ndarray) -> bytes:
-    """Encodes a FIND_PAGES body from rows of `WANT`. The pages must fit in one frame."""
-    return PAGE_SHIFT_HEADER.pack(page_size.bit_length() - 1) + np.ascontiguousarray(requests, WANT).tobytes()
+def encode_repair_requests(page_size: int, requests: np.ndarray) -> bytes:
+    """Encodes a FIND_PAGES body from rows of `REPAIR_REQUEST_ROW`. The pages must fit in one frame."""
+    return (
+        PAGE_SHIFT_HEADER.pack(page_size.bit_length() - 1)
+        + np.ascontiguousarray(requests, REPAIR_REQUEST_ROW).tobytes()
+    )
 
 
-def decode_wants(body: bytes | memoryview) -> tuple[int, np.ndarray]:
-    """Decodes a FIND_PAGES body into its page size and rows of `WANT`. Raises Damaged."""
-    page_size, rows = _split_page_size(body, WANT.itemsize, FRAME_BYTES, "FIND_PAGES")
-    return page_size, np.frombuffer(rows, WANT)
+def decode_repair_requests(body: bytes | memoryview) -> tuple[int, np.ndarray]:
+    """Decodes a FIND_PAGES body into its page size and rows of `REPAIR_REQUEST_ROW`. Raises InvalidTransferData."""
+    page_size, rows = _split_page_size(body, REPAIR_REQUEST_ROW.itemsize, FRAME_BYTES, "FIND_PAGES")
+    return page_size, np.frombuffer(rows, REPAIR_REQUEST_ROW)
 
 
-def encode_found(pages: list[bytes | None]) -> bytes:
+def encode_found_pages(pages: list[bytes | None]) -> bytes:
     """Encodes a FOUND_PAGES body: one flag byte for each requested page, followed by the pages that were found."""
     return bytes(page is not None for page in pages) + b"".join(page for page in pages if page is not None)
 
 
-def decode_found(body: bytes | bytearray | memoryview, count: int, page_size: int) -> list[bytes | None]:
-    """Decodes a FOUND_PAGES body for `count` requested pages, with None for each missing one. Raises Damaged."""
+def decode_found_pages(body: bytes | bytearray | memoryview, count: int, page_size: int) -> list[bytes | None]:
+    """Decodes a FOUND_PAGES body for `count` requested pages, with None for each missing one.
+
+    Raises InvalidTransferData.
+    """
     flags = bytes(body[:count])
     offset = count
     are_flags_valid = len(flags) == count and set(flags) <= {0, 1}
     if not are_flags_valid or len(body) != count + sum(flags) * page_size:
-        raise Damaged(f"FOUND_PAGES of {len(body)} bytes for {count} pages of {page_size}")
+        raise InvalidTransferData(f"FOUND_PAGES of {len(body)} bytes for {count} pages of {page_size}")
     pages: list[bytes | None] = []
     for is_found in flags:
         pages.append(bytes(body[offset : offset + page_size]) if is_found else None)
@@ -326,7 +335,7 @@ def encode_leaf_requests(leaf_ids: np.ndarray, since: np.ndarray) -> bytes:
     return requests.tobytes()
 
 
-def decode_leaf_asks(body: bytes | memoryview) -> np.ndarray:
+def decode_leaf_requests(body: bytes | memoryview) -> np.ndarray:
     return _decode_column(body, LEAF_REQUEST, "GET_LEAVES")
 
 
@@ -339,12 +348,12 @@ def encode_refs_body(raw_bytes: int, compressed: bytes | memoryview) -> bytes:
 
 
 def decode_refs_body(body: bytes | memoryview) -> tuple[int, memoryview]:
-    """Returns the uncompressed size and the compressed chunks of a REFS body. Raises Damaged."""
+    """Returns the uncompressed size and the compressed chunks of a REFS body. Raises InvalidTransferData."""
     if len(body) < REFS_BODY_HEADER.size:
-        raise Damaged(f"REFS of {len(body)} bytes")
+        raise InvalidTransferData(f"REFS of {len(body)} bytes")
     (raw_bytes,) = REFS_BODY_HEADER.unpack_from(body)
     if raw_bytes > BODY_BYTES_MAX:
-        raise Damaged(f"REFS of {raw_bytes} bytes when unpacked, at most {BODY_BYTES_MAX}")
+        raise InvalidTransferData(f"REFS of {raw_bytes} bytes when unpacked, at most {BODY_BYTES_MAX}")
     return raw_bytes, memoryview(body)[REFS_BODY_HEADER.size :]
 
 
@@ -352,11 +361,11 @@ def encode_chunk_requests(chunk_numbers: np.ndarray) -> bytes:
     return np.asarray(chunk_numbers, "<u4").tobytes()
 
 
-def decode_chunk_asks(body: bytes | memoryview) -> np.ndarray:
+def decode_chunk_requests(body: bytes | memoryview) -> np.ndarray:
     return _decode_column(body, np.dtype("<u4"), "GET_CHUNKS")
 
 
 def _decode_column(body: bytes | memoryview, dtype: np.dtype, kind_name: str) -> np.ndarray:
     if len(body) == 0 or len(body) % dtype.itemsize:
-        raise Damaged(f"body of {kind_name} has {len(body)} bytes, not a multiple of {dtype.itemsize}")
+        raise InvalidTransferData(f"body of {kind_name} has {len(body)} bytes, not a multiple of {dtype.itemsize}")
     return np.frombuffer(body, dtype)

@@ -17,13 +17,13 @@ from typing import Final, NamedTuple
 import lz4.block
 import numpy as np
 
-from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, domain
-from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Small
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
+from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, make_domain_hasher
+from lastgood_server.node.pages.page_table import MARKS_OFFSET, SLOTS_OFFSET, CompactLeaf, Leaf
 from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.wal.checks import invariant
 
-_hash_metadata = domain("lastgood 2026 transfer leaf metadata v1")
+_hash_metadata = make_domain_hasher("lastgood 2026 transfer leaf metadata v1")
 
 ENTRIES_PER_LEAF: Final = 256
 # leaf ID, entry count, codec of the columns, 0, size of the columns
@@ -137,7 +137,7 @@ def encode_leaf(leaf_id: int, entries: LeafEntries, *, since: int = 0, compress:
 
 
 def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntries, bytes]]:
-    """Decodes a LEAVES body. Raises Damaged.
+    """Decodes a LEAVES body. Raises InvalidTransferData.
 
     For each leaf, it returns the ID, the positions that were sent, the entries and their encoded bytes.
     """
@@ -146,13 +146,13 @@ def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntrie
     leaves = []
     while offset < len(view):
         if len(view) - offset < LEAF_HEADER.size:
-            raise Damaged("leaf entries end in a header")
+            raise InvalidTransferData("leaf entries end in a header")
         leaf_id, count, codec, reserved, column_bytes = LEAF_HEADER.unpack_from(view, offset)
         start = offset
         offset += LEAF_HEADER.size
         stop = offset + column_bytes + DIGEST_BYTES * count
         if count > ENTRIES_PER_LEAF or reserved != 0 or stop > len(view):
-            raise Damaged(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
+            raise InvalidTransferData(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
         columns = _decompress_columns(view[offset : offset + column_bytes], codec, count * (ENTRY_BYTES - DIGEST_BYTES))
         digests = bytes(view[offset + column_bytes : stop])
         positions, entries = _decode_columns(leaf_id, columns, count, digests)
@@ -173,11 +173,11 @@ def _decompress_columns(compressed: memoryview, codec: int, raw_bytes: int) -> b
         try:
             columns = lz4.block.decompress(compressed, uncompressed_size=raw_bytes)
         except (lz4.block.LZ4BlockError, ValueError) as error:
-            raise Damaged(f"leaf entries: {error}") from error
+            raise InvalidTransferData(f"leaf entries: {error}") from error
     else:
-        raise Damaged(f"leaf entries of codec {codec}")
+        raise InvalidTransferData(f"leaf entries of codec {codec}")
     if len(columns) != raw_bytes:
-        raise Damaged(f"leaf entries of {len(columns)} bytes, expected {raw_bytes}")
+        raise InvalidTransferData(f"leaf entries of {len(columns)} bytes, expected {raw_bytes}")
     return columns
 
 
@@ -191,7 +191,7 @@ def _decode_columns(leaf_id: int, columns: bytes, count: int, digests: bytes) ->
     if ALL_POSITIONS.startswith(positions):  # Without gaps, each entry is already at its position.
         return positions, _trim_empty_tail(*entries)
     if positions != bytes(sorted(set(positions))):
-        raise Damaged(f"leaf {leaf_id}: positions out of order")
+        raise InvalidTransferData(f"leaf {leaf_id}: positions out of order")
     return positions, _replace_entries(EMPTY, positions, entries)
 
 
@@ -212,7 +212,7 @@ def merge(base: LeafEntries, positions: bytes, newer: LeafEntries) -> LeafEntrie
 
 def entries_of(leaf: Leaf) -> LeafEntries:
     """Returns the entries of a frozen leaf whose pages are hashed."""
-    if isinstance(leaf, Small):
+    if isinstance(leaf, CompactLeaf):
         slot_bytes = leaf.numbers
         versions_and_marks = leaf.facts
         slot_list = memoryview(slot_bytes).cast("I").tolist()
@@ -222,8 +222,8 @@ def entries_of(leaf: Leaf) -> LeafEntries:
             return LeafEntries(b"\1" * len(slot_list), versions, marks, page_digests_in(leaf.heap, slot_list))
     else:
         block = bytes(leaf.block)
-        slot_bytes = block[SLOTS_AT:MARKS_AT]
-        versions_and_marks = block[:SLOTS_AT] + block[MARKS_AT:]
+        slot_bytes = block[SLOTS_OFFSET:MARKS_OFFSET]
+        versions_and_marks = block[:SLOTS_OFFSET] + block[MARKS_OFFSET:]
     slots = np.frombuffer(slot_bytes, np.uint32)
     is_present = slots != 0
     digests = leaf.heap.digests.take(slots, 0)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
-from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
+from lastgood_server.cluster.threads import REAL_THREADS, Threads, run_and_wait
 
 CLOSED_CHECK_INTERVAL_S: Final = 0.5
 
@@ -32,7 +32,7 @@ class LoopCalls:
         """Returns the result of `work`, or raises its exception. Raises LoopGone if the loop is closed first."""
         if self._threads.here() == self._loop_thread:
             return work()
-        return done_elsewhere(self._threads, self._post, work, CLOSED_CHECK_INTERVAL_S, self._raise_if_closed)
+        return run_and_wait(self._threads, self._post, work, CLOSED_CHECK_INTERVAL_S, self._raise_if_closed)
 
     def _post(self, work: Callable[[], object]) -> None:
         try:

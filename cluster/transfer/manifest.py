@@ -14,16 +14,16 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.leaf_entries import entries_of
-from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, domain, leaf_digest
-from lastgood_server.node.pages.page_table import Leaf, Small
+from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, leaf_digest, make_domain_hasher
+from lastgood_server.node.pages.page_table import CompactLeaf, Leaf
 from lastgood_server.node.state.roots import hash_leaf, page_digests_in
 from lastgood_server.wal.checks import invariant
 
 # These digests are 16 bytes of BLAKE3, domain-separated from those of pages, leaves and roots.
-_hash_chunk = domain("lastgood 2026 transfer chunk v1")
-_hash_manifest = domain("lastgood 2026 transfer manifest v1")
+_hash_chunk = make_domain_hasher("lastgood 2026 transfer chunk v1")
+_hash_manifest = make_domain_hasher("lastgood 2026 transfer manifest v1")
 
 
 def chunk_digest(raw: bytes | memoryview) -> bytes:
@@ -134,32 +134,34 @@ def _encode_body(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
-    """Decodes a manifest and verifies its digest. Raises Damaged."""
+    """Decodes a manifest and verifies its digest. Raises InvalidTransferData."""
     if len(raw) < DIGEST_BYTES + HEADER.size:
-        raise Damaged(f"manifest of {len(raw)} bytes")
+        raise InvalidTransferData(f"manifest of {len(raw)} bytes")
     digest = bytes(raw[:DIGEST_BYTES])
     body = memoryview(raw)[DIGEST_BYTES:]
     magic, version, flags, index, term, prev_index, prev_term, content, leaf_count, chunk_count = HEADER.unpack_from(
         body
     )
     if magic != MAGIC or version != VERSION or flags != 0:
-        raise Damaged(f"manifest {magic!r} version {version} flags {flags}, known is {MAGIC!r} version {VERSION}")
+        raise InvalidTransferData(
+            f"manifest {magic!r} version {version} flags {flags}, known is {MAGIC!r} version {VERSION}"
+        )
     if manifest_digest(body) != digest:
-        raise Damaged("manifest digest mismatch")
+        raise InvalidTransferData("manifest digest mismatch")
     chunks_offset = HEADER.size + leaf_count * LEAF_ROW.itemsize
     if len(body) != chunks_offset + chunk_count * CHUNK_ROW.itemsize:
-        raise Damaged(f"manifest of {len(body)} bytes for {leaf_count} leaves and {chunk_count} chunks")
+        raise InvalidTransferData(f"manifest of {len(body)} bytes for {leaf_count} leaves and {chunk_count} chunks")
     leaves = np.frombuffer(body, LEAF_ROW, leaf_count, HEADER.size)
     chunks = np.frombuffer(body, CHUNK_ROW, chunk_count, chunks_offset)
     are_page_sizes_valid = np.isin(leaves["page_shift"], list(PAGE_SHIFTS)).all()
     if not are_page_sizes_valid or (chunks["raw_bytes"] > CHUNK_BYTES).any():
-        raise Damaged("manifest rows")
+        raise InvalidTransferData("manifest rows")
     return Manifest(index, term, prev_index, prev_term, content, leaves, chunks, digest)
 
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     """Returns the manifest row of a frozen leaf, and its key, which is its digest followed by its metadata digest."""
-    digest = _small_leaf_digest(leaf) if isinstance(leaf, Small) else hash_leaf(leaf.heap, leaf)
+    digest = _small_leaf_digest(leaf) if isinstance(leaf, CompactLeaf) else hash_leaf(leaf.heap, leaf)
     entries = entries_of(leaf)
     page_shift = leaf.heap.page_size.bit_length() - 1
     meta_digest = entries.meta_digest()
@@ -168,7 +170,7 @@ def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     ), digest + meta_digest
 
 
-def _small_leaf_digest(leaf: Small) -> bytes:
+def _small_leaf_digest(leaf: CompactLeaf) -> bytes:
     """Returns the digest of a small leaf without expanding it to a full block."""
     slots = memoryview(leaf.numbers).cast("I").tolist()
     heap = leaf.heap

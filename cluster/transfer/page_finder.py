@@ -34,7 +34,7 @@ class PageFinder:
         self._on_loop = on_loop
 
     def find(self, page_size: int, requests: np.ndarray) -> list[bytes | None]:
-        """Returns the page for each row of `frames.WANT`, or None where this node lacks it."""
+        """Returns the page for each row of `frames.REPAIR_REQUEST_ROW`, or None where this node lacks it."""
         heap = self._heaps.heaps.get(page_size)
         if heap is None:
             return [None] * len(requests)

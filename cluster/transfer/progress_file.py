@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 import numpy as np
 from isal.isal_zlib import crc32
 
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import PAGE_SHIFTS
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.pages.heap import U8, U32
 from lastgood_server.wal.checks import Corrupt, invariant
@@ -31,8 +31,10 @@ from lastgood_server.wal.frame import HEAD_BYTES, pack_head, read_payload, unpac
 
 MAGIC: Final = b"LGTP"
 VERSION: Final = 1
-FILE_HEAD: Final = Layout(">4sHHQ")  # magic, version, 0, salt
-invariant(FILE_HEAD.size == 16, "docs/internals/format.md, table progress file", size=FILE_HEAD.size)
+PROGRESS_FILE_HEADER: Final = Layout(">4sHHQ")  # magic, version, 0, salt
+invariant(
+    PROGRESS_FILE_HEADER.size == 16, "docs/internals/format.md, table progress file", size=PROGRESS_FILE_HEADER.size
+)
 FILE_NAME: Final = "transfer-in"
 TEMPORARY_NAME: Final = "transfer-in.new"
 PLAN_HEADER: Final = Layout(">II")  # page size, page count
@@ -84,15 +86,15 @@ def encode_plan(plan: SlotPlan) -> bytes:
 
 
 def decode_plan(payload: memoryview) -> SlotPlan:
-    """Decodes the payload of a PLAN record. Raises Damaged if it is malformed.
+    """Decodes the payload of a PLAN record. Raises InvalidTransferData if it is malformed.
 
     The record's checksum has been verified, so only another release can have written a malformed plan.
     """
     if len(payload) < PLAN_HEADER.size:
-        raise Damaged(f"a plan of {len(payload)} bytes")
+        raise InvalidTransferData(f"a plan of {len(payload)} bytes")
     page_size, count = PLAN_HEADER.unpack_from(payload)
     if len(payload) != PLAN_HEADER.size + (4 + DIGEST_BYTES) * count or page_size not in PAGE_SIZES:
-        raise Damaged(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
+        raise InvalidTransferData(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
     slots = np.frombuffer(payload, "<u4", count, PLAN_HEADER.size).astype(np.uint32)
     digests = np.frombuffer(payload, np.uint8, 16 * count, PLAN_HEADER.size + 4 * count).reshape(count, 16)
     return SlotPlan(page_size, slots, digests.copy())
@@ -138,14 +140,14 @@ class ProgressFile:
     def open(self) -> list[LoadedRecord]:
         """Opens or creates the file, and returns its complete records. An incomplete or corrupt tail is truncated.
 
-        Raises OSError, or NoRoom if a new file does not fit on the disk.
+        Raises OSError, or CheckpointDiskFull if a new file does not fit on the disk.
         """
         temporary_path = f"{self._directory}/{TEMPORARY_NAME}"
         try:
             if self._disk.exists(temporary_path):  # left by a crash in `rewrite`
                 self._disk.unlink(temporary_path)
             self._file = self._disk.open(self.path, create=True)
-            if not self._load_header(self.read(0, FILE_HEAD.size)):
+            if not self._load_header(self.read(0, PROGRESS_FILE_HEADER.size)):
                 self._initialize(self._file)
                 return []
             # The previous process may have died before it synced the file or its directory entry.
@@ -154,7 +156,7 @@ class ProgressFile:
         except OSError as error:
             self.close()
             if is_disk_full(error):
-                raise NoRoom(str(error)) from error
+                raise CheckpointDiskFull(str(error)) from error
             raise
         records = self._read_records(self._file.size())
         self._file.truncate(self.nbytes)
@@ -163,23 +165,23 @@ class ProgressFile:
     def _initialize(self, file: File) -> None:
         self._salt = int.from_bytes(self._disk.entropy(8), "big")
         file.truncate(0)
-        file.pwrite(FILE_HEAD.pack(MAGIC, VERSION, 0, self._salt), 0)
+        file.pwrite(PROGRESS_FILE_HEADER.pack(MAGIC, VERSION, 0, self._salt), 0)
         file.fdatasync()
         self._disk.fsync_dir(self._directory)
-        self.nbytes = FILE_HEAD.size
+        self.nbytes = PROGRESS_FILE_HEADER.size
         self._record_count = 0
 
     def _load_header(self, raw: bytes) -> bool:
         """Loads the salt from the file header. Returns whether the header is valid."""
-        if len(raw) < FILE_HEAD.size:
+        if len(raw) < PROGRESS_FILE_HEADER.size:
             return False
-        magic, version, _, self._salt = FILE_HEAD.unpack(raw)
+        magic, version, _, self._salt = PROGRESS_FILE_HEADER.unpack(raw)
         return bool(magic == MAGIC and version == VERSION)
 
     def _read_records(self, file_bytes: int) -> list[LoadedRecord]:
         """Reads the records one at a time. Chunks can total gigabytes, so only their digests are kept in memory."""
         records = []
-        self.nbytes = FILE_HEAD.size
+        self.nbytes = PROGRESS_FILE_HEADER.size
         self._record_count = 0
         while self.nbytes < file_bytes:
             salt = self._salt & 0xFFFFFFFF
@@ -206,7 +208,7 @@ class ProgressFile:
     def append_all(self, kind: ProgressRecord, payloads: Iterable[bytes]) -> list[int]:
         """Writes records and returns the offsets of their payloads. They are durable after the next `sync`.
 
-        Raises OSError, or NoRoom if the disk is full. The next append overwrites a partly written record.
+        Raises OSError, or CheckpointDiskFull if the disk is full. The next append overwrites a partly written record.
         """
         file = self._require_open()
         parts = list[bytes]()
@@ -220,7 +222,7 @@ class ProgressFile:
             file.pwritev(parts, self.nbytes)
         except OSError as error:
             if is_disk_full(error):
-                raise NoRoom(str(error)) from error
+                raise CheckpointDiskFull(str(error)) from error
             raise
         self._record_count = self._record_count + len(offsets)
         self.nbytes = end_offset
@@ -229,14 +231,15 @@ class ProgressFile:
     def rewrite(self, records: Iterable[tuple[ProgressRecord, tuple[bytes, ...]]]) -> list[int]:
         """Atomically and durably replaces the file's records. Returns the offsets of the new payloads.
 
-        The iterator `records` may read from the old file. Raises OSError, or NoRoom, which leaves the old file intact.
+        The iterator `records` may read from the old file. Raises OSError, or CheckpointDiskFull, which leaves the old
+        file intact.
         """
         new_file = ProgressFile(self._disk, self._directory, name=TEMPORARY_NAME)
         try:
             new_file.open()
             offsets = [new_file.append(kind, *parts) for kind, parts in records]
             new_file.sync()
-        except NoRoom:
+        except CheckpointDiskFull:
             new_file.remove()
             raise
         self._disk.rename(new_file.path, self.path)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 import msgspec
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind
+from lastgood_server.cluster.transfer.frames import FRAME_BYTES, FrameKind, InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import Manifest
 from lastgood_server.cluster.transfer.peer_link import PeerLink, PeerState
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
@@ -162,9 +162,12 @@ class Receiver:
     # ------------------------------------------------------------ the connection
 
     def _enter_peer_state(self, new_state: PeerState) -> None:
-        """Changes the connection's state after a response. Raises Damaged if that response was not expected."""
+        """Changes the connection's state after a response.
+
+        Raises InvalidTransferData if that response was not expected.
+        """
         if self.link.state is not REQUIRED_PREVIOUS_STATE[new_state]:
-            raise Damaged(f"{new_state.value} is out of turn while {self.link.state.value}")
+            raise InvalidTransferData(f"{new_state.value} is out of turn while {self.link.state.value}")
         self.link.state = new_state
 
     def link_up(self, peer: str, rtt_ms: float) -> None:

@@ -24,7 +24,7 @@ from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import U8, Heap, RottenSlot
+from lastgood_server.node.pages.heap import U8, CorruptSlot, Heap
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64
@@ -141,7 +141,7 @@ class Round:
                 try:
                     pages.append(heap.page(slot))
                     continue
-                except RottenSlot:
+                except CorruptSlot:
                     # The page has become corrupt since it was last read, and the heap has reported that.
                     pass
             before_image = self.local.undo_page(digest.tobytes(), heap.page_size)

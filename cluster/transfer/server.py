@@ -18,7 +18,7 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.pins import CheckpointPins
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.session import ServingSession
@@ -218,7 +218,7 @@ class TransferServer:
         try:
             if not is_stopped:
                 session.run()
-        except (OSError, Damaged) as error:
+        except (OSError, InvalidTransferData) as error:
             reason = str(error)
             # A connection without a hello was only another node probing this address.
             if self._connections.get(connection) is None:

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import numpy as np
 
-from lastgood_server.cluster.threads import done_elsewhere
+from lastgood_server.cluster.threads import run_and_wait
 from lastgood_server.cluster.transfer import compression, frames
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT
-from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
+from lastgood_server.cluster.transfer.frames import FrameKind, Header, InvalidTransferData, PageCodec
 from lastgood_server.cluster.transfer.leaf_entries import encode_leaf
 from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, encode_manifest, space_list_digest
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.wire import TransferSocket
 from lastgood_server.node.pages.heap import U32, Heap
-from lastgood_server.node.pages.slot_verification import sound
+from lastgood_server.node.pages.slot_verification import verify_slots
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.transfer.server import TransferServer
@@ -49,20 +49,23 @@ class ServingSession:
         self._counted_sent_bytes = 0  # already added to the metrics
 
     def run(self) -> None:
-        """Serves requests until the receiver sends BYE. Raises OSError or Damaged if the session ends otherwise."""
+        """Serves requests until the receiver sends BYE.
+
+        Raises OSError or InvalidTransferData if the session ends otherwise.
+        """
         while self._is_open:
             header = self._connection.receive_header()
             self.handle_frame(header, bytes(self._connection.receive_body(header)))
 
     def handle_frame(self, header: Header, body: bytes) -> None:
-        """Handles one frame. Raises OSError, or Damaged if the frame is invalid or out of order."""
+        """Handles one frame. Raises OSError, or InvalidTransferData if the frame is invalid or out of order."""
         kind = header.kind
         handler = _HANDLERS.get(kind)
         is_hello = kind is FrameKind.HELLO
         expects_hello = self._hello is None
         if handler is None or is_hello != expects_hello:
-            raise Damaged(f"{kind.name} {'before' if expects_hello else 'after'} a hello")
-        decode = partial(frames.decode_control, kind) if kind in frames.CONTROL else _DECODERS.get(kind)
+            raise InvalidTransferData(f"{kind.name} {'before' if expects_hello else 'after'} a hello")
+        decode = partial(frames.decode_control, kind) if kind in frames.CONTROL_BODY_TYPES else _DECODERS.get(kind)
         handler(self, header, decode(body) if decode is not None else None)
 
     def disconnect(self, reason: str) -> None:
@@ -83,7 +86,7 @@ class ServingSession:
             refusal = frames.RefusedBody("wrong_certificate", f"the certificate names {name_list}, not {hello.node}")
         if refusal is not None:
             self._connection.send(frames.encode_control(FrameKind.REFUSED, refusal))
-            raise Damaged(refusal.detail)
+            raise InvalidTransferData(refusal.detail)
         self._hello = hello
         welcome = frames.Welcome(server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True)
         self._connection.send(frames.encode_control(FrameKind.WELCOME, welcome))
@@ -116,7 +119,7 @@ class ServingSession:
         Without these frames, the receiver would time out while a large state is encoded or a long undo log is read.
         """
         threads = self._server.threads
-        return done_elsewhere(
+        return run_and_wait(
             threads,
             partial(threads.spawn, name=name),
             work,
@@ -127,11 +130,13 @@ class ServingSession:
     def _handle_find_pages(self, header: Header, request: tuple[int, np.ndarray]) -> None:
         find = partial(self._server.find_pages, *request)
         pages: list[bytes | None] = self._run_with_keepalive(header.request, find, name="transfer-find")
-        self._connection.send(frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found(pages)))
+        self._connection.send(
+            frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found_pages(pages))
+        )
 
     def _handle_have_spaces(self, header: Header, digests: bytes) -> None:
         if len(self._space_digests) + len(digests) > frames.SPACES_BYTES_MAX:
-            raise Damaged(f"more than {frames.SPACES_BYTES_MAX} bytes of digests of spaces")
+            raise InvalidTransferData(f"more than {frames.SPACES_BYTES_MAX} bytes of digests of spaces")
         self._space_digests += digests
         self._connection.send(frames.encode_wait(header.request, len(self._space_digests)))
 
@@ -152,7 +157,7 @@ class ServingSession:
         hello = self._hello
         pins = self._server.pins
         if hello is None:
-            raise Damaged("request before a hello")
+            raise InvalidTransferData("request before a hello")
         space_digests = bytes(self._space_digests)
         self._space_digests = bytearray()
         checkpoint = pins.find_known_checkpoint(request)
@@ -196,7 +201,9 @@ class ServingSession:
         checkpoint = self._checkpoint_for(header)
         leaf_count = len(checkpoint.manifest.leaves)
         if len(requests) > REQUEST_LEAVES_MAX or not (requests["leaf"] < leaf_count).all():
-            raise Damaged(f"request for {len(requests)} items (at most {REQUEST_LEAVES_MAX}) of {leaf_count} leaves")
+            raise InvalidTransferData(
+                f"request for {len(requests)} items (at most {REQUEST_LEAVES_MAX}) of {leaf_count} leaves"
+            )
         body = b"".join(
             encode_leaf(leaf_id, checkpoint.entries(leaf_id), since=since) for leaf_id, since in requests.tolist()
         )
@@ -209,15 +216,17 @@ class ServingSession:
         as_refs = header.kind is FrameKind.GET_REFS
         rows = checkpoint.manifest.chunks
         if len(chunk_numbers) > REQUEST_CHUNKS_MAX or not (chunk_numbers < len(rows)).all():
-            raise Damaged(f"request for {len(chunk_numbers)} chunks (at most {REQUEST_CHUNKS_MAX}) of {len(rows)}")
+            raise InvalidTransferData(
+                f"request for {len(chunk_numbers)} chunks (at most {REQUEST_CHUNKS_MAX}) of {len(rows)}"
+            )
         if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.FRAME_BYTES:
-            raise Damaged(f"request for chunks of {nbytes} bytes together, at most {frames.FRAME_BYTES}")
+            raise InvalidTransferData(f"request for chunks of {nbytes} bytes together, at most {frames.FRAME_BYTES}")
         try:
             raw = b"".join(checkpoint.chunks.read(chunk_numbers.tolist(), refs=as_refs))
         except Unavailable as error:
             self._server.pins.release(self._require_transfer(), str(error))
             raise ConnectionAbortedError(str(error)) from None
-        codec, body = compression.pack(raw, PageCodec.LZ4 if header.codec is PageCodec.RAW else header.codec)
+        codec, body = compression.compress_body(raw, PageCodec.LZ4 if header.codec is PageCodec.RAW else header.codec)
         if as_refs:
             body = frames.encode_refs_body(len(raw), body)
         self._connection.send(
@@ -241,7 +250,7 @@ class ServingSession:
         raw_bytes = len(slots) * page_size
         codec: PageCodec = PageCodec.RAW
         if header.codec is not PageCodec.RAW:
-            codec, compressed = compression.pack(b"".join(views), header.codec)
+            codec, compressed = compression.compress_body(b"".join(views), header.codec)
             views = views if codec is PageCodec.RAW else [memoryview(compressed)]
         body_bytes = sum(map(len, views)) + len(bitmap)
         # The pages are already marked as sent, so a retry counts as a resend. They must count as done even if this send
@@ -268,10 +277,13 @@ class ServingSession:
         return checkpoint
 
     def _require_transfer(self) -> PinnedTransfer:
-        """Returns this connection's transfer. Raises Damaged if the receiver has not requested a manifest yet."""
+        """Returns this connection's transfer.
+
+        Raises InvalidTransferData if the receiver has not requested a manifest yet.
+        """
         transfer = self.transfer
         if transfer is None:
-            raise Damaged("request before a manifest was chosen")
+            raise InvalidTransferData("request before a manifest was chosen")
         return transfer
 
     def _count_response(self, done_bytes: int, resent_bytes: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
@@ -304,18 +316,18 @@ def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32) -> int:
     resent_rows = np.flatnonzero((sent_tags[slots] == tags) & (slots != NO_SLOT))
     sent_tags[slots] = tags
     if len(resent_rows):
-        for row in resent_rows[~sound(heap, slots[resent_rows])].tolist():
+        for row in resent_rows[~verify_slots(heap, slots[resent_rows])].tolist():
             if not heap.reread(int(slots[row])):
                 slots[row] = NO_SLOT
     return int(np.count_nonzero(slots[resent_rows]))
 
 
 _DECODERS: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
-    FrameKind.GET_PAGES: frames.decode_page_asks,
-    FrameKind.GET_LEAVES: frames.decode_leaf_asks,
-    FrameKind.GET_CHUNKS: frames.decode_chunk_asks,
-    FrameKind.GET_REFS: frames.decode_chunk_asks,
-    FrameKind.FIND_PAGES: frames.decode_wants,
+    FrameKind.GET_PAGES: frames.decode_page_requests,
+    FrameKind.GET_LEAVES: frames.decode_leaf_requests,
+    FrameKind.GET_CHUNKS: frames.decode_chunk_requests,
+    FrameKind.GET_REFS: frames.decode_chunk_requests,
+    FrameKind.FIND_PAGES: frames.decode_repair_requests,
     FrameKind.HAVE_SPACES: bytes,
 }
 _HANDLERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] = {

@@ -15,11 +15,11 @@ from typing import Final
 import numpy as np
 
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
 from lastgood_server.node.pages.heap import HASHED, U8, U32, VERIFIED, Heap, runs_of
-from lastgood_server.node.pages.slot_verification import sound
+from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
 
@@ -60,14 +60,16 @@ class SlotPool:
         return first_ordinal
 
     def check_slots_unused(self) -> None:
-        """Raises Damaged if a loaded plan lists a slot twice, or one that holds other data. It precedes `retain`.
+        """Raises InvalidTransferData if a loaded plan lists a slot twice, or one that holds other data.
+
+        It precedes `retain`.
 
         A progress file that was restored from a backup could otherwise assign a wrong digest to a slot in use. The
         intact page would then count as corrupt, and a repair would overwrite it.
         """
         slots = self.slots[(self.slots != NO_SLOT) & (self.slots < self.heap.slots)]
         if len(np.unique(slots)) != len(slots):
-            raise Damaged(f"{self.heap.path}: a slot is planned twice")
+            raise InvalidTransferData(f"{self.heap.path}: a slot is planned twice")
         valid_slots = np.where(self.slots < self.heap.slots, self.slots, NO_SLOT)
         is_in_use = (valid_slots != NO_SLOT) & (self.heap.refs[valid_slots] > 0)
         has_same_digest = (self.heap.flags[valid_slots] & HASHED != 0) & (
@@ -76,7 +78,7 @@ class SlotPool:
         # If the install was committed just before the restart, the state legitimately uses the durable pages.
         conflicts = self.slots[is_in_use & ~(has_same_digest & self.durable)]
         if len(conflicts):
-            raise Damaged(
+            raise InvalidTransferData(
                 f"{self.heap.path}: {len(conflicts)} slots, the first {conflicts[0]}, are in use for other pages"
             )
 
@@ -107,7 +109,9 @@ class SlotPool:
         self._file.close()
 
     def write(self, ordinals: np.ndarray, pages: memoryview) -> None:
-        """Verifies received pages and writes them to their slots. Raises Damaged, and writes nothing, on a mismatch.
+        """Verifies received pages and writes them to their slots.
+
+        Raises InvalidTransferData, and writes nothing, on a mismatch.
 
         The pages are hashed while they are still in the CPU cache. They are written with `pwrite`, because writing to
         the memory map would cost a page fault each.
@@ -119,7 +123,7 @@ class SlotPool:
             actual_digests = page_digests(pages, page_size)
         expected_digests = self.digests[ordinals]
         if len(actual_digests) != expected_digests.size or actual_digests != expected_digests.tobytes():
-            raise Damaged(f"some of {len(ordinals)} pages do not match their digests")
+            raise InvalidTransferData(f"some of {len(ordinals)} pages do not match their digests")
         slots = self.slots[ordinals]
         invariant((slots != NO_SLOT).all(), "a received page has a slot (invariant 7)")
         offset = 0
@@ -179,7 +183,7 @@ class SlotPool:
         """Returns for each ordinal whether its slot already contains the expected page."""
         slots = self.slots[ordinals]
         self.heap.adopt(slots, self.digests[ordinals])
-        matches = sound(self.heap, slots)
+        matches = verify_slots(self.heap, slots)
         self.heap.flags[slots[~matches]] = VERIFIED  # The other slots lose their digests again, as if newly allocated.
         return matches
 

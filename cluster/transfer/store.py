@@ -25,7 +25,7 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer import compression, frames
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex, first_occurrences
-from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.frames import FrameKind, InvalidTransferData, PageCodec
 from lastgood_server.cluster.transfer.fresh_pages import FreshPages, group_by_pool
 from lastgood_server.cluster.transfer.leaf_entries import (
     ENTRIES_PER_LEAF,
@@ -61,7 +61,7 @@ from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.round import Round, WantedLeaf, digest_rows
 from lastgood_server.cluster.transfer.slot_pool import SlotPool, allocate_slots, find_outdated_pages, release_slots
 from lastgood_server.cluster.transfer.undo_refs import decode_refs
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_digest
 from lastgood_server.node.pages.heap import U32, HeapFull, HeapSet
 from lastgood_server.wal.checks import invariant
@@ -88,8 +88,8 @@ class TransferStore:
     ) -> None:
         """`frame_bytes` limits the pages of one request.
 
-        `check_disk_space(manifest, nbytes)` raises NoRoom if the install would not fit on the disk after `nbytes` more
-        have been stored. It is called before a heap grows, because heaps never shrink.
+        `check_disk_space(manifest, nbytes)` raises CheckpointDiskFull if the install would not fit on the disk after
+        `nbytes` more have been stored. It is called before a heap grows, because heaps never shrink.
         """
         self._check_disk_space = check_disk_space
         self._stale_bytes_max = STALE_BYTES_MAX
@@ -127,7 +127,7 @@ class TransferStore:
         records = self._progress.open()
         try:
             self._load(records)
-        except Damaged as error:
+        except InvalidTransferData as error:
             log.warning("transfer.leftovers_dropped", path=self._progress.path, reason=str(error))
             self._delete_file()
             return False
@@ -140,15 +140,15 @@ class TransferStore:
     def _load(self, records: Sequence[LoadedRecord]) -> None:
         """Loads the records of an earlier process, before any slot is referenced.
 
-        Raises Damaged if a record has an unknown format. It also does so if a slot holds other data, which means that
-        the file comes from a backup or another node. Discarding the file is safe, because its data can be requested
-        again.
+        Raises InvalidTransferData if a record has an unknown format. It also does so if a slot holds other data, which
+        means that the file comes from a backup or another node. Discarding the file is safe, because its data can be
+        requested again.
         """
         for record in records:
             try:
                 self._load_record(record)
             except (ValueError, LookupError) as error:
-                raise Damaged(f"a {record.kind.name} record at {record.offset}: {error}") from error
+                raise InvalidTransferData(f"a {record.kind.name} record at {record.offset}: {error}") from error
         for pool in self._pools.values():
             pool.check_slots_unused()
 
@@ -166,7 +166,7 @@ class TransferStore:
         elif record.kind is ProgressRecord.CHUNK:
             nbytes = record.nbytes - DIGEST_BYTES
             if nbytes < 0:
-                raise Damaged(f"a chunk of {record.nbytes} bytes")
+                raise InvalidTransferData(f"a chunk of {record.nbytes} bytes")
             self._chunks[bytes(payload[:DIGEST_BYTES])] = record.offset + DIGEST_BYTES, nbytes
         elif record.kind is ProgressRecord.PLAN:
             plan = decode_plan(payload)
@@ -180,7 +180,7 @@ class TransferStore:
         pool = self._pools[page_size]
         for start, stop in np.frombuffer(record.payload, SPAN, offset=PAGE_SIZE_BYTES).tolist():
             if not start < stop <= len(pool):
-                raise Damaged(f"pages {start} to {stop} of {len(pool)} planned ones")
+                raise InvalidTransferData(f"pages {start} to {stop} of {len(pool)} planned ones")
             if record.kind is ProgressRecord.DURABLE:
                 pool.verified[start:stop] = True
                 pool.durable[start:stop] = True
@@ -255,7 +255,7 @@ class TransferStore:
     def compact(self, manifest: Manifest, *, with_chunks: bool = True) -> None:
         """Rewrites the progress file without the leaves and chunks that `manifest` does not list.
 
-        If `with_chunks` is False, all chunks are dropped. Raises NoRoom, which leaves the old file intact.
+        If `with_chunks` is False, all chunks are dropped. Raises CheckpointDiskFull, which leaves the old file intact.
         """
         listed_digests = {digest.tobytes() for digest in manifest.chunks["digest"]}
         listed_leaf_keys = {row["digest"].tobytes() + row["meta"].tobytes() for row in manifest.leaves}
@@ -297,7 +297,10 @@ class TransferStore:
     # ------------------------------------------------------------ what is missing
 
     def compare(self, manifest: Manifest, local: FrozenLocal) -> tuple[FetchRequest, ...]:
-        """Starts a round, and returns requests for the leaves and chunks that this node lacks. Raises NoRoom."""
+        """Starts a round, and returns requests for the leaves and chunks that this node lacks.
+
+        Raises CheckpointDiskFull.
+        """
         # After a crash, pages that were written but not yet recorded need not be requested again.
         if not self._has_searched_slots:
             self._has_searched_slots = True
@@ -324,13 +327,13 @@ class TransferStore:
     def plan(self) -> tuple[FetchRequest, ...]:
         """Allocates slots for the missing pages, records them in the file, and returns the requests for the pages.
 
-        Raises HeapFull or NoRoom if the pages do not fit.
+        Raises HeapFull or CheckpointDiskFull if the pages do not fit.
         """
         wanted_digests = self._current_round().page_digests()
         self._free_outdated(wanted_digests, self._stale_bytes_max)
         try:
             return self._plan(wanted_digests)
-        except (HeapFull, NoRoom):
+        except (HeapFull, CheckpointDiskFull):
             if not self._free_outdated(wanted_digests, 0):
                 raise
             return self._plan(wanted_digests)
@@ -401,7 +404,7 @@ class TransferStore:
                 with self._lock:
                     self._progress.append(ProgressRecord.PLAN, encode_plan(plan))
                     first_ordinal = pool.add(slots, plan.digests)
-            except NoRoom:
+            except CheckpointDiskFull:
                 self._on_loop(partial(pool.heap.release, slots))
                 raise
             ordinals[new_rows] = np.arange(first_ordinal, first_ordinal + len(new_rows))
@@ -413,7 +416,7 @@ class TransferStore:
         return self._current_round().encode_request(request)
 
     def store_leaves(self, request: FetchRequest, body: bytes) -> tuple[FetchRequest, ...]:
-        """Verifies and stores leaves. Raises Damaged.
+        """Verifies and stores leaves. Raises InvalidTransferData.
 
         If merging newer entries into a local leaf does not produce the expected digests, it returns a request for the
         whole leaf.
@@ -422,7 +425,7 @@ class TransferStore:
         received_leaves = decode_leaves(body)
         requested_leaves = current_round.wanted_leaves[request.start : request.stop]
         if [leaf_id for leaf_id, _, _, _ in received_leaves] != [leaf.leaf_id for leaf in requested_leaves]:
-            raise Damaged("leaves that were not asked for")
+            raise InvalidTransferData("leaves that were not asked for")
         leaves_to_refetch = list[WantedLeaf]()
         verified_leaves = dict[bytes, bytes]()
         for (leaf_id, positions, entries, encoded_entries), (_, since) in zip(
@@ -433,7 +436,7 @@ class TransferStore:
             digest = leaf_digest(all_entries.page_digests(current_round.page_size(leaf_id)))
             if digest + all_entries.meta_digest() != key:
                 if not since:
-                    raise Damaged(f"leaf {leaf_id} does not match its digests")
+                    raise InvalidTransferData(f"leaf {leaf_id} does not match its digests")
                 leaves_to_refetch.append(WantedLeaf(leaf_id, 0))
                 continue
             verified_leaves[key] = encode_leaf(leaf_id, all_entries) if since else encoded_entries
@@ -443,24 +446,26 @@ class TransferStore:
             return tuple(current_round.request_leaves(leaves_to_refetch))
 
     def store_chunks(self, request: FetchRequest, body: bytes, codec: PageCodec) -> None:
-        """Verifies and stores chunks. Raises Damaged."""
+        """Verifies and stores chunks. Raises InvalidTransferData."""
         rows = self._current_round().chunk_rows(request)
-        raw = compression.unpack(body, codec, request.nbytes)
+        raw = compression.decompress_body(body, codec, request.nbytes)
         stops = rows["raw_bytes"].cumsum().tolist()
         chunks = [raw[start:stop] for start, stop in pairwise([0, *stops])]
         invalid_positions = self._store_valid_chunks(rows, chunks, transferred_fraction=1.0)
         if invalid_positions:
-            raise Damaged("a chunk does not match its digest")
+            raise InvalidTransferData("a chunk does not match its digest")
 
     def store_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
-        """Completes the chunks of a REFS response with local pages, and verifies and stores them. Raises Damaged.
+        """Completes the chunks of a REFS response with local pages, and verifies and stores them.
+
+        Raises InvalidTransferData.
 
         Returns requests for the full form of the chunks that could not be completed.
         """
         current_round = self._current_round()
         raw_bytes, compressed = frames.decode_refs_body(body)
         rows = current_round.chunk_rows(request)
-        raw = compression.unpack(compressed, codec, raw_bytes)
+        raw = compression.decompress_body(compressed, codec, raw_bytes)
         chunks = decode_refs(memoryview(raw), rows["raw_bytes"].tolist(), self._find_pages)
         invalid_positions = self._store_valid_chunks(rows, chunks, len(raw) / max(request.nbytes, 1))
         chunks_to_refetch = [current_round.wanted_chunks[request.start + position] for position in invalid_positions]
@@ -499,17 +504,17 @@ class TransferStore:
             return None
         return self._current_round().find_pages(heap, digests)
 
-    def take_pages(
+    def store_pages(
         self, request: FetchRequest, body: memoryview, codec: PageCodec
     ) -> tuple[int, tuple[FetchRequest, ...]]:
         """Verifies received pages and writes them to their slots. Returns their size in bytes, and requests for the
-        pages that the sender lacks. Raises Damaged."""
+        pages that the sender lacks. Raises InvalidTransferData."""
         current_round = self._current_round()
         pool, ordinals = current_round.pages_of(request)
         is_included, payload = frames.split_pages(body, len(ordinals))
         received_ordinals = ordinals[is_included]
         nbytes = len(received_ordinals) * pool.heap.page_size
-        pages = payload if codec is PageCodec.RAW else memoryview(compression.unpack(payload, codec, nbytes))
+        pages = payload if codec is PageCodec.RAW else memoryview(compression.decompress_body(payload, codec, nbytes))
         pool.write(received_ordinals, pages)
         self.unsynced_pages.add(pool, received_ordinals)
         with self._lock:
@@ -554,7 +559,7 @@ class TransferStore:
     def leaves(self, leaf_ids: Sequence[int]) -> list[object | tuple[LeafEntries, U32]]:
         """Returns each of these leaves, either as a local `Leaf` or as its received entries and their 256 slots.
 
-        Raises Damaged as `_slots_of` does.
+        Raises InvalidTransferData as `_slots_of` does.
         """
         current_round = self._current_round()
         leaves: list[Any] = [current_round.local_leaves.get(leaf_id) for leaf_id in leaf_ids]
@@ -573,8 +578,8 @@ class TransferStore:
     def _slots_of(self, page_size: int, leaves: Sequence[LeafEntries]) -> U32:
         """Returns a row of 256 slots for each leaf.
 
-        A page table must not refer to unverified bytes as data (invariant 7). This therefore raises Damaged if a local
-        page has become corrupt since planning. The next attempt requests that page.
+        A page table must not refer to unverified bytes as data (invariant 7). This therefore raises InvalidTransferData
+        if a local page has become corrupt since planning. The next attempt requests that page.
         """
         is_present = np.frombuffer(b"".join(entries.present.ljust(ENTRIES_PER_LEAF, b"\0") for entries in leaves), bool)
         digests = digest_rows(entries.present_digests() for entries in leaves)
@@ -584,7 +589,7 @@ class TransferStore:
             page_slots[is_local] = self._current_round().local.slots(page_size, digests[is_local])
         unreadable_count = np.count_nonzero(page_slots == NO_SLOT)
         if unreadable_count:
-            raise Damaged(
+            raise InvalidTransferData(
                 f"{unreadable_count} pages that were here when the transfer was planned can't be read any more"
             )
         slots = np.zeros((len(leaves), ENTRIES_PER_LEAF), np.uint32)
@@ -605,7 +610,7 @@ class TransferStore:
     def chunks(self, purpose: int) -> Iterator[bytes]:
         """Yields the manifest's chunks with this purpose, from the progress file or this node's undo log.
 
-        Raises Damaged if a chunk is corrupt. The next attempt requests it again.
+        Raises InvalidTransferData if a chunk is corrupt. The next attempt requests it again.
         """
         current_round = self._current_round()
         rows = current_round.manifest.chunks[current_round.manifest.chunks["purpose"] == purpose]
@@ -625,5 +630,5 @@ class TransferStore:
                     with self._lock:
                         self._chunks.pop(digest, None)  # so that it is requested again
                     origin = "the undo log" if digest in local_chunks else self._progress.path
-                    raise Damaged(f"a chunk does not read back from {origin} as it was written")
+                    raise InvalidTransferData(f"a chunk does not read back from {origin} as it was written")
                 yield raw

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import PAGE_SHIFTS
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest
 
@@ -40,23 +40,23 @@ FindPages = Callable[[int, np.ndarray], list[memoryview] | None]
 def decode_refs(body: memoryview, chunk_sizes: list[int], find_pages: FindPages) -> list[bytes | None]:
     """Decodes the chunks of a REFS body, and fills in their pages. A chunk is None if any of its pages is missing.
 
-    Raises Damaged if the body is malformed. The caller must verify the digest of each chunk.
+    Raises InvalidTransferData if the body is malformed. The caller must verify the digest of each chunk.
     """
     chunks: list[bytes | None] = []
     offset = 0
     for chunk_bytes in chunk_sizes:
         if len(body) - offset < REFS_HEADER.size:
-            raise Damaged("references end in a head")
+            raise InvalidTransferData("references end in a head")
         length, page_shift, reserved, page_count = REFS_HEADER.unpack_from(body, offset)
         offset += REFS_HEADER.size
         if page_shift not in PAGE_SHIFTS or reserved or length > len(body) - offset:
-            raise Damaged(f"{page_count} references of {length} bytes")
+            raise InvalidTransferData(f"{page_count} references of {length} bytes")
         chunks.append(
             _restore_chunk(body[offset : offset + length], chunk_bytes, 1 << page_shift, page_count, find_pages)
         )
         offset += length
     if offset != len(body):
-        raise Damaged(f"{len(body) - offset} bytes after the last reference")
+        raise InvalidTransferData(f"{len(body) - offset} bytes after the last reference")
     return chunks
 
 
@@ -67,12 +67,12 @@ def _restore_chunk(
     literals_start = page_count * (4 + DIGEST_BYTES)
     literal_bytes = len(body) - literals_start
     if literal_bytes < 0 or literal_bytes + page_count * page_size != chunk_bytes:
-        raise Damaged(f"{page_count} references and {literal_bytes} bytes for a chunk of {chunk_bytes}")
+        raise InvalidTransferData(f"{page_count} references and {literal_bytes} bytes for a chunk of {chunk_bytes}")
     offsets = np.frombuffer(body, "<u4", page_count).astype(np.int64)
     if page_count:
         pages_overlap = (np.diff(offsets) < page_size).any()
         if pages_overlap or offsets[-1] + page_size > chunk_bytes:
-            raise Damaged("references out of order")
+            raise InvalidTransferData("references out of order")
     digests = np.frombuffer(body, np.uint8, page_count * DIGEST_BYTES, 4 * page_count).reshape(page_count, DIGEST_BYTES)
     pages = find_pages(page_size, digests) if page_count else []
     if pages is None:

@@ -17,8 +17,8 @@ from time import monotonic
 from typing import Any, Final
 
 from lastgood_server.cluster.consensus.network import Address
-from lastgood_server.cluster.security.listeners import listening
-from lastgood_server.cluster.security.tls import node_names
+from lastgood_server.cluster.security.listeners import create_listening_socket
+from lastgood_server.cluster.security.tls import node_ids_in_certificate
 from lastgood_server.cluster.transfer.frames import HEADER, Header, check_body, decode_header
 from lastgood_server.cluster.transfer.tcp import rtt_ms
 
@@ -49,7 +49,7 @@ class Sockets:
         raise last_error
 
     def listen(self, address: Address) -> socket.socket:
-        return listening(address, backlog=16)
+        return create_listening_socket(address, backlog=16)
 
 
 REAL_SOCKETS = Sockets()
@@ -99,7 +99,7 @@ class TransferSocket:
 
     def certificate_names(self) -> frozenset[str] | None:
         """Returns the node IDs in the peer's certificate, or None without TLS."""
-        return None if self._tls is None else node_names(self._tls.getpeercert() or {})
+        return None if self._tls is None else node_ids_in_certificate(self._tls.getpeercert() or {})
 
     def send(self, *parts: bytes | memoryview) -> None:
         """Sends all bytes of all parts. Raises OSError."""
@@ -168,7 +168,7 @@ class TransferSocket:
         return decode_header(self.receive(HEADER.size))
 
     def receive_body(self, header: Header) -> bytearray:
-        """Receives the body after `header` and verifies it. Raises OSError or Damaged."""
+        """Receives the body after `header` and verifies it. Raises OSError or InvalidTransferData."""
         body = self.receive(header.body_bytes)
         check_body(header, body)
         return body

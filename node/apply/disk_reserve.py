@@ -21,7 +21,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     decode_command,
     may_roll_back,
-    takes_room,
+    needs_disk_space,
     transactions_of,
 )
 from lastgood_server.node.rollback.undo_records import slots_to_undo
@@ -114,8 +114,10 @@ class DiskCapacity(NamedTuple):
 
     free: int
     needed: int  # The free disk space that a small write requires.
-    in_heaps: int  # The size of all free heap slots.
-    plenty: int = 0  # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
+    free_slot_bytes: int  # The size of all free heap slots.
+    safe_command_bytes: int = (
+        0  # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
+    )
 
 
 class DiskReserve:
@@ -137,9 +139,9 @@ class DiskReserve:
     def can_accept(self, raw: bytes | memoryview) -> bool:
         """Returns whether there is enough disk space to apply the command. Raises BadCommand."""
         free_bytes = self.disk.free_bytes(self.directory)
-        return self.needed_for(raw, free_bytes) <= free_bytes
+        return self.bytes_needed_for(raw, free_bytes) <= free_bytes
 
-    def needed_for(self, raw: bytes | memoryview, free_bytes: int) -> float:
+    def bytes_needed_for(self, raw: bytes | memoryview, free_bytes: int) -> float:
         """Returns how many bytes must be free on the disk to apply the command. Raises BadCommand.
 
         The result is infinite if a heap would run out of address space. It is 0 if the command fits even when it is
@@ -157,13 +159,13 @@ class DiskReserve:
         slots_by_size = slots_needed(self.registry, operations)
         for page_size, slots in slots_for_rollbacks(self.registry, operations).items():
             slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slots
-        if not any(map(takes_room, operations)):
+        if not any(map(needs_disk_space, operations)):
             # Deletes, rollbacks and the like may use all free space and half of the ballast.
             growth_bytes = self._heap_growth_bytes(slots_by_size, 0) + max(0, len(raw) - SMALL_COMMAND_BYTES)
             return growth_bytes - self.registry.heaps.held_bytes() // 2 if growth_bytes else 0
         return self._required_free_bytes(slots_by_size, len(raw) + undo_bytes(operations))
 
-    def look(self) -> DiskCapacity:
+    def measure_capacity(self) -> DiskCapacity:
         """Measures the free disk space, and how much of it a write of one page to the largest heap would require."""
         heaps = list(self.registry.heaps.heaps.values())
         largest_heap = max(heaps, key=lambda heap: heap.used_slots * heap.page_size, default=None)
@@ -174,7 +176,7 @@ class DiskReserve:
         used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
         available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
         headroom_bytes = available_bytes - self.spare_bytes - used_bytes
-        # This is the same worst case as in `needed_for`.
+        # This is the same worst case as in `bytes_needed_for`.
         growth_per_command_byte = 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
         safe_command_bytes = max(0, headroom_bytes - 4 * STAGED_BYTES) // growth_per_command_byte
         return DiskCapacity(

@@ -1,41 +1,41 @@
 """Founds a new cluster on the state of one surviving node (`lastgood recover`).
 
 The new cluster must not reuse any number of the old one, but the survivor may have missed acknowledged writes. Every
-counter therefore advances by `JUMP`, which is more than a cluster uses in its lifetime. As a result, a request with an
-epoch, session or LVC of the old cluster is refused.
+counter therefore advances by `RECOVERY_COUNTER_JUMP`, which is more than a cluster uses in its lifetime. As a result, a
+request with an epoch, session or LVC of the old cluster is refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from lastgood_server.node.snapshots.take import EntryTime
+from lastgood_server.node.snapshots.take import ApplyContext
 from lastgood_server.node.state.registry import (
     Registry,
 )
-from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 
-def refound(registry: Registry, cluster_id: str, entry: EntryTime) -> Iterator[None]:
+def refound(registry: Registry, cluster_id: str, entry: ApplyContext) -> Iterator[None]:
     """Sets the new cluster ID and advances all counters, yielding after each space.
 
     Snapshots, labels and policies are retained. Undo windows are dropped, because their LVCs must be consecutive.
     """
     registry.cluster_id = cluster_id
-    registry.counter += JUMP
-    registry.events.seq += JUMP
-    registry.updates.seq += JUMP
-    registry.idempotency.forget_all(JUMP)
-    registry.kv.jump(JUMP)
+    registry.counter += RECOVERY_COUNTER_JUMP
+    registry.events.seq += RECOVERY_COUNTER_JUMP
+    registry.updates.seq += RECOVERY_COUNTER_JUMP
+    registry.idempotency.forget_all(RECOVERY_COUNTER_JUMP)
+    registry.kv.advance_index(RECOVERY_COUNTER_JUMP)
     for space in registry.by_uid.values():
         registry.changed.add(space.uid)
-        yield from registry.book.drop(space.uid)
+        yield from registry.undo_book.drop(space.uid)
         space.epoch = registry.counter  # No epoch exceeds the counter, because a rollback increments both.
-        space.lvc += JUMP
+        space.lvc += RECOVERY_COUNTER_JUMP
         space.changed = entry.stamp  # The space may have had changes that the survivor never saw.
 
-        space.log_seq += JUMP
-        space.snapshot_seq += JUMP
-        space.window = registry.book.open(space.uid, space.lvc)
-        space.window.evicted = entry.index if entry.stamp else 0
+        space.log_seq += RECOVERY_COUNTER_JUMP
+        space.snapshot_seq += RECOVERY_COUNTER_JUMP
+        space.window = registry.undo_book.open(space.uid, space.lvc)
+        space.window.last_evicted_index = entry.index if entry.stamp else 0
         yield None

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from lastgood_server.node.log.commands import (
-    UPDATE,
+    UPDATE_TARGET_PREFIX,
     AdoptOp,
     OwnedAdoptOp,
     RecallOp,
@@ -17,12 +17,12 @@ from lastgood_server.node.log.levels import (
 )
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.rollback.revert import outside_window
-from lastgood_server.node.snapshots.labels import before_update, unknown_snapshot
+from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.registry import (
     Registry,
 )
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.writes.catalogue import check_label, check_reason, in_progress, unknown_space
+from lastgood_server.node.writes.catalogue import check_label, check_reason, unknown_space, update_in_progress_refusal
 from lastgood_server.node.writes.transact import (
     check_owner,
     stale_epoch,
@@ -46,7 +46,7 @@ def _space_to_revert(registry: Registry, operation: RollbackOp | AdoptOp, find: 
             return refusal
     is_allowed_during_update = is_import and registry.level >= BULK_OPERATIONS
     if not is_allowed_during_update and (update_id := registry.update_over(space)):
-        return in_progress(update_id, f"space {space.name!r}")
+        return update_in_progress_refusal(update_id, f"space {space.name!r}")
     if operation.if_lvc is not None and operation.if_lvc != space.lvc:
         return Refusal("conflict", f"if.lvc is {operation.if_lvc}, the space stands at {space.lvc}")
     return check_reason(operation.reason) or space
@@ -87,8 +87,8 @@ def check_rollback(
         return space
     if (rollback.snapshot is None) == (rollback.to_lvc is None):
         return Refusal("bad_request", "exactly one of a snapshot and an lvc is needed")
-    if rollback.snapshot is not None and rollback.snapshot.startswith(UPDATE):
-        update_snapshot = before_update(registry, space, rollback.snapshot.removeprefix(UPDATE))
+    if rollback.snapshot is not None and rollback.snapshot.startswith(UPDATE_TARGET_PREFIX):
+        update_snapshot = find_update_snapshot(registry, space, rollback.snapshot.removeprefix(UPDATE_TARGET_PREFIX))
         return update_snapshot if isinstance(update_snapshot, Refusal) else (space, update_snapshot)
     if rollback.snapshot is not None:
         target = space.find(rollback.snapshot)

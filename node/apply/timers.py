@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from lastgood_server.node.state.registry import (
+    DELETED_SPACE_TTL,
     PREPARED_TTL,
     SNAPSHOT_INTERVAL,
     SNAPSHOT_TTL,
-    SPACE_GONE,
     Registry,
 )
 from lastgood_server.node.writes.catalogue import Catalogue
@@ -35,9 +35,9 @@ def run_due_timers(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
         elif kind == SNAPSHOT_INTERVAL:
             space = registry.by_uid.get(int(subject))
             if space is not None:
-                yield from space.table.finish_in_slices()
+                yield from space.table.materialize_in_slices()
             catalogue.take_interval_snapshot(int(subject), due_ms)
-        elif kind == SPACE_GONE:
+        elif kind == DELETED_SPACE_TTL:
             yield from catalogue.purge_if_expired(int(subject))
         elif kind == PREPARED_TTL:
             registry.bulk.expire(int(subject))

@@ -33,6 +33,11 @@ from lastgood_server.node.archive.records import (
     concatenate,
     prefix_bytes_of,
 )
+from lastgood_server.node.archive.retention_tiers import (
+    IMAGES_TIER,
+    MINUTE_TIER,
+    SPANS_MS,
+)
 from lastgood_server.node.archive.run import (
     ALL_IMAGES,
     ALL_STATES,
@@ -41,12 +46,7 @@ from lastgood_server.node.archive.run import (
     NewestVersion,
     Run,
 )
-from lastgood_server.node.archive.shelves import (
-    IMAGES_TIER,
-    MINUTE_TIER,
-    SPANS_MS,
-)
-from lastgood_server.node.archive.step import Authored, add_authors
+from lastgood_server.node.archive.step import AuthorSummary, add_authors
 from lastgood_server.node.archive.undoing import undo_in_prefix
 from lastgood_server.node.undo.record import MEDIUM_BYTES, SMALL_BYTES
 
@@ -165,7 +165,7 @@ def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
     }
     if unattributed_changes := high - low - sum(authored.changes for authored in authors.values()):
         author = next(iter(run.authors)) if len(run.authors) == 1 else 0
-        add_authors(authors, [(author, Authored(unattributed_changes, low + 1, high, run.first_ms, run.last_ms))])
+        add_authors(authors, [(author, AuthorSummary(unattributed_changes, low + 1, high, run.first_ms, run.last_ms))])
     part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, streak=0)
     if low == run.lvc:
         if high == low + 1:

@@ -43,7 +43,7 @@ def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[No
             archive.changes.do(partial(_erase_runs, block_id=block_id, before_ms=before_ms), None)
             yield None
     for uid in scan_keys(archive.samples, "space", "uid"):
-        archive.of_samples(uid, partial(_erase_samples, uid, before_ms, exact_bytes_max), None)
+        archive.run_on_samples(uid, partial(_erase_samples, uid, before_ms, exact_bytes_max), None)
         yield None
     for file in archive.files:
         file.do(Database.truncate_wal, None)

@@ -16,14 +16,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from lastgood_server.node.archive.shelves import (
+from lastgood_server.node.archive.retention_tiers import (
     DETAIL_TIERS,
     IMAGES_TIER,
-    KEPT_MS,
     MINUTE_MS,
+    TIER_RETENTION_MS,
     TIERS,
-    Batch,
     ThinnableFile,
+    ThinningBatch,
     ThinningRule,
     TierUsage,
 )
@@ -36,7 +36,7 @@ STEP_BYTES_MAX: Final = 8 << 20
 
 class ChosenBatch(NamedTuple):
     file: ThinnableFile
-    batch: Batch
+    batch: ThinningBatch
 
 
 def _eviction_rules(
@@ -91,7 +91,7 @@ class EvictionPlanner:
             return choice
         step_bytes = min(capacity_bytes // STEP_SHARE, STEP_BYTES_MAX)
         used_bytes = total_used_bytes(files)
-        if used_bytes > min(extra_limit_bytes, capacity_bytes - step_bytes) and now_ms > KEPT_MS[0]:
+        if used_bytes > min(extra_limit_bytes, capacity_bytes - step_bytes) and now_ms > TIER_RETENTION_MS[0]:
             choice = _oldest_batch(files, _extra_detail_rules(now_ms, changes_ms))
             if choice is not None:
                 return choice
@@ -113,7 +113,7 @@ class EvictionPlanner:
         if not self._expiry_rules and self._expiry_minute != now_ms // MINUTE_MS:
             self._expiry_minute = now_ms // MINUTE_MS
             cutoffs = [(tier, now_ms - changes_ms) for tier in DETAIL_TIERS]
-            cutoffs += [(tier, now_ms - KEPT_MS[tier]) for tier in TIERS[1:]]
+            cutoffs += [(tier, now_ms - TIER_RETENTION_MS[tier]) for tier in TIERS[1:]]
             self._expiry_rules = [
                 ThinningRule(tier, expired_ms=cutoff_ms) for tier, cutoff_ms in cutoffs if cutoff_ms > 0
             ]
@@ -127,8 +127,12 @@ def total_used_bytes(files: Sequence[ThinnableFile]) -> int:
 
 def _extra_detail_rules(now_ms: int, changes_ms: int) -> list[ThinningRule]:
     # Thinning detail that is over a week old produces minutes that have already expired, so these are removed first.
-    rules = [ThinningRule(tier, expired_ms=now_ms - KEPT_MS[tier]) for tier in TIERS[1:] if KEPT_MS[tier] < changes_ms]
-    rules += [ThinningRule(tier, expired_ms=now_ms - KEPT_MS[0], is_extra=True) for tier in DETAIL_TIERS]
+    rules = [
+        ThinningRule(tier, expired_ms=now_ms - TIER_RETENTION_MS[tier])
+        for tier in TIERS[1:]
+        if TIER_RETENTION_MS[tier] < changes_ms
+    ]
+    rules += [ThinningRule(tier, expired_ms=now_ms - TIER_RETENTION_MS[0], is_extra=True) for tier in DETAIL_TIERS]
     return rules
 
 

@@ -11,8 +11,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.database import Database
+from lastgood_server.node.archive.retention_tiers import MINUTE_MS
 from lastgood_server.node.archive.run import is_same_state
-from lastgood_server.node.archive.shelves import MINUTE_MS
 
 GAP_MS: Final = 2_000  # if two consecutive samples are further apart, some second has no sample
 # The longest gap that does not interrupt the history of every change, of every second and of every minute.
@@ -27,7 +27,7 @@ TABLES: Final = (
 )
 
 
-class Kind(IntEnum):
+class GapKind(IntEnum):
     CHANGES = 0  # changes that remain to be fetched
     SAMPLES = 1  # samples that remain to be fetched
     LOST = 2  # changes that no member could supply
@@ -43,7 +43,7 @@ class Gap(NamedTuple):
     until_ms: int = 0
 
 
-class Summary(NamedTuple):
+class GapSummary(NamedTuple):
     """An overview of the listed gaps."""
 
     open: int = 0  # gaps that remain to be fetched
@@ -64,8 +64,8 @@ class Gaps:
         # False if an older release may have left gaps without a row.
         self.is_complete = file.is_new or file.execute("SELECT crc FROM listed").fetchone() == (recorded_crc,)
         self.additions = 0  # how often gaps were added since the file was opened
-        self.summary = Summary()
-        self.sum_up()
+        self.summary = GapSummary()
+        self.refresh_summary()
 
     def note_period_end(self, recorded_crc: int | None) -> None:
         """Stores the new checksum of the table `recorded`, to certify that the list is still complete."""
@@ -78,7 +78,7 @@ class Gaps:
         self.is_complete = True
         self.note_period_end(self._recorded_crc)
 
-    def add(self, gaps: Sequence[Gap], kinds: Iterable[Kind] = (Kind.CHANGES,)) -> None:
+    def add(self, gaps: Sequence[Gap], kinds: Iterable[GapKind] = (GapKind.CHANGES,)) -> None:
         """Lists newly discovered gaps, and updates the summary without scanning the table."""
         gaps = [gap for gap in gaps if not is_same_state(gap.low, gap.high)]
         if not gaps:
@@ -88,11 +88,11 @@ class Gaps:
         for end_ms, tolerance_ms in zip(self.summary.until_ms, GAP_TOLERANCES_MS, strict=True):
             new_ends_ms = (gap.until_ms if gap.until_ms - gap.since_ms > tolerance_ms else 0 for gap in gaps)
             ends_ms.append(max(end_ms, *new_ends_ms))
-        self.summary = Summary(self.summary.open + len(gaps), self.summary.lost, ends_ms)
+        self.summary = GapSummary(self.summary.open + len(gaps), self.summary.lost, ends_ms)
         for kind in kinds:
             self.put(kind, gaps)
 
-    def put(self, kind: Kind, gaps: Iterable[Gap]) -> None:
+    def put(self, kind: GapKind, gaps: Iterable[Gap]) -> None:
         """Writes the rows of gaps. A listed gap that begins at the same version is extended."""
         self._is_summary_current = False
         self._file.execute_with_rows(
@@ -101,7 +101,7 @@ class Gaps:
             [(kind, *gap) for gap in gaps],
         )
 
-    def remove(self, kind: Kind, gaps: Iterable[Gap]) -> None:
+    def remove(self, kind: GapKind, gaps: Iterable[Gap]) -> None:
         self._is_summary_current = False
         keys = [(kind, gap.uid, gap.low, gap.high) for gap in gaps]
         self._file.execute_with_rows(
@@ -110,26 +110,26 @@ class Gaps:
 
     def purge(self, uids: Iterable[int]) -> None:
         self._is_summary_current = False
-        keys = [(kind, uid) for uid in uids for kind in Kind]
+        keys = [(kind, uid) for uid in uids for kind in GapKind]
         self._file.execute_with_rows("DELETE FROM gap WHERE (kind, uid) IN (SELECT * FROM (VALUES {}))", keys)
 
-    def page(self, kind: Kind, after: Gap | None, limit: int) -> list[Gap]:
+    def page(self, kind: GapKind, after: Gap | None, limit: int) -> list[Gap]:
         """Returns up to `limit` gaps that follow `after`, ordered by uid and version."""
         query = "SELECT * FROM gap WHERE kind = ? AND (uid, low) > (?, ?) ORDER BY uid, low LIMIT ?"
         after_key = (0, 0) if after is None else (after.uid, after.low)
         return [Gap(*columns) for _, *columns in self._file.execute(query, (kind, *after_key, limit))]
 
-    def overlap(self, kind: Kind, gap: Gap) -> bool:
+    def overlaps(self, kind: GapKind, gap: Gap) -> bool:
         """Returns whether a listed gap has versions in common with this one."""
         query = "SELECT 1 FROM gap WHERE kind = ? AND uid = ? AND low < ? AND high > ?"
         return self._file.execute(query, (kind, gap.uid, gap.high, gap.low)).fetchone() is not None
 
     def expire(self, before_ms: int) -> None:
         """Deletes the lost ranges that ended before `before_ms`, whose history would have expired anyway."""
-        if self._file.execute("DELETE FROM gap WHERE kind = ? AND until_ms < ?", (Kind.LOST, before_ms)).rowcount:
+        if self._file.execute("DELETE FROM gap WHERE kind = ? AND until_ms < ?", (GapKind.LOST, before_ms)).rowcount:
             self._is_summary_current = False
 
-    def sum_up(self) -> None:
+    def refresh_summary(self) -> None:
         """Updates `summary`, if the table has changed."""
         if not self._is_summary_current:
             is_longer_than = "max(0, until_ms - since_ms) >"
@@ -137,7 +137,7 @@ class Gaps:
                 f"ifnull(max(until_ms * ({is_longer_than} {tolerance_ms})), 0)" for tolerance_ms in GAP_TOLERANCES_MS
             )
             gap_count, lost_count, *until_ms = self._file.execute(
-                f"SELECT count(*), total(kind = ?), {end_columns} FROM gap", (Kind.LOST,)
+                f"SELECT count(*), total(kind = ?), {end_columns} FROM gap", (GapKind.LOST,)
             ).fetchone()
-            self.summary = Summary(gap_count - int(lost_count), int(lost_count), until_ms)
+            self.summary = GapSummary(gap_count - int(lost_count), int(lost_count), until_ms)
             self._is_summary_current = True

@@ -11,7 +11,7 @@ from typing import Final
 
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.file import ArchiveFile, D
-from lastgood_server.node.archive.gaps import Gap, Kind
+from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.run import facts_of
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.sampling import Samples
@@ -52,7 +52,7 @@ def _fetchable_gaps(runs: Runs, uid: int) -> list[Gap]:
     if (newest := runs.newest(uid)) is None:
         return []
     holes = (hole._replace(until_ms=hole.until_ms or newest.made_ms) for hole in runs.holes(uid, 0, newest.lvc))
-    return [hole for hole in holes if not runs.gaps.overlap(Kind.LOST, hole)]
+    return [hole for hole in holes if not runs.gaps.overlaps(GapKind.LOST, hole)]
 
 
 def check(archive: Archive, report: Callable[[str], None]) -> Iterator[None]:

@@ -14,14 +14,14 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.deltas import Delta
-from lastgood_server.node.archive.shelves import DAY_TIER, TIERS
+from lastgood_server.node.archive.retention_tiers import DAY_TIER, TIERS
 from lastgood_server.node.archive.store import (
     ANCHOR_TIER,
     COMPLETE_TIER_BASE,
     LARGE_TIER,
     ChainHead,
-    Place,
     SampleStore,
+    VersionInterval,
 )
 
 DELTA_TIERS: Final = (*TIERS, LARGE_TIER)
@@ -46,12 +46,14 @@ def _first(deltas: list[Delta]) -> Delta | None:
     return deltas[0] if deltas else None
 
 
-def _interval_of(delta: Delta | ChainHead) -> Place:
+def _interval_of(delta: Delta | ChainHead) -> VersionInterval:
     """Returns the version that a delta leads to, or that a head describes, with the time for which it was current."""
-    return Place(delta.lvc, delta.made_ms, delta.until_ms)
+    return VersionInterval(delta.lvc, delta.made_ms, delta.until_ms)
 
 
-def samples_around_time(store: SampleStore, uid: int, at_ms: int) -> tuple[Place | None, Place | None]:
+def samples_around_time(
+    store: SampleStore, uid: int, at_ms: int
+) -> tuple[VersionInterval | None, VersionInterval | None]:
     """Returns the newest state that was current at or before `at_ms`, and the first later one."""
     newest = store.newest(uid)
     if newest is None:
@@ -79,7 +81,7 @@ def reachable_chains(store: SampleStore, uid: int, down_to: int = -1) -> Iterato
 
     States outside these chains can be rebuilt only from snapshots.
     """
-    head: Place | ChainHead | None = store.newest(uid)
+    head: VersionInterval | ChainHead | None = store.newest(uid)
     while head is not None:
         start_lvc = head.lvc
         while start_lvc >= down_to and (older_lvc := _oldest_in_one_row(store, uid, start_lvc)) is not None:
@@ -102,16 +104,18 @@ def _oldest_in_one_row(store: SampleStore, uid: int, lvc: int) -> int | None:
     return int(older_lvc) if older_lvc < lvc else None
 
 
-def samples_around_version(store: SampleStore, uid: int, lvc: int) -> tuple[Place | None, Place | None]:
+def samples_around_version(
+    store: SampleStore, uid: int, lvc: int
+) -> tuple[VersionInterval | None, VersionInterval | None]:
     """Returns the newest reachable sample before the version `lvc`, and the first one after it."""
     spans = list(reachable_chains(store, uid, lvc))
     lvcs_before_newer_chains = [span.start - 1 for span in spans if span.start > lvc]
-    intervals: list[Place] = []
+    intervals: list[VersionInterval] = []
     for tier in DELTA_TIERS:
         deltas = _deltas_in_row(store, uid, "level = ? AND lvc < ? ORDER BY newer_lvc DESC", tier, lvc)
         for after_lvc in {lvc, *lvcs_before_newer_chains[-1:]}:
             deltas += _deltas_in_row(store, uid, "level = ? AND newer_lvc > ? ORDER BY newer_lvc", tier, after_lvc)
-        intervals += [Place(delta.newer_lvc, delta.newer_ms, delta.newer_ms) for delta in deltas]
+        intervals += [VersionInterval(delta.newer_lvc, delta.newer_ms, delta.newer_ms) for delta in deltas]
         intervals += map(_interval_of, deltas)
     heads = (store.head(uid, condition, lvc) for condition in ("lvc < ? ORDER BY lvc DESC", "lvc > ? ORDER BY lvc"))
     intervals += [_interval_of(head) for head in heads if head is not None]

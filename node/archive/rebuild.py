@@ -7,7 +7,7 @@ from itertools import islice
 
 import numpy as np
 
-from lastgood_server.node.archive.deltas import BrokenDelta, Delta, DeltaMerger, StateRef, moved, pages_max
+from lastgood_server.node.archive.deltas import BrokenDelta, Delta, DeltaMerger, StateRef, pages_max, remapped_pages
 from lastgood_server.node.archive.lookup import find_route
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import ChainHead, SampleStore
@@ -31,7 +31,7 @@ class Rebuild:
         self._steps: tuple[SampleStore, Iterator[OlderState]] | None = None
 
     def step(self, store: SampleStore) -> OlderState:
-        """Returns the next pages. Raises LookupError if a delta is missing, BrokenDelta, RottenSlot."""
+        """Returns the next pages. Raises LookupError if a delta is missing, BrokenDelta, CorruptSlot."""
         self._steps = self._steps or (store, self._generate_steps(store))
         original_store, steps = self._steps
         if original_store is not store:  # the file was reopened after an error
@@ -74,7 +74,7 @@ class Rebuild:
             pages = merger.pages(lambda _: heap.zeros)
             stored_pages.append(piece.pages)
             yield self._base_with({page: content for page, content in pages.items() if content != self.base.page(page)})
-        base_pages = np.fromiter((page for page, _, _ in moved(self.base.leaves, {})), np.int64)
+        base_pages = np.fromiter((page for page, _, _ in remapped_pages(self.base.leaves, {})), np.int64)
         pages_to_zero = map(int, np.setdiff1d(base_pages, np.frombuffer(b"".join(stored_pages), np.int64)))
         while pages := dict.fromkeys(islice(pages_to_zero, pages_max(heap.page_size)), heap.zeros):
             yield self._base_with(pages)

@@ -16,8 +16,8 @@ from lastgood_server.node.archive.records import (
     LVC,
     UID,
 )
-from lastgood_server.node.archive.step import Authored
-from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.archive.step import AuthorSummary
+from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 # Flags of a run.
 HAS_STATE: Final = 1  # some of its states can be read from this run alone
@@ -37,7 +37,7 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 
-def authors_in(heads: I64) -> dict[int, Authored]:
+def authors_in(heads: I64) -> dict[int, AuthorSummary]:
     """Counts consecutive changes of one space by author."""
     change_authors = heads[:, AUTHOR].tolist()
     times_ms = heads[:, AT_MS].tolist()
@@ -46,7 +46,7 @@ def authors_in(heads: I64) -> dict[int, Authored]:
     for author in dict.fromkeys(change_authors):
         oldest = change_authors.index(author)
         newest = len(change_authors) - 1 - change_authors[::-1].index(author)
-        authors[author] = Authored(
+        authors[author] = AuthorSummary(
             change_authors.count(author), first_lvc + oldest, first_lvc + newest, times_ms[oldest], times_ms[newest]
         )
     return authors
@@ -63,7 +63,7 @@ class Run(msgspec.Struct, gc=False):
     first_index: int
     last_ms: int  # the time and log index of the last change
     last_index: int
-    authors: dict[int, Authored]  # in the order of their first changes
+    authors: dict[int, AuthorSummary]  # in the order of their first changes
     tier: int = 0
     flags: int = 0
     block_id: int = 0  # 0 until the run is stored
@@ -136,7 +136,9 @@ class Run(msgspec.Struct, gc=False):
         authors = {}
         for start in range(0, len(author_facts), FACTS_PER_AUTHOR):
             author, count, oldest, newest, oldest_ms, newest_ms = author_facts[start : start + FACTS_PER_AUTHOR]
-            authors[author] = Authored(count, lvc + oldest, lvc + newest, first_ms + oldest_ms, first_ms + newest_ms)
+            authors[author] = AuthorSummary(
+                count, lvc + oldest, lvc + newest, first_ms + oldest_ms, first_ms + newest_ms
+            )
         times_and_indexes = first_ms - idle_ms, first_ms, first_index, first_ms + duration_ms, first_index + index_span
         return cls(uid, lvc, lvc + changes, *times_and_indexes, authors, tier, flags, block_id, nbytes, streak)
 
@@ -153,8 +155,11 @@ def crc_of(numbers: Sequence[Any]) -> int:
 
 
 def is_same_state(lvc: int, later_lvc: int) -> bool:
-    """Returns whether two versions name the same state. `lastgood recover` raises all versions by JUMP."""
-    return later_lvc >= lvc and (later_lvc - lvc) % JUMP == 0
+    """Returns whether two versions name the same state.
+
+    `lastgood recover` raises all versions by RECOVERY_COUNTER_JUMP.
+    """
+    return later_lvc >= lvc and (later_lvc - lvc) % RECOVERY_COUNTER_JUMP == 0
 
 
 class NewestVersion(NamedTuple):

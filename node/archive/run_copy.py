@@ -17,10 +17,10 @@ from lastgood_server.node.archive import activity, run_lookup
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
 from lastgood_server.node.archive.deltas import BrokenDelta
 from lastgood_server.node.archive.drafts import Draft, encode_drafts, slice_draft
-from lastgood_server.node.archive.gaps import Gap, Kind
+from lastgood_server.node.archive.gaps import Gap, GapKind
+from lastgood_server.node.archive.retention_tiers import RESOLUTIONS, TIER_RETENTION_MS
 from lastgood_server.node.archive.run import ALL_IMAGES, HAS_STATE, Run
 from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.shelves import KEPT_MS, RESOLUTIONS
 
 PARCEL_BYTES: Final = 1 << 20  # a parcel ends with the block that exceeds this
 # Special values of `unthinned_at_ms`, which select runs regardless of their age. Release 0.7.0 takes both as times at
@@ -42,7 +42,7 @@ class Parcel(NamedTuple):
     version_times: list[tuple[int, int, int]]
 
 
-class Rejected(Exception):
+class HistoryRejected(Exception):
     """Raised if a peer's history is corrupt or contradicts this node's. `uid` identifies the space, or is 0
     if unknown.
     """
@@ -53,10 +53,10 @@ class Rejected(Exception):
 
 
 def _has_requested_detail(run: Run, unthinned_at_ms: int) -> bool:
-    """Returns whether a run has the requested detail: by default, what KEPT_MS promises for its age."""
+    """Returns whether a run has the requested detail: by default, what TIER_RETENTION_MS promises for its age."""
     if unthinned_at_ms == WITH_AUTHORS:
         return run.has_individual_changes
-    return bool(run.flags & ALL_IMAGES) or run.last_ms < unthinned_at_ms - KEPT_MS[max(0, run.tier - 1)]
+    return bool(run.flags & ALL_IMAGES) or run.last_ms < unthinned_at_ms - TIER_RETENTION_MS[max(0, run.tier - 1)]
 
 
 def _runs_by_block(runs: Runs, gap: Gap, since_ms: int, unthinned_at_ms: int) -> Iterator[list[Run]]:
@@ -114,10 +114,11 @@ def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
     return newest.made_ms if newest is not None and newest.lvc == lvc else 0
 
 
-def store(runs: Runs, kind: Kind, gaps: Sequence[Gap], parcel: Parcel, compared: set[int]) -> int:
+def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], parcel: Parcel, compared: set[int]) -> int:
     """Stores the parts of a parcel that the file lacks, shrinks the gaps, and commits. Returns the number of new runs.
 
-    `compared` holds the uids whose state has already been compared with this sender's, and is updated. Raises Rejected.
+    `compared` holds the uids whose state has already been compared with this sender's, and is updated. Raises
+    HistoryRejected.
     """
     lvc_limits = {gap.uid: gap.high for gap in sorted(gaps)}
     stored_count = 0
@@ -131,12 +132,12 @@ def store(runs: Runs, kind: Kind, gaps: Sequence[Gap], parcel: Parcel, compared:
             affected_uids.add(uid)
             _backdate(runs, uid, lvc, made_ms)
     finally:
-        shrink(runs, kind, [gap for gap in gaps if gap.uid in affected_uids])
+        shrink_gaps(runs, kind, [gap for gap in gaps if gap.uid in affected_uids])
     runs.commit()
     return stored_count
 
 
-def shrink(runs: Runs, kind: Kind, gaps: Sequence[Gap], new_kind: Kind | None = None) -> list[Gap]:
+def shrink_gaps(runs: Runs, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKind | None = None) -> list[Gap]:
     """Replaces listed gaps with their parts that are still missing, optionally of a new kind, and returns these."""
     remaining = []
     for gap in gaps:
@@ -153,10 +154,10 @@ def _decode_and_verify(runs: Runs, parts: Encoded, rows: Sequence[RunRow]) -> tu
         block = Block(parts, runs.decompressor)
         block.check()
     except DamagedBlock as error:
-        raise Rejected(f"a block is damaged: {error}") from error
+        raise HistoryRejected(f"a block is damaged: {error}") from error
     received_runs = [*filter(None, map(Run.read, rows))]
     if {(run.uid, run.lvc) for run in received_runs} != block.run_positions.keys():
-        raise Rejected("the rows of a block are damaged")
+        raise HistoryRejected("the rows of a block are damaged")
     return block, received_runs
 
 
@@ -214,17 +215,17 @@ def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
         _, local_content = local_state
         for version, size, state in block.states_newest_first(block.run_positions[run.uid, run.lvc], lvc):
             if version == lvc and size <= len(state) and state[:size] != local_content:
-                raise Rejected(f"version {lvc} differs from the one on this node", run.uid)
+                raise HistoryRejected(f"version {lvc} differs from the one on this node", run.uid)
     except BrokenDelta as error:
-        raise Rejected(str(error), run.uid) from error
+        raise HistoryRejected(str(error), run.uid) from error
 
 
 def _slice_to_hole(runs: Runs, block: Block, run: Run, hole: Gap, marker: Run | None) -> Draft:
-    """Returns the part of a received run that fills a hole. Raises Rejected."""
+    """Returns the part of a received run that fills a hole. Raises HistoryRejected."""
     try:
         draft = slice_draft(Draft.read(run, block, block.run_positions[run.uid, run.lvc]), hole.low, hole.high)
     except BrokenDelta as error:
-        raise Rejected(str(error), run.uid) from error
+        raise HistoryRejected(str(error), run.uid) from error
     if run.has_individual_changes:
         return draft
     # The times of a thinned part are only bounds, which must not reach into this node's own runs.

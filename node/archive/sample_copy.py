@@ -19,25 +19,25 @@ import zstandard
 from lastgood_server.node.archive import lookup
 from lastgood_server.node.archive.deltas import Delta, StateRef
 from lastgood_server.node.archive.gaps import GAP_MS, Gap
-from lastgood_server.node.archive.run_copy import PARCEL_BYTES, Rejected
+from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS
+from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
 from lastgood_server.node.archive.sampling import Samples
-from lastgood_server.node.archive.shelves import DAY_TIER, MINUTE_MS
-from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, Place, TooLarge
-from lastgood_server.node.pages.heap import RottenSlot
+from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, TooLarge, VersionInterval
+from lastgood_server.node.pages.heap import CorruptSlot
 
 DELTAS_MAX: Final = 4_096  # in one offer
 
 
-class Offer(NamedTuple):
+class SampleOffer(NamedTuple):
     """The samples that a node has before a requested version."""
 
-    place: Place  # its newest sample before that version
-    level: int  # the tier of the deltas
+    newest_sample: VersionInterval  # its newest sample before that version
+    tier: int  # the tier of the deltas
     has_rows: bool  # whether it has deltas that lead back from that version, even if they were not requested
     rows: list[tuple[bytes, bytes]]  # these deltas, newest first, as the columns `body` and `checksums`
 
 
-def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> Offer | None:
+def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> SampleOffer | None:
     """Returns the newest samples between the two versions of a gap that lasted until `since_ms` or longer."""
     if samples.newest(gap.uid) is None:
         return None
@@ -62,7 +62,7 @@ def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> 
     has_rows = first_delta is not None and first_delta.lvc == newest_sample.lvc
     # A row of tier 0 holds the deltas of one minute. In other tiers, each delta has its own row.
     groups = groupby(deltas, lambda delta: delta.lvc if tier else delta.until_ms // MINUTE_MS)
-    return Offer(
+    return SampleOffer(
         newest_sample,
         first_tier if has_rows else tier,
         has_rows,
@@ -96,7 +96,7 @@ def is_bridged(samples: Samples, hole: Gap) -> bool:
     return lookup.delta_from(samples, hole.uid, hole.high) is not None
 
 
-def open_up(samples: Samples, hole: Gap, upper: StateRef) -> bool:
+def split_chain_at_hole(samples: Samples, hole: Gap, upper: StateRef) -> bool:
     """Splits a chain at the delta that leads across a hole. The older part keeps the anchor, and `upper`, the state
     after the hole, becomes the anchor of the newer part. Returns False if that is not possible."""
     uid = hole.uid
@@ -114,25 +114,25 @@ def open_up(samples: Samples, hole: Gap, upper: StateRef) -> bool:
     return True
 
 
-def add_bridge(samples: Samples, upper: StateRef, older: StateRef, offer: Offer) -> bool:
+def add_bridge(samples: Samples, upper: StateRef, older: StateRef, offer: SampleOffer) -> bool:
     """Extends the chain that begins with `upper` by the peer's state `older`. Returns False if it does not fit."""
     samples.clear(upper.uid, older.lvc, upper.lvc)
     try:
-        delta, is_large = samples.compute_delta(upper, older, offer.place.until_ms)
-    except (RottenSlot, TooLarge):
+        delta, is_large = samples.compute_delta(upper, older, offer.newest_sample.until_ms)
+    except (CorruptSlot, TooLarge):
         return False
-    _insert_rows(samples, upper.uid, LARGE_TIER if is_large else offer.level, [[delta]])
+    _insert_rows(samples, upper.uid, LARGE_TIER if is_large else offer.tier, [[delta]])
     return True
 
 
-def add_rows(samples: Samples, hole: Gap, offer: Offer) -> bool:
-    """Extends the chain that begins at the end of a hole by the peer's deltas. Raises Rejected."""
+def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
+    """Extends the chain that begins at the end of a hole by the peer's deltas. Raises HistoryRejected."""
     try:
         rows = [samples.decode_row(*row) for row in offer.rows]
     except zstandard.ZstdError as error:
-        raise Rejected(f"a row of samples is damaged: {error}") from error
+        raise HistoryRejected(f"a row of samples is damaged: {error}") from error
     samples.clear(hole.uid, rows[-1][-1].lvc, hole.high)
-    _insert_rows(samples, hole.uid, offer.level, rows)
+    _insert_rows(samples, hole.uid, offer.tier, rows)
     return True
 
 

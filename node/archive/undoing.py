@@ -38,7 +38,7 @@ class UndoBuffer:
         self._page_size = page_size
 
     def undo(self, ranges: bytes, images: bytes) -> set[int]:
-        """Undoes one change, and returns the pages that it touched. Raises BrokenDelta or RottenSlot."""
+        """Undoes one change, and returns the pages that it touched. Raises BrokenDelta or CorruptSlot."""
         touched_pages: set[int] = set()
         image_stop = len(images)
         for offset, length, image_bytes, check in reversed([*RANGE.iter_unpack(ranges)]):

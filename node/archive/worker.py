@@ -24,39 +24,39 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, DeltaMerger, SamplePair, StateRef
 from lastgood_server.node.archive.eviction import STEP_SHARE, EvictionPlanner, total_used_bytes
 from lastgood_server.node.archive.file import ArchiveFile, Connect
-from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, Kind
+from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, GapKind
 from lastgood_server.node.archive.rebuild import Rebuild
-from lastgood_server.node.archive.run import HAS_STATE
-from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sampling import DiskBudget, Samples
-from lastgood_server.node.archive.shelves import (
+from lastgood_server.node.archive.retention_tiers import (
     DAY_TIER,
     FOREVER_MS,
     IMAGES_TIER,
-    KEPT_MS,
     MINUTE_MS,
     RESOLUTIONS,
+    TIER_RETENTION_MS,
     TIERS,
-    Batch,
-    Fate,
     Reason,
+    SpaceLifecycle,
     ThinnableFile,
+    ThinningBatch,
     ThinningRule,
     TierUsage,
 )
-from lastgood_server.node.archive.step import Authored, Back, OlderState, add_authors
-from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.run import HAS_STATE
+from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.sampling import DiskBudget, Samples
+from lastgood_server.node.archive.step import AuthorSummary, OlderState, ReverseDelta, add_authors
+from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.pages.digest import Buffer
 from lastgood_server.wal.disk import Disk
 
 CHANGES_FILE: Final = "changes.sqlite"
 SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # the minimum capacity; with less, the node keeps no archive
-SLACK: Final = 8  # a file may keep unused pages for new rows, up to 1/8 of its content
+UNUSED_PAGES_DIVISOR: Final = 8  # a file may keep unused pages for new rows, up to 1/8 of its content
 COMMIT_BYTES: Final = 2 << 20  # thinned per commit, because a commit writes whole pages and syncs them
 # Measuring the extra detail scans an index, so the result is reused for this long.
 EXTRA_MEASUREMENT_INTERVAL_MS: Final = 10 * MINUTE_MS
-NO_NEIGHBOURS: Final[tuple[Place | None, Place | None]] = (None, None)
+NO_NEIGHBOURS: Final[tuple[VersionInterval | None, VersionInterval | None]] = (None, None)
 
 T = TypeVar("T")
 
@@ -92,8 +92,8 @@ class Archive:
         self.files = self.changes, self.samples
         self._thinnable_files = _GuardedFile(self.changes), _GuardedFile(self.samples)
         self._eviction = EvictionPlanner()
-        self.room = DiskBudget(0, 0)
-        self.changes_ms = KEPT_MS[0]  # the age at which extra detail expires
+        self.disk_budget = DiskBudget(0, 0)
+        self.changes_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
         self._extra_bytes = 0
         self._extra_measured_ms = 0
         self._changes_bytes = 0  # the bytes in use in the changes file, as last measured
@@ -130,13 +130,13 @@ class Archive:
         """Whether thinning must continue before more changes are written, to keep the files from growing
         without limit.
         """
-        return self._thinning_backlog_bytes > 0 and self.nbytes > self.room.nbytes
+        return self._thinning_backlog_bytes > 0 and self.nbytes > self.disk_budget.nbytes
 
     def apply_budget(self, budget: DiskBudget, now_ms: int = 0, *, secure_delete: bool = False) -> None:
         """Opens the files if necessary, and updates their size limits. With `secure_delete`, deleted rows are
         zeroed.
         """
-        self.room = budget
+        self.disk_budget = budget
         if budget.nbytes < LEAST_BYTES:
             return
         for file in self.files:
@@ -150,7 +150,7 @@ class Archive:
                 file.do(_try_truncate_wal, None)
         if self.samples.opened is not None and self.samples.opened.is_new:
             self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
-        self.changes.do(lambda runs: runs.gaps.sum_up(), None)
+        self.changes.do(lambda runs: runs.gaps.refresh_summary(), None)
         used_bytes, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
         if self._changes_bytes:  # new bytes may have to be thinned once in each tier
             self._thinning_backlog_bytes += len(TIERS) * max(0, used_bytes - self._changes_bytes)
@@ -165,7 +165,7 @@ class Archive:
     def _measure_extra_bytes(self, now_ms: int) -> int:
         """Returns the approximate size of the extra detail. Runs within a task of the samples file."""
         if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASUREMENT_INTERVAL_MS:
-            before_ms = now_ms - KEPT_MS[0]
+            before_ms = now_ms - TIER_RETENTION_MS[0]
             self._extra_bytes = self.samples.opened.detail_bytes(before_ms)
             self._extra_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
             self._extra_measured_ms = now_ms
@@ -205,10 +205,10 @@ class Archive:
     def note_unsampled(self, gap: Gap) -> None:
         """Lists a range without samples to be fetched, unless it is shorter than about a minute."""
         if gap.until_ms - gap.since_ms > GAP_TOLERANCES_MS[-1]:
-            self.changes.do(partial(_add_gaps, gaps=[gap], kinds=[Kind.SAMPLES]), None)
+            self.changes.do(partial(_add_gaps, gaps=[gap], kinds=[GapKind.SAMPLES]), None)
             self._commit()
         else:  # a few seconds are not worth the anchor that filling them may cost
-            self.give_up(gap, Kind.SAMPLES)
+            self.abandon_gap(gap, GapKind.SAMPLES)
 
     def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
         """Lists changes that were missed after the last period and before that time."""
@@ -238,12 +238,12 @@ class Archive:
             return [gap._replace(since_ms=gap.until_ms) if is_sampled(gap) else gap for gap in gaps]
 
         gaps = self.samples.do(without_sampled_time, gaps)
-        self.changes.do(partial(_add_gaps, gaps=gaps, kinds=[Kind.CHANGES, Kind.SAMPLES]), None)
+        self.changes.do(partial(_add_gaps, gaps=gaps, kinds=[GapKind.CHANGES, GapKind.SAMPLES]), None)
 
-    def give_up(self, gap: Gap, kind: Kind) -> None:
+    def abandon_gap(self, gap: Gap, kind: GapKind) -> None:
         """Notes that a gap will not be filled."""
         span_ms = gap.until_ms - gap.since_ms
-        if kind is Kind.SAMPLES:  # lost changes stay listed instead
+        if kind is GapKind.SAMPLES:  # lost changes stay listed instead
             self._limit_retention(
                 0,
                 [resolution for resolution in RESOLUTIONS[1:] if span_ms > GAP_TOLERANCES_MS[resolution]],
@@ -266,7 +266,7 @@ class Archive:
 
         def coverage_by_runs(runs: Runs) -> Coverage:
             nonlocal nothing_covered
-            lacks_samples = self.samples.opened is None or runs.gaps.overlap(Kind.SAMPLES, span)
+            lacks_samples = self.samples.opened is None or runs.gaps.overlaps(GapKind.SAMPLES, span)
             if lacks_samples and _needs_samples(runs, span):
                 # Split at the holes between runs, so that each part's authors can come from another member.
                 hole_bounds = (lvc for hole in runs.holes(uid, low, high) for lvc in (hole.low, hole.high))
@@ -276,9 +276,9 @@ class Archive:
             holes = [(hole.low, hole.high) for hole in runs.holes(uid, low, high)]
             oldest_run = runs.run(uid, "true ORDER BY lvc")
             knows_all_gaps = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
-            is_final = knows_all_gaps and not runs.gaps.overlap(Kind.CHANGES, span)
+            is_final = knows_all_gaps and not runs.gaps.overlaps(GapKind.CHANGES, span)
             oldest_lvc = FOREVER_MS if oldest_run is None else oldest_run.lvc
-            return Coverage(holes, is_final, oldest_lvc, is_lost=runs.gaps.overlap(Kind.LOST, span))
+            return Coverage(holes, is_final, oldest_lvc, is_lost=runs.gaps.overlaps(GapKind.LOST, span))
 
         coverage: Coverage = self.changes.do(coverage_by_runs, nothing_covered)
         if coverage is nothing_covered or not coverage.holes:
@@ -286,17 +286,17 @@ class Archive:
         _, oldest_hole_high = coverage.holes[-1]
         if oldest_hole_high > coverage.oldest_lvc:
             return coverage
-        return self.of_samples(uid, partial(_cover_with_samples, uid=uid, coverage=coverage), nothing_covered)
+        return self.run_on_samples(uid, partial(_cover_with_samples, uid=uid, coverage=coverage), nothing_covered)
 
     # ------------------------------------------------------------ thinning
 
-    def next_batch(self, now_ms: int, space_count: int) -> Batch | None:
+    def next_batch(self, now_ms: int, space_count: int) -> ThinningBatch | None:
         """Returns the batch to pass to `thin` next, if any. `space_count` excludes deleted spaces."""
-        capacity_bytes = self.room.nbytes
+        capacity_bytes = self.disk_budget.nbytes
         if not self.is_open:
             return None
         # Extra detail must leave enough free disk space for the largest delta, and for fetching missing history.
-        extra_limit_bytes = self.nbytes + self.room.free_bytes - capacity_bytes // 2
+        extra_limit_bytes = self.nbytes + self.disk_budget.free_bytes - capacity_bytes // 2
         choose = partial(
             self._eviction.next_batch,
             self._thinnable_files,
@@ -317,7 +317,7 @@ class Archive:
         return batch
 
     def _is_over_limit(self) -> bool:
-        limit_bytes = self.room.nbytes
+        limit_bytes = self.disk_budget.nbytes
         return self.nbytes > limit_bytes and total_used_bytes(self._thinnable_files) > limit_bytes
 
     def _reason_for(self, rule: ThinningRule) -> Reason:
@@ -325,9 +325,9 @@ class Archive:
             return "no_spare_space"
         if rule.expired_ms:
             return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
-        return "disk_full" if self.room.is_reduced else "archive_full"
+        return "disk_full" if self.disk_budget.is_reduced else "archive_full"
 
-    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
+    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
         lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, fates, now_ms)
         rule = batch.rule
@@ -342,10 +342,10 @@ class Archive:
         self._uncommitted_bytes += batch.nbytes
         # The retention limits of samples are stored in the changes file, which must not lag behind their deletion.
         _, samples_file = self._thinnable_files
-        commit_bytes = min(COMMIT_BYTES, self.room.nbytes // STEP_SHARE)
+        commit_bytes = min(COMMIT_BYTES, self.disk_budget.nbytes // STEP_SHARE)
         if self._batch_file is samples_file or self._uncommitted_bytes >= commit_bytes:
             self._commit()
-        if self.nbytes > self.room.nbytes + self.room.nbytes // SLACK:
+        if self.nbytes > self.disk_budget.nbytes + self.disk_budget.nbytes // UNUSED_PAGES_DIVISOR:
             # The capacity has shrunk, so the disk may be filling up.
             self.release_free_pages()
 
@@ -359,14 +359,16 @@ class Archive:
         for file in self.files:
             used_bytes, file.nbytes = file.do(Database.sizes, (0, 0))
             unused_bytes = file.nbytes - used_bytes
-            if unused_bytes > 0 and (self.nbytes > self.room.nbytes or unused_bytes > used_bytes // SLACK):
+            if unused_bytes > 0 and (
+                self.nbytes > self.disk_budget.nbytes or unused_bytes > used_bytes // UNUSED_PAGES_DIVISOR
+            ):
                 file.do(Database.release_free_pages, None)
                 return True
         return False
 
     # ------------------------------------------------------------ reading history
 
-    def of_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
+    def run_on_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
         """Flushes the pending deltas of a space, and runs a task on the samples file. Returns `default` if
         that fails.
         """
@@ -377,9 +379,11 @@ class Archive:
 
         return self.samples.do(flush_and_run, default)
 
-    def states_around(self, uid: int, lvc: int) -> list[Place | None]:
+    def states_around(self, uid: int, lvc: int) -> list[VersionInterval | None]:
         """Returns the nearest states before and after a version: two from the samples, then two from the changes."""
-        sampled = self.of_samples(uid, lambda samples: lookup.samples_around_version(samples, uid, lvc), NO_NEIGHBOURS)
+        sampled = self.run_on_samples(
+            uid, lambda samples: lookup.samples_around_version(samples, uid, lvc), NO_NEIGHBOURS
+        )
         return [*sampled, *self.changes.do(lambda runs: run_lookup.states_around(runs, uid, lvc, lvc), NO_NEIGHBOURS)]
 
     def origin(self, uid: int, lvc: int) -> tuple[int | None, int]:
@@ -392,12 +396,12 @@ class Archive:
             return before.made_ms or None, lookup.legacy_author(samples, uid, lvc)
 
         exact_origin = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
-        return exact_origin or self.of_samples(uid, origin_of_sample, (None, 0))
+        return exact_origin or self.run_on_samples(uid, origin_of_sample, (None, 0))
 
-    def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, Authored]:
+    def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, AuthorSummary]:
         """Counts the changes after `after_lvc` and up to `upto_lvc` by author. Omits those whose author is unknown."""
 
-        def count_in_runs(runs: Runs) -> tuple[dict[int, Authored], int]:
+        def count_in_runs(runs: Runs) -> tuple[dict[int, AuthorSummary], int]:
             """Also returns the version up to which only the samples of an older release can know the authors."""
             counts = run_lookup.authors(runs, uid, after_lvc, upto_lvc)
             if sum(authored.changes for authored in counts.values()) == upto_lvc - after_lvc:
@@ -408,15 +412,15 @@ class Archive:
         run_authors, legacy_upto_lvc = self.changes.do(count_in_runs, ({}, upto_lvc))
         if legacy_upto_lvc <= after_lvc:
             return run_authors
-        authors: dict[int, Authored] = {}
-        origins = self.of_samples(
+        authors: dict[int, AuthorSummary] = {}
+        origins = self.run_on_samples(
             uid, lambda samples: lookup.legacy_authors(samples, uid, after_lvc, legacy_upto_lvc), []
         )
-        add_authors(authors, ((author, Authored(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in origins))
+        add_authors(authors, ((author, AuthorSummary(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in origins))
         add_authors(authors, run_authors.items())
         return authors
 
-    def with_origin(self, uid: int, step: Back) -> Back:
+    def with_origin(self, uid: int, step: ReverseDelta) -> ReverseDelta:
         """Returns a delta with the time of its last change, and with the author of its changes if all have the same
         one.
         """
@@ -440,13 +444,16 @@ class Archive:
                 min(newest.made_ms, since_ms or newest.made_ms) for since_ms in lookup.retained_since(samples, uid)
             ], newest.lvc
 
-        sample_retention = self.of_samples(uid, retention_of_samples, (no_samples, -1))
+        sample_retention = self.run_on_samples(uid, retention_of_samples, (no_samples, -1))
         return self.changes.do(
             lambda runs: run_lookup.retained_since(runs, uid, lvc, *sample_retention), [None, *no_samples]
         )
 
     def step(self, rebuild: Rebuild) -> OlderState | None:
-        """Advances a rebuild. Returns None if no deltas lead to the state or a checksum is wrong. Raises RottenSlot."""
+        """Advances a rebuild.
+
+        Returns None if no deltas lead to the state or a checksum is wrong. Raises CorruptSlot.
+        """
 
         def work(samples: Samples) -> OlderState | None:
             try:
@@ -454,17 +461,17 @@ class Archive:
             except LookupError:
                 return None
 
-        return self.of_samples(rebuild.base.uid, work, None)
+        return self.run_on_samples(rebuild.base.uid, work, None)
 
-    def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[Back]:
-        """Returns the finest consecutive deltas back from `base`, all from the same file. Raises RottenSlot."""
+    def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[ReverseDelta]:
+        """Returns the finest consecutive deltas back from `base`, all from the same file. Raises CorruptSlot."""
         uid = base.uid
         steps = self.changes.do(lambda runs: take_steps(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
         if steps:
             return steps
         if self.changes.do(lambda runs: run_lookup.has_images(runs, uid, base.lvc), False):
             steps_max = 1  # this change cannot be undone, but the older ones are finer than the samples
-        sampled_steps = self.of_samples(
+        sampled_steps = self.run_on_samples(
             uid, lambda samples: take_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
         )
         return [self.with_origin(uid, step) for step in sampled_steps]
@@ -482,10 +489,10 @@ class _GuardedFile:
     def usage(self, tier: int) -> TierUsage:
         return self._file.do(lambda file: file.usage(tier), TierUsage())
 
-    def oldest_batch(self, rule: ThinningRule) -> Batch | None:
+    def oldest_batch(self, rule: ThinningRule) -> ThinningBatch | None:
         return self._file.do(lambda file: file.oldest_batch(rule), None)
 
-    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         return self._file.do(lambda file: file.thin(batch, fates, now_ms), 0)
 
 
@@ -518,7 +525,7 @@ def _try_truncate_wal(database: Database) -> None:
         database.truncate_wal()
 
 
-def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[Kind]) -> None:
+def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[GapKind]) -> None:
     runs.gaps.add(gaps, kinds)
 
 
@@ -527,13 +534,13 @@ def _list_all_samples(runs: Runs) -> bool:
     uid = 0
     while uids := runs.uids(uid, 1_024):
         gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_of(uids).items()]
-        runs.gaps.add(gaps, [Kind.SAMPLES])
+        runs.gaps.add(gaps, [GapKind.SAMPLES])
         uid = uids[-1]
     runs.commit()
     return True
 
 
-def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
+def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[ReverseDelta]:
     """Yields the pages of consecutive samples before `base`, until a delta is missing or corrupt."""
     rebuilt_pages: dict[int, bytes] = {}
 
@@ -549,10 +556,10 @@ def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
             return
         rebuilt_pages |= pages
         author = lookup.legacy_author(samples, base.uid, delta.newer_lvc)
-        yield Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
+        yield ReverseDelta(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
 
 
-Step = TypeVar("Step", bound=Back)
+Step = TypeVar("Step", bound=ReverseDelta)
 
 
 def take_steps(steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:

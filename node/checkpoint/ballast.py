@@ -32,7 +32,7 @@ class Ballast:
         finally:
             file.close()
 
-    def hold(self) -> bool:
+    def refill(self) -> bool:
         """Grows the file to its full size. Returns False if there is not enough disk space."""
         with self._lock:
             return self._hold()
@@ -53,7 +53,7 @@ class Ballast:
             file.close()
         return True
 
-    def give(self, nbytes: int) -> bool:
+    def release_bytes(self, nbytes: int) -> bool:
         """Frees `nbytes` for an accepted entry, and keeps the rest for the checkpoint.
 
         Returns False, without freeing anything, if less than `nbytes` is reserved.

@@ -24,7 +24,7 @@ from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
-from lastgood_server.node.checkpoint.store import CheckpointTarget, NoRoom, no_fault
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointTarget, no_fault
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.image import Base, FrozenState
 from lastgood_server.node.state.packed import AnyImage, Packed
@@ -111,16 +111,18 @@ class Checkpointer:
         self._on_durable = on_durable
         self._on_fatal = on_fatal
         self._fault = fault
-        self._content_digest = ContentDigest(storage.recovered.known.copy() if storage.recovered is not None else None)
+        self._content_digest = ContentDigest(
+            storage.recovered.space_digests.copy() if storage.recovered is not None else None
+        )
         # Holds superseded space images, so that their slots are not reused while the durable checkpoint needs them.
         self._needed: list[object] = []
         storage.recovered = None
-        book = machine.registry.book
+        book = machine.registry.undo_book
         blobs = ((number, blob.pieces) for number, blob in book.blobs.items())
         self._compactor = UndoCompactor(storage.undo, blobs, book.next_blob)
         self._dead_segments: set[int] = set()  # undo segments to drop
         self._last_run_failed = False
-        self.anew = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
+        self.needs_rewrite = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
 
     @property
     def base(self) -> Base | None:
@@ -137,24 +139,24 @@ class Checkpointer:
         """
         index = self.machine.applied_index
         base = self.storage.base
-        is_up_to_date = base is not None and base.index >= index and not self.anew
+        is_up_to_date = base is not None and base.index >= index and not self.needs_rewrite
         if self.running or index == 0 or is_up_to_date:
             return False
         prev_term = self._term_at(index - 1) if index > 1 else 0
         invariant(prev_term is not None, "the journal keeps the entry before the last applied one", index=index)
         started_ms = self._monotonic_ms()
-        self._compactor.compact(self.machine.registry.book)
+        self._compactor.compact(self.machine.registry.undo_book)
         frozen = self.machine.freeze()
         self._needed += frozen.replaced
         frozen.replaced.clear()
-        if self.wants_whole:
+        if self.needs_full_state:
             frozen = self.machine.freeze(whole=True)
         undo = self.storage.undo
         base = Base(index, frozen.meta.applied_term, index - 1, prev_term or 0, b"")
         dead_segments = [segment for segment in undo.dead_segments() if segment not in self._dead_segments]
         run = CheckpointRun(frozen, base, undo.mark(), dead_segments, started_ms)
-        run.rewrites_file = self.anew
-        self.anew = False
+        run.rewrites_file = self.needs_rewrite
+        self.needs_rewrite = False
         self.running = True
         self._submit(lambda: self._work(run))
         return True
@@ -163,7 +165,7 @@ class Checkpointer:
         """Writes the checkpoint on the worker thread, and posts exactly one outcome to the event loop."""
         try:
             self._make_durable(run)
-        except NoRoom:
+        except CheckpointDiskFull:
             self._post(lambda: self._on_disk_full(run))
         except BaseException as error:
             fatal_error = error  # Python unbinds `error` before the callback runs
@@ -175,7 +177,7 @@ class Checkpointer:
         self._fault("frozen")
         storage = self.storage
         content_digest = run.content_digest = ContentDigest() if replace else self._content_digest
-        digest = content_digest.of(run.frozen)
+        digest = content_digest.compute(run.frozen)
         if not run.base.digest:
             run.base = msgspec.structs.replace(run.base, digest=digest)
         self._fault("hashed")
@@ -198,15 +200,15 @@ class Checkpointer:
     def _commit(self, plan: CheckpointPlan, run: CheckpointRun) -> None:
         store = self.storage.store
         ballast = self.storage.ballast
-        write = store.write_anew if run.rewrites_file else store.write
+        write = store.rewrite_file if run.rewrites_file else store.write
         try:
             write(lambda: plan.tables(run.base, run.mark.tail))
-        except NoRoom:
+        except CheckpointDiskFull:
             if not ballast.held_bytes:
                 raise
             ballast.release()  # the reserve exists for this case, because a checkpoint frees more space than it uses
             write(lambda: plan.tables(run.base, run.mark.tail))
-        ballast.hold()
+        ballast.refill()
 
     def _read_window_columns(self, uid: int, first_lvc: int) -> tuple[bytes, ...]:
         store = self.storage.store
@@ -234,9 +236,9 @@ class Checkpointer:
         self._fault("released")
         self._on_durable(run.base, (self._monotonic_ms() - run.started_ms) / 1000)
 
-    def thin_undo(self) -> None:
+    def compact_undo_log(self) -> None:
         """Compacts the undo log between checkpoints. This must not be called while an entry is partly applied."""
-        self._compactor.compact_if_large(self.machine.registry.book)
+        self._compactor.compact_if_large(self.machine.registry.undo_book)
 
     def drop_undo(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
@@ -261,9 +263,9 @@ class Checkpointer:
             self._submit(last_references.clear)
 
     @property
-    def wants_whole(self) -> bool:
+    def needs_full_state(self) -> bool:
         """Whether the next checkpoint must write the entire state instead of only the changes."""
-        return self._last_run_failed or self.anew
+        return self._last_run_failed or self.needs_rewrite
 
     def begin_read(self) -> bool:
         """Prevents checkpoints until `end_read`, so that rows can be read. Returns False if one is running."""
@@ -278,7 +280,7 @@ class Checkpointer:
     def _on_disk_full(self, run: CheckpointRun) -> None:
         """Abandons a checkpoint. The next one must write the entire state, because freezing reset change tracking."""
         self._last_run_failed = True
-        self.anew = self.anew or run.rewrites_file
+        self.needs_rewrite = self.needs_rewrite or run.rewrites_file
         self.running = False
         self.failures += 1
 
@@ -298,14 +300,16 @@ class Checkpointer:
         return InstallRun(frozen, base, self.storage.undo.mark(), [], self._monotonic_ms())
 
     def commit_install(self, run: InstallRun) -> None:
-        """Commits the received state as the newest checkpoint, on a worker thread. On NoRoom, nothing has changed.
+        """Commits the received state as the newest checkpoint, on a worker thread.
+
+        On CheckpointDiskFull, nothing has changed.
 
         No entry may be applied until `finish_install`. After a crash, the node restarts with the new state if the
         commit has completed, and with the old state otherwise.
         """
         self._make_durable(run, replace=True)
         if run.content_digest is not None:
-            run.frozen.known.update(run.content_digest.packed)
+            run.frozen.space_digests.update(run.content_digest.packed)
         run.compactor = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.blob_no)
         run.registry = self.machine.rebuild(run.frozen)
 
@@ -319,7 +323,7 @@ class Checkpointer:
         self._compactor = run.compactor
         self._finish(run)
 
-    def give_up_install(self) -> None:
+    def abort_install(self) -> None:
         """Continues with the old state after `commit_install` has found the disk full."""
         self.running = False
 

@@ -16,7 +16,7 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.page_table import Leaves
 from lastgood_server.node.state.audit import space_digest
-from lastgood_server.node.state.image import FrozenState, SpaceImage, digested
+from lastgood_server.node.state.image import FrozenState, SpaceImage, canonical_meta
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.state.packed_digests import packed_digest
@@ -35,7 +35,7 @@ class ContentDigest:
         self._space_digests = initial_digests or DigestTable()
         self.packed: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
 
-    def of(self, frozen: FrozenState, *, again: bool = False) -> bytes:
+    def compute(self, frozen: FrozenState, *, again: bool = False) -> bytes:
         """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
 
         Pass `again` if the same state will be hashed again for a checkpoint. Packed spaces then cache their digests.
@@ -44,7 +44,7 @@ class ContentDigest:
             self._space_digests = DigestTable()
         self.packed = {}
         digests = {}
-        level = frozen.meta.raised.needs.level
+        level = frozen.meta.extended_meta.needs.level
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
                 digests[uid] = self.packed[uid] = packed_digest(image)
@@ -52,7 +52,7 @@ class ContentDigest:
             else:
                 _hash_all_leaves(image)
                 digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
-        self._space_digests.update(digests, frozen.gone_spaces)
+        self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
         hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
         self._space_digests.feed(hasher)
@@ -69,7 +69,7 @@ def _hash_all_leaves(image: SpaceImage) -> None:
 def _legacy_space_digest(image: SpaceImage) -> bytes:
     """Returns the digest of a space as releases below level PACKED_SPACES compute it."""
     hasher = _SPACE_HASHER.copy()
-    hasher.update(_encode((*digested(image.meta), image.window.first_lvc, image.window.count)))
+    hasher.update(_encode((*canonical_meta(image.meta), image.window.first_lvc, image.window.count)))
     _hash_page_table(hasher, image.leaves)
     for snapshot in image.snapshots:
         # The root is derived, and one node may know it earlier than another.

@@ -42,7 +42,7 @@ from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
-from lastgood_server.node.state.packed_checkpoint import store
+from lastgood_server.node.state.packed_checkpoint import encode_checkpoint_row
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.wal.checks import invariant
 
@@ -118,7 +118,7 @@ class CheckpointPlan:
                     self._delete_space(uid, ledger.spaces[uid])
             else:
                 self._plan_space(uid, image, ledger.spaces.get(uid) or StoredSpace())
-        deleted_uids = ledger.spaces.keys() - images.keys() if frozen.whole else frozen.gone_spaces
+        deleted_uids = ledger.spaces.keys() - images.keys() if frozen.whole else frozen.removed_uids
         for uid in sorted(deleted_uids):
             self.rows[SPACE].append((U64.pack(uid), None))
             if uid in ledger.spaces:
@@ -292,7 +292,7 @@ class CheckpointPlan:
             key = U64.pack(uid)
             image = self._images[uid]
             if isinstance(image, Packed):
-                yield key, seal(key, store(image, self._packed_digests[uid]))
+                yield key, seal(key, encode_checkpoint_row(image, self._packed_digests[uid]))
 
     def apply_to_ledger(self) -> None:
         """Records the plan in the ledger and in the leaves, once it is durable."""
@@ -324,5 +324,5 @@ def _replicated_rows(table: Table, image: RowsImage) -> Iterator[Row]:
     for name, row in image.rows.items():
         key = encode_key(name)
         yield key, seal(key, encode(row))
-    for name in image.gone:
+    for name in image.deleted_names:
         yield encode_key(name), None

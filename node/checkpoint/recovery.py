@@ -58,14 +58,14 @@ from lastgood_server.node.checkpoint.rows import (
     unseal,
 )
 from lastgood_server.node.checkpoint.store import CheckpointStore, CheckpointTarget, no_fault
-from lastgood_server.node.log.levels import THIS, Build, require_level
+from lastgood_server.node.log.levels import THIS_BUILD, Build, require_level
 from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
 from lastgood_server.node.state.packed import PACKED_VERSIONS, AnyImage, Packed
-from lastgood_server.node.state.packed_batches import ROWS_TOGETHER, SpaceImages, Summary
-from lastgood_server.node.state.packed_checkpoint import load_all
+from lastgood_server.node.state.packed_batches import ROWS_PER_BATCH, RecoverySummary, SpaceImages
+from lastgood_server.node.state.packed_checkpoint import decode_checkpoint_rows
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import columns_of
@@ -74,10 +74,10 @@ from lastgood_server.wal.disk import Disk
 from lastgood_server.wal.frame import NO_OWNER
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
-CHECKPOINT_FOLDER: Final = "checkpoint"
-UNDO_FOLDER: Final = "undo"
-HEAP_FOLDER: Final = "heap"
-JOURNAL_FOLDER: Final = "journal"
+CHECKPOINT_DIRECTORY: Final = "checkpoint"
+UNDO_DIRECTORY: Final = "undo"
+HEAP_DIRECTORY: Final = "heap"
+JOURNAL_DIRECTORY: Final = "journal"
 BALLAST_FILE: Final = "ballast"
 BALLAST_BYTES: Final = 16 << 20
 OWNER_KEY: Final = b"owner"
@@ -99,7 +99,7 @@ def open_storage(
     owner: bytes = NO_OWNER,
     fault: Callable[[str], None] = no_fault,
     open_store: Callable[..., CheckpointTarget] = CheckpointStore,
-    build: Build = THIS,
+    build: Build = THIS_BUILD,
 ) -> Storage:
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
@@ -114,16 +114,16 @@ def open_storage(
     root = PurePosixPath(directory)
     disk.makedirs(directory)
     with ExitStack() as cleanup:
-        store = open_store(checkpoint_folder or str(root / CHECKPOINT_FOLDER), TABLES, fault=fault)
+        store = open_store(checkpoint_folder or str(root / CHECKPOINT_DIRECTORY), TABLES, fault=fault)
         cleanup.callback(store.close)
         head = read_head(store)
         if head is not None:
-            require_level(head.meta.raised.needs, build)
-        undo = UndoLog.open(disk, str(root / UNDO_FOLDER), undo_config or UndoConfig(), owner)
+            require_level(head.meta.extended_meta.needs, build)
+        undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), owner)
         cleanup.callback(undo.close)
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
-        heaps.on_disk_full(ballast.give, lambda: ballast.held_bytes)
-        undo.on_disk_full(ballast.give)
+        heaps.on_disk_full(ballast.release_bytes, lambda: ballast.held_bytes)
+        undo.on_disk_full(ballast.release_bytes)
         storage = _recover_storage(store, undo, ballast, heaps)
         if owner != NO_OWNER:
             _check_owner(store, owner)
@@ -135,14 +135,14 @@ def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, h
     checkpoint = load_checkpoint(store, heaps)
     if checkpoint is None:
         undo.truncate_to(0)
-        ballast.hold()
+        ballast.refill()
         return Storage(store, undo, ballast, Ledger(), None, None)
     undo.truncate_to(checkpoint.head.undo_tail)
     undo.recount(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
         heap.rebuild()
-    ballast.hold()
+    ballast.refill()
     head = checkpoint.head
     base = Base(head.index, head.term, head.prev_index, head.prev_term, head.digest)
     return Storage(store, undo, ballast, checkpoint.ledger, base, checkpoint.frozen)
@@ -162,7 +162,7 @@ def _check_owner(store: CheckpointTarget, owner: bytes) -> None:
         raise Corrupt(store.path, 0, f"a checkpoint of incarnation {owner.hex()}", f"one of {stored_owner.hex()}")
 
 
-def require_pages(heaps: HeapSet) -> None:
+def verify_heap_sample(heaps: HeapSet) -> None:
     """Reads a sample of each heap's pages, and raises Corrupt if most of them do not match their digests.
 
     That indicates a wrong heap file. An isolated corrupt page is instead handled when it is first read.
@@ -238,7 +238,7 @@ class _CheckpointLoader:
             meta=head.meta,
             whole=True,
             spaces=SpaceImages(spaces, summary),
-            known=packed_digests,
+            space_digests=packed_digests,
             tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED},
         )
         return LoadedCheckpoint(head, frozen, self.ledger)
@@ -296,14 +296,16 @@ class _CheckpointLoader:
 
     # ------------------------------------------------------------ spaces, snapshots and undo windows
 
-    def _load_packed(self, spaces: dict[int, AnyImage]) -> tuple[DigestTable, Summary, list[tuple[bytes, bytes]]]:
+    def _load_packed(
+        self, spaces: dict[int, AnyImage]
+    ) -> tuple[DigestTable, RecoverySummary, list[tuple[bytes, bytes]]]:
         """Adds all packed spaces to `spaces`. Returns their digests and summary, and the rows of the other spaces.
         There may be millions, so nothing is unpacked here."""
         unpacked_rows: list[tuple[bytes, bytes]] = []
         digests: list[bytes] = []
-        summary = Summary()
+        summary = RecoverySummary()
         rows = self.store.rows(SPACE)
-        while batch := list(islice(rows, ROWS_TOGETHER)):
+        while batch := list(islice(rows, ROWS_PER_BATCH)):
             keys, values = zip(*batch, strict=True)
             self._verify_checksums(SPACE, keys, values)
             format_tags = bytes(map(itemgetter(0), values))
@@ -311,7 +313,7 @@ class _CheckpointLoader:
             if unpacked_tags:
                 unpacked_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
                 values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
-            packed_batch = load_all(values, self.store.path, sum_bytes=CRC.size)
+            packed_batch = decode_checkpoint_rows(values, self.store.path, sum_bytes=CRC.size)
             uids = packed_batch.rows.fixed["uid"].tolist()
             summary.add(uids, packed_batch.rows)
             digests.append(packed_batch.digests)

@@ -20,7 +20,7 @@ from isal.isal_zlib import crc32
 
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES
 from lastgood_server.node.pages.heap import Heap
-from lastgood_server.node.pages.page_table import BLOCK_BYTES, SLOTS_AT, Leaf, Leaves
+from lastgood_server.node.pages.page_table import BLOCK_BYTES, SLOTS_OFFSET, Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, SnapshotMeta, SpaceMeta, StateMeta
 from lastgood_server.wal.checks import Corrupt, invariant
 
@@ -236,7 +236,7 @@ def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
         )
         digests = np.frombuffer(raw, np.uint8, count * DIGEST_BYTES, digests_offset).reshape(count, DIGEST_BYTES)
         digest = bytes(raw[digests_offset + count * DIGEST_BYTES :])
-        slots = np.frombuffer(block, np.uint32, LEAF_PAGES, SLOTS_AT)
+        slots = np.frombuffer(block, np.uint32, LEAF_PAGES, SLOTS_OFFSET)
     except (ValueError, struct.error, lz4.block.LZ4BlockError) as error:
         raise Corrupt(path, 0, "a leaf", str(error)) from error
     present_slots = slots[slots != 0]

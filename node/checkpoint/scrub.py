@@ -1,8 +1,8 @@
 """Scrubbing: rereads and verifies the heaps, journal, undo log and checkpoint of a running node.
 
 Each of the four checks is a generator of steps. The apply thread creates a step, which references all data that it will
-read. The step's `look` then runs on any thread without changing the node's state, and its `finish` runs on the apply
-thread again. No data is pinned for longer than one step, so a pass can be arbitrarily slow.
+read. The step's `read_data` then runs on any thread without changing the node's state, and its `finish` runs on the
+apply thread again. No data is pinned for longer than one step, so a pass can be arbitrarily slow.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, unseal
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet
-from lastgood_server.node.pages.slot_verification import sound
+from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
@@ -36,13 +36,13 @@ SLOTS_PER_SCAN: Final = 65_536  # the number of slots whose flags are scanned wi
 class ScrubStep(NamedTuple):
     """One unit of scrubbing work.
 
-    `look` reads the data on any thread, and `finish` receives its result on the apply thread. If the step is cancelled,
-    `drop` is called instead of `finish`.
+    `read_data` reads the data on any thread, and `finish` receives its result on the apply thread. If the step is
+    cancelled, `cancel` is called instead of `finish`.
     """
 
-    look: Callable[[], Any]
+    read_data: Callable[[], Any]
     finish: Callable[[Any], None]
-    drop: Callable[[], None] = lambda: None
+    cancel: Callable[[], None] = lambda: None
 
 
 @dataclass
@@ -117,7 +117,7 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
 
 def _find_corrupt_slots(heap: Heap, slots: U32) -> list[int]:
     """Returns slots whose stored bytes don't match their digest."""
-    corrupt_slots: list[int] = slots[~sound(heap, slots)].tolist()
+    corrupt_slots: list[int] = slots[~verify_slots(heap, slots)].tolist()
     return corrupt_slots
 
 

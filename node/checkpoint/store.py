@@ -30,7 +30,7 @@ ROW_OVERHEAD_BYTES: Final = 256  # per row: the node header and the key
 Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
 
 
-class NoRoom(Exception):
+class CheckpointDiskFull(Exception):
     """The disk is full. The previous checkpoint remains valid."""
 
 
@@ -59,7 +59,7 @@ class CheckpointTarget(Protocol):
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]: ...
 
-    def write_anew(self, writer: Writer) -> None: ...
+    def rewrite_file(self, writer: Writer) -> None: ...
 
     def close(self) -> None: ...
 
@@ -151,7 +151,7 @@ class CheckpointStore:
         return int(self._env.info()["last_pgno"] + 1) * self._page_bytes
 
     def write(self, writer: Writer) -> None:
-        """Commits the changes from `writer` atomically and durably. Raises NoRoom or FailStop."""
+        """Commits the changes from `writer` atomically and durably. Raises CheckpointDiskFull or FailStop."""
         while True:
             try:
                 with _Transaction(self._env) as txn:
@@ -169,7 +169,7 @@ class CheckpointStore:
                 self._env.set_mapsize(self.map_bytes * MAP_GROWTH)
             except (lmdb.DiskError, lmdb.Error, OSError) as error:
                 if is_disk_full(error):
-                    raise NoRoom(str(error)) from error
+                    raise CheckpointDiskFull(str(error)) from error
                 raise FailStop("the checkpoint cannot be committed", path=self.path, error=str(error)) from error
             else:
                 self._fault("committed")
@@ -244,10 +244,10 @@ class CheckpointStore:
                 has_row = cursor.next()
         return rows
 
-    def write_anew(self, writer: Writer) -> None:
+    def rewrite_file(self, writer: Writer) -> None:
         """Writes the rows from `writer` to a new file, which atomically replaces the old one.
 
-        No rows are read from the old file, so it may be corrupt. Raises NoRoom or FailStop.
+        No rows are read from the old file, so it may be corrupt. Raises CheckpointDiskFull or FailStop.
         """
         directory = os.path.dirname(self.path)
         temp_directory = directory + ".new"

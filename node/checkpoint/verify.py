@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from lastgood_server.node.checkpoint.recovery import (
-    CHECKPOINT_FOLDER,
-    HEAP_FOLDER,
-    JOURNAL_FOLDER,
-    UNDO_FOLDER,
+    CHECKPOINT_DIRECTORY,
+    HEAP_DIRECTORY,
+    JOURNAL_DIRECTORY,
+    UNDO_DIRECTORY,
     read_head,
 )
 from lastgood_server.node.checkpoint.rows import (
@@ -47,7 +47,7 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_di
 from lastgood_server.node.pages.heap import U8, U32
 from lastgood_server.node.pages.slot_verification import match_digests
 from lastgood_server.node.state.image import BLOB, REPLICATED, SnapshotMeta
-from lastgood_server.node.state.packed_checkpoint import StoredPacked, check_packed, is_packed, load
+from lastgood_server.node.state.packed_checkpoint import StoredPacked, check_packed, decode_checkpoint_row, is_packed
 from lastgood_server.node.undo.record import Pieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt
@@ -86,7 +86,7 @@ class _Verifier:
     def __init__(self, disk: Disk, directory: Path, progress: Callable[[VerifyReport], None] | None) -> None:
         self.disk = disk
         self.directory = directory
-        self.report = inspect_journal(disk, str(directory / JOURNAL_FOLDER))
+        self.report = inspect_journal(disk, str(directory / JOURNAL_DIRECTORY))
         self._progress = progress
         self._store: CheckpointStore | None = None
         self._leaves: dict[int, _LeafSummary] = {}  # by leaf id
@@ -94,7 +94,7 @@ class _Verifier:
 
     def run(self) -> VerifyReport:
         report = self.report
-        checkpoint_directory = self.directory / CHECKPOINT_FOLDER
+        checkpoint_directory = self.directory / CHECKPOINT_DIRECTORY
         if (checkpoint_directory / "data.mdb").exists():
             try:
                 self._store = CheckpointStore(
@@ -171,7 +171,7 @@ class _Verifier:
 
     def _verify_pages(self, page_size: int, slots: U32, digests: U8) -> None:
         """Compares every page with its digest."""
-        path = str(self.directory / HEAP_FOLDER / f"pages-{page_size}")
+        path = str(self.directory / HEAP_DIRECTORY / f"pages-{page_size}")
         if page_size not in self._heap_files:
             self._heap_files[page_size] = self.disk.open(path) if self.disk.exists(path) else None
         file = self._heap_files[page_size]
@@ -206,7 +206,7 @@ class _Verifier:
 
     def _verify_space(self, path: str, _key: bytes, value: memoryview) -> None:
         if is_packed(value):
-            self._verify_packed_space(path, load(bytes(value), path))
+            self._verify_packed_space(path, decode_checkpoint_row(bytes(value), path))
             return
         row: SpaceRow = decode(value, SpaceRow, path)
         self.report.spaces += 1
@@ -262,11 +262,11 @@ class _Verifier:
 
     def _verify_undo_log(self, store: CheckpointStore) -> None:
         """Checks every record of the undo log that the checkpoint refers to."""
-        directory = str(self.directory / UNDO_FOLDER)
+        directory = str(self.directory / UNDO_DIRECTORY)
         blobs: dict[int, Blob] = {}
 
         def load_blob(path: str, key: bytes, value: memoryview) -> None:
-            blobs[U64.unpack(key)[0]] = Blob.of(decode(value, Pieces, path), live=1)
+            blobs[U64.unpack(key)[0]] = Blob.from_pieces(decode(value, Pieces, path), live=1)
 
         for key, value in self._intact_rows(BLOB.name):
             self._run_check(load_blob, store.path, key, value)
@@ -280,7 +280,7 @@ class _Verifier:
         book.blobs = blobs
         for step in undo_steps(lambda: book, log, self.report, lambda _blob, _damage: None):
             if step is not None:
-                step.finish(step.look())
+                step.finish(step.read_data())
         log.close()
 
 

@@ -45,7 +45,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
                 return member
         return None
 
-    def records(self, member_id: str, incarnation: str | None) -> bool:
+    def has_incarnation(self, member_id: str, incarnation: str | None) -> bool:
         """Returns whether the member exists and has this incarnation."""
         member = self.find(member_id)
         return member is not None and member.incarnation == incarnation

@@ -13,7 +13,7 @@ class Repairable(Exception):
 
     @property
     @abstractmethod
-    def settled(self) -> bool:
+    def is_resolved(self) -> bool:
         """Whether the failed step can be retried, because the data has been repaired or is no longer referenced."""
 
 

@@ -23,7 +23,7 @@ _ROOT_HEAD: Final = Layout(">QQ")  # page_size, size
 _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
 
 
-def domain(context: str) -> Callable[[Iterable[Buffer]], bytes]:
+def make_domain_hasher(context: str) -> Callable[[Iterable[Buffer]], bytes]:
     """Returns a hash function for `context`. Equal bytes have unrelated digests in different contexts."""
     return partial(_digest, blake3(derive_key_context=context))
 
@@ -42,8 +42,8 @@ def _digest(initial_hasher: blake3, parts: Iterable[Buffer]) -> bytes:
 
 
 _PAGE_HASHER: Final = blake3(derive_key_context="lastgood v1 page")
-_hash_leaf = domain("lastgood v1 leaf")
-_hash_root = domain("lastgood v1 root")
+_hash_leaf = make_domain_hasher("lastgood v1 leaf")
+_hash_root = make_domain_hasher("lastgood v1 root")
 # These caches are keyed by page size.
 _zero_page_cache: dict[int, bytes] = {}
 _zero_leaf_cache: dict[int, bytes] = {}
@@ -101,7 +101,7 @@ def zero_leaf_digest(page_size: int) -> bytes:
     return digest
 
 
-def facts_digest(versions: Buffer, marks: Buffer, present: Buffer) -> bytes:
+def leaf_metadata_digest(versions: Buffer, marks: Buffer, present: Buffer) -> bytes:
     """Returns the digest of a leaf's per-page metadata, which audits compare in addition to the page contents."""
     hasher = blake3(versions)
     hasher.update(marks)

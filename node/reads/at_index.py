@@ -6,26 +6,26 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import Final
 
 from lastgood_server.node.reads.at_time import existed_at, lvc_at_log_time
-from lastgood_server.node.reads.long_reads import finished, pin_version
-from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, pin_live
+from lastgood_server.node.reads.long_reads import finish_deferred_table_work, pin_version
+from lastgood_server.node.reads.pinned import PinnedVersion, StateAtIndex, pin_live
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState
-from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
+from lastgood_server.node.state.space_cache import DeletedName, SpaceMetadata
 
 BATCH_BYTES: Final = 1 << 20
 
 
 def pin_at_index(
     registry: Registry, uids: Iterable[int], index: int, source: str | int
-) -> Iterator[list[AtIndex | None] | None]:
+) -> Iterator[list[StateAtIndex | None] | None]:
     """Pins the states after the entry `index`, in the order of `uids`, until they amount to BATCH_BYTES.
 
     `source` is either the label of the snapshots that the entry took, or its wall time, which selects the undo log.
     Yields None where other work may run, and finally a list that has None for each space that is not found at that
     entry.
     """
-    states: list[AtIndex | None] = []
+    states: list[StateAtIndex | None] = []
     batch_bytes = 0
     for uid in uids:
         if isinstance(source, str):
@@ -41,7 +41,7 @@ def pin_at_index(
     yield states
 
 
-def _pin_from_snapshot(registry: Registry, uid: int, index: int, label: str) -> AtIndex | None:
+def _pin_from_snapshot(registry: Registry, uid: int, index: int, label: str) -> StateAtIndex | None:
     if (stored_space := registry.by_uid.get(uid)) is None:
         return None
     space = resolved(registry, stored_space)
@@ -55,17 +55,19 @@ def _pin_from_snapshot(registry: Registry, uid: int, index: int, label: str) -> 
     return None
 
 
-def _pin_from_undo_log(registry: Registry, uid: int, index: int, at_ms: int) -> Generator[None, None, AtIndex | None]:
+def _pin_from_undo_log(
+    registry: Registry, uid: int, index: int, at_ms: int
+) -> Generator[None, None, StateAtIndex | None]:
     """Reconstructs the state after the entry. A space that has not changed since then stays packed."""
     space = registry.look_up(uid)
-    log_time = registry.clock.after(index, at_ms)
+    log_time = registry.clock.position_after(index, at_ms)
     if space is None or not existed_at(space, log_time):
         return None
-    key = Deleted(space.name, uid)  # identifies the space by uid, whether or not it is deleted
+    key = DeletedName(space.name, uid)  # identifies the space by uid, whether or not it is deleted
     lvc = next(lvc_at_log_time(registry, space, log_time))  # an exact index needs no search, so the result comes first
     if not isinstance(lvc, int):
         return _with_metadata(space, None)
-    yield from finished(registry, key)
+    yield from finish_deferred_table_work(registry, key)
     pinned: object = pin_live(registry, key, for_long=True)
     if isinstance(pinned, PinnedVersion) and pinned.lvc != lvc:
         for pinned in pin_version(registry, key, lvc):
@@ -74,10 +76,10 @@ def _pin_from_undo_log(registry: Registry, uid: int, index: int, at_ms: int) -> 
     return _with_metadata(space, pinned if isinstance(pinned, PinnedVersion) else None)
 
 
-def _with_metadata(space: SpaceFacts, pinned: PinnedVersion | None) -> AtIndex:
+def _with_metadata(space: SpaceMetadata, pinned: PinnedVersion | None) -> StateAtIndex:
     pins = (
         snapshot.pins if isinstance(snapshot, SnapshotState) else snapshot.facts.pins
         for snapshot in space.snapshots.values()
     )
     holders = sorted(set[str]().union(*pins))
-    return AtIndex(pinned, space.epoch if space.gone is None else None, holders)
+    return StateAtIndex(pinned, space.epoch if space.gone is None else None, holders)

@@ -12,18 +12,20 @@ from typing import Final
 from msgspec import UNSET
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.commands import UPDATE
+from lastgood_server.node.log.commands import UPDATE_TARGET_PREFIX
 from lastgood_server.node.log.levels import SAFE_BULK_PRUNING, SCOPED_UPDATE_LABELS
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
-from lastgood_server.node.writes.routes import ROUTES
+from lastgood_server.node.writes.routes import ROUTE_KEY_PREFIX
 
 DUE_SOON_MS: Final = 10_000  # an update that is due within this time may expire before a new entry is applied
 # These succeed however full the table is, so they are only counted.
 NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
 
 
-def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, in_flight: int = 0) -> str | None:
+def predict_apply_failure(
+    registry: Registry, operation: ops.LogOperation, now_ms: int, in_flight: int = 0
+) -> str | None:
     """Describes the request if apply may fail on it after `in_flight` more bulk operations, or returns None."""
     if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, NEVER_FAIL):
         return None
@@ -31,16 +33,19 @@ def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, in_
     open_updates = registry.updates.open
     expiring_updates = (update for update in open_updates.values() if update.due_ms <= now_ms + DUE_SOON_MS)
     rows_for_expiry = sum(len(bulk.of_update(update.id)) for update in expiring_updates)
-    needed_rows = places_of(registry, operation) + in_flight + rows_for_expiry
-    if needed_rows > bulk.room(open_updates):
+    needed_rows = bulk_rows_needed(registry, operation) + in_flight + rows_for_expiry
+    if needed_rows > bulk.remaining_capacity(open_updates):
         return "keeping more open updates, pinned snapshots and rolled-back prefixes"
     targets = _target_snapshots(registry, operation) if isinstance(operation, ops.RollbackSpacesOp) else []
-    if any(snapshot.pin is None and needed_rows > bulk.room(open_updates, before=snapshot.seq) for snapshot in targets):
+    if any(
+        snapshot.pin is None and needed_rows > bulk.remaining_capacity(open_updates, before=snapshot.seq)
+        for snapshot in targets
+    ):
         return "a rollback to one of the oldest snapshots of many spaces"
     return None
 
 
-def places_of(registry: Registry, operation: ops.LogOperation) -> int:
+def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
     """Returns an upper bound for the bulk operations that an operation adds or prevents from being dropped.
 
     A snapshot for an update counts twice, because the end of the update adds another bulk operation.
@@ -68,7 +73,7 @@ def places_of(registry: Registry, operation: ops.LogOperation) -> int:
         case ops.ReplaceSpacesOp():
             return 2
         case ops.RollbackKvOp() | ops.UndoKvOp():  # a fence for the old and the new spaces of each route
-            return 2 * sum(key.endswith("/spaces") for key, _ in registry.kv.below(ROUTES))
+            return 2 * sum(key.endswith("/spaces") for key, _ in registry.kv.below(ROUTE_KEY_PREFIX))
     return 0
 
 
@@ -76,11 +81,12 @@ def _target_snapshots(registry: Registry, request: ops.RollbackSpacesOp) -> list
     """Returns the bulk snapshots that a rollback restores."""
     bulk = registry.bulk
     if request.then is not None:
-        snapshot = bulk.at(request.then.snapshot_index)
+        snapshot = bulk.snapshot_at_index(request.then.snapshot_index)
         return [] if snapshot is None else [snapshot]
-    if not request.to.startswith(UPDATE):
+    if not request.to.startswith(UPDATE_TARGET_PREFIX):
         return bulk.labelled(request.to[1:], request.prefix)
-    update = registry.updates.named(
-        request.to.removeprefix(UPDATE), request.prefix if registry.level >= SCOPED_UPDATE_LABELS else None
+    update = registry.updates.find_by_id_or_label(
+        request.to.removeprefix(UPDATE_TARGET_PREFIX),
+        request.prefix if registry.level >= SCOPED_UPDATE_LABELS else None,
     )
-    return [] if update is None else bulk.takes(bulk.of_update(update.id), None)
+    return [] if update is None else bulk.covering_snapshots(bulk.of_update(update.id), None)

@@ -6,12 +6,19 @@ from collections.abc import Iterator
 
 from msgspec import UNSET
 
-from lastgood_server.node.log.results import KeptKeys, KvRow, Refusal, UpdateInfo
+from lastgood_server.node.log.results import CoveredKeys, KvRow, Refusal, UpdateInfo
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.tables.keys import BYTES_MAX, KEYS_MAX, KvChange
-from lastgood_server.node.tables.lineage import recoveries
-from lastgood_server.node.writes.key_history import OldRows, before_change, changes, has_fleet_map, keys_then, past
-from lastgood_server.node.writes.routes import ROUTES
+from lastgood_server.node.tables.lineage import recovery_count
+from lastgood_server.node.writes.key_history import (
+    OldRows,
+    find_key_changes,
+    find_key_index_at_time,
+    find_rows_at_index,
+    find_rows_before_change,
+    has_fleet_map,
+)
+from lastgood_server.node.writes.routes import ROUTE_KEY_PREFIX
 
 
 class KeyReader(Reader):
@@ -37,15 +44,15 @@ class KeyReader(Reader):
     @property
     def used_ratio(self) -> float:
         """How full the store is, by the number of keys or by their size, whichever is closer to its limit."""
-        return max(self.registry.kv.living / KEYS_MAX, self.registry.kv.bytes / BYTES_MAX)
+        return max(self.registry.kv.key_count / KEYS_MAX, self.registry.kv.bytes / BYTES_MAX)
 
     def is_before_recovery(self, index: int) -> bool:
         """Returns whether the cluster has been recovered since that index."""
-        return recoveries(index) < recoveries(self.newest_index)
+        return recovery_count(index) < recovery_count(self.newest_index)
 
     def author_of(self, index: int) -> tuple[str | None, str | None, str | None]:
         """Returns the token, program and address of the author of a change."""
-        return self.registry.authors.facts(self.registry.kv.authors.rows.get(index, 0))
+        return self.registry.authors.response_fields(self.registry.kv.authors.rows.get(index, 0))
 
     def has_fleet_map(self) -> bool:
         return has_fleet_map(self.registry.kv)
@@ -57,23 +64,23 @@ class KeyReader(Reader):
         to these keys.
         """
         for update in self.registry.updates.open.values():
-            if isinstance(update.keys, KeptKeys) and update.holder is not UNSET:
+            if isinstance(update.keys, CoveredKeys) and update.holder is not UNSET:
                 release_prefix = update.keys.prefix
                 overlaps = release_prefix.startswith(prefix) or prefix.startswith(release_prefix)
-                if release_prefix.startswith(ROUTES) and overlaps:
+                if release_prefix.startswith(ROUTE_KEY_PREFIX) and overlaps:
                     return update
         return None
 
     def change_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
         """Finds the newest changes under a prefix, each with its resulting row. With `exact`, `prefix` is one key."""
-        return changes(self.registry.kv, prefix, limit, exact=exact)
+        return find_key_changes(self.registry.kv, prefix, limit, exact=exact)
 
     def index_at_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
         """Finds the index of the last change before a time."""
-        return keys_then(self.registry, prefix, at_ms)
+        return find_key_index_at_time(self.registry, prefix, at_ms)
 
     def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
         """Finds the rows that changed keys had at `index`. With `undo`, finds those that change `index` replaced."""
         if undo:
-            return before_change(self.registry, prefix, index)
-        return past(self.registry, prefix, index)
+            return find_rows_before_change(self.registry, prefix, index)
+        return find_rows_at_index(self.registry, prefix, index)

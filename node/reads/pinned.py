@@ -1,7 +1,7 @@
 """Pins a version of a space for reading.
 
 A `PinnedVersion` references frozen page table leaves, so its pages stay unchanged for as long as the object exists. The
-exceptions are `glance` and `pin_live` without `for_long`. They avoid freezing the table, so their results are valid
+exceptions are `peek_live` and `pin_live` without `for_long`. They avoid freezing the table, so their results are valid
 only until the caller returns to the event loop.
 """
 
@@ -14,16 +14,16 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from lastgood_server.node.archive.deltas import StateRef, changed_pages, moved
-from lastgood_server.node.archive.step import Back
-from lastgood_server.node.log.commands import UPDATE
+from lastgood_server.node.archive.deltas import StateRef, changed_pages, remapped_pages
+from lastgood_server.node.archive.step import ReverseDelta
+from lastgood_server.node.log.commands import UPDATE_TARGET_PREFIX
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import root_of_data
-from lastgood_server.node.pages.heap import Heap, RottenSlot
-from lastgood_server.node.pages.page_table import Leaves, read_leaves, sealed_pages
+from lastgood_server.node.pages.heap import CorruptSlot, Heap
+from lastgood_server.node.pages.page_table import Leaves, read_checksummed_pages, read_leaves
 from lastgood_server.node.rollback.catch_up import find, live_view
-from lastgood_server.node.snapshots.labels import before_update, unknown_snapshot
+from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.state.space import SnapshotState
@@ -56,7 +56,7 @@ class PinnedVersion(msgspec.Struct, frozen=True):
             return b""
         try:
             return read_leaves(self.heap, self.leaves, start, stop)
-        except RottenSlot as error:
+        except CorruptSlot as error:
             raise self._corrupt_page_error(start, stop, error) from error
 
     def sealed_pages(self) -> list[memoryview]:
@@ -65,8 +65,8 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         The caller must verify the state's own checksums, and use the views before it returns to the event loop.
         """
         try:
-            return sealed_pages(self.heap, self.leaves, self.size)
-        except RottenSlot as error:
+            return read_checksummed_pages(self.heap, self.leaves, self.size)
+        except CorruptSlot as error:
             raise self._corrupt_page_error(0, self.size, error) from error
 
     def pages(self, ranges: Sequence[tuple[int, int]]) -> bytes:
@@ -92,19 +92,23 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         """Returns the root digest of this version, given its entire `content`."""
         return root_of_data(content, self.heap.page_size)
 
-    def pages_unlike(self, other: PinnedVersion) -> list[int]:
+    def pages_differing_from(self, other: PinnedVersion) -> list[int]:
         """Returns the numbers of the pages of this version that may differ in `other`."""
-        return [page for page, _, _ in moved(other.leaves, self.leaves) if page * self.heap.page_size < self.size]
+        return [
+            page for page, _, _ in remapped_pages(other.leaves, self.leaves) if page * self.heap.page_size < self.size
+        ]
 
-    def step_to(self, older: PinnedVersion, made_ms: int) -> Back:
-        """Returns the reverse delta from this version to an older one. Raises RottenSlot."""
-        return Back(self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves))
+    def step_to(self, older: PinnedVersion, made_ms: int) -> ReverseDelta:
+        """Returns the reverse delta from this version to an older one. Raises CorruptSlot."""
+        return ReverseDelta(
+            self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves)
+        )
 
     def as_base(self, name: str) -> StateRef:
         """Returns a reference to this version, from which an older state of the space `name` can be built."""
         return StateRef(self.uid, name, self.lvc, self.epoch, self.size, 0, self.heap, self.leaves)
 
-    def _corrupt_page_error(self, start: int, stop: int, error: RottenSlot) -> RottenPage:
+    def _corrupt_page_error(self, start: int, stop: int, error: CorruptSlot) -> RottenPage:
         page_size = self.heap.page_size
         for page in range(start // page_size, -(-stop // page_size)):
             leaf = self.leaves.get(page >> 8)
@@ -120,9 +124,11 @@ def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion 
     pages.
     """
     facts = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
-    if facts is not None and not registry.bulk.reverts(facts):
+    if facts is not None and not registry.bulk.has_pending_rollback(facts):
         epoch = registry.bulk.epoch_of(facts)
-        return PinnedVersion(name, facts.uid, facts.size, facts.lvc, epoch, None, *registry.spaces.frozen(facts.uid))
+        return PinnedVersion(
+            name, facts.uid, facts.size, facts.lvc, epoch, None, *registry.spaces.freeze_table(facts.uid)
+        )
     stored_space = registry.by_name.get(name)
     if stored_space is None:
         return unknown_space(name)
@@ -131,14 +137,14 @@ def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion 
     return PinnedVersion(name, space.uid, space.size, space.lvc, epoch, None, space.heap, leaves)
 
 
-def glance(registry: Registry, name: str) -> PinnedVersion | Refusal:
+def peek_live(registry: Registry, name: str) -> PinnedVersion | Refusal:
     """Returns the live state for one immediate read, before the caller returns to the event loop.
 
     The space is not unpacked, and the next write usually does not have to copy its pages.
     """
     uid = registry.spaces.uids.get(name, 0)
     bulk = registry.bulk
-    if (stored_state := registry.spaces.present(uid)) is not None:
+    if (stored_state := registry.spaces.current_table(uid)) is not None:
         facts, heap, leaves = stored_state
         if facts.seen == bulk.seq and uid not in bulk.replacements:
             return PinnedVersion(name, uid, facts.size, facts.lvc, facts.epoch, None, heap, leaves)
@@ -150,8 +156,8 @@ def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Ref
     space = find(registry, name)
     if space is None:
         return unknown_space(name)
-    if ref.startswith(UPDATE):
-        update_snapshot = before_update(registry, space, ref.removeprefix(UPDATE))
+    if ref.startswith(UPDATE_TARGET_PREFIX):
+        update_snapshot = find_update_snapshot(registry, space, ref.removeprefix(UPDATE_TARGET_PREFIX))
         if isinstance(update_snapshot, Refusal):
             return update_snapshot
         snapshot = update_snapshot
@@ -176,7 +182,7 @@ class SmallSpace(Struct, gc=False):
         return len(self.content)
 
 
-class AtIndex(NamedTuple):
+class StateAtIndex(NamedTuple):
     """The state of a space after a log entry, with the metadata that a backup needs."""
 
     pinned: PinnedVersion | None  # None if the state is no longer retained

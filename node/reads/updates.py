@@ -12,10 +12,10 @@ from lastgood_server.node.log.results import OPEN, Refusal, UpdateInfo, UpdatePa
 from lastgood_server.node.reads.at_time import read_small_record
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.snapshots.labels import before_update
+from lastgood_server.node.snapshots.labels import find_update_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.writes.catalogue import in_progress, unknown_space
+from lastgood_server.node.writes.catalogue import unknown_space, update_in_progress_refusal
 
 RECENT_CHANGES_MAX: Final = 8  # changes that are searched for the last write of a former owner
 
@@ -34,14 +34,14 @@ class UpdateReader(Reader):
     def find(self, update_id: int) -> UpdateInfo | None:
         return self.registry.updates.find(update_id)
 
-    def known(self) -> Iterator[UpdateInfo]:
+    def retained_updates(self) -> Iterator[UpdateInfo]:
         """Yields the open updates, and then the ended ones."""
         return chain(self.open.values(), self.registry.updates.ended.values())
 
     def is_forgotten(self, update_id: int) -> bool:
         return update_id <= self.newest_id and self.find(update_id) is None
 
-    def newest(
+    def list_newest(
         self, name: str | None, *, before: int | None = None, limit: int = 100, only_open: bool = False
     ) -> list[UpdateInfo] | Refusal:
         """Lists the updates with IDs below `before`, newest first. `name` restricts them to those covering
@@ -54,17 +54,19 @@ class UpdateReader(Reader):
         if space is None:
             return unknown_space(name)
         update_ids = [
-            update_id for update_id in updates.over(space.name, space.uid) if not only_open or update_id in updates.open
+            update_id
+            for update_id in updates.ids_covering(space.name, space.uid)
+            if not only_open or update_id in updates.open
         ]
         return updates.newest(update_ids, before=before, limit=limit)
 
-    def one(self, update_id: int, name: str | None) -> UpdateInfo | Refusal:
+    def get_or_refuse(self, update_id: int, name: str | None) -> UpdateInfo | Refusal:
         """Returns an update by ID. If `name` is given, the update must cover that space."""
         space = self.registry.seen_by_update(name) if name is not None else None
         if name is not None and space is None:
             return unknown_space(name)
         update = self.registry.updates.find(update_id)
-        if update is None or (space is not None and not update.over(space.name, space.uid)):
+        if update is None or (space is not None and not update.includes_space(space.name, space.uid)):
             return unknown_update(update_id, name)
         return update
 
@@ -88,7 +90,7 @@ class UpdateReader(Reader):
                     parts.append(UpdatePartRecord(space.name, uid, snapshot_id))
         return parts
 
-    def counted(self, update: UpdateInfo) -> UpdateInfo:
+    def with_current_counts(self, update: UpdateInfo) -> UpdateInfo:
         """Adds the current numbers of modified and created spaces to an open update over a prefix."""
         if update.state != OPEN or update.prefix is UNSET:
             return update
@@ -97,10 +99,10 @@ class UpdateReader(Reader):
             spaces = [(self.registry.by_uid[part.uid], part.snapshot) for part in update.parts]
             modified_count = sum(space.lvc != space.snapshots[snapshot_id].facts.lvc for space, snapshot_id in spaces)
         else:
-            modified_count = bulk.touched(bulk.of_update(update.id))
-        return update.wide(touched=modified_count, made=bulk.made.get(update.id, 0))
+            modified_count = bulk.materialized_count(bulk.of_update(update.id))
+        return update.with_prefix_fields(touched=modified_count, made=bulk.created_counts.get(update.id, 0))
 
-    def over(self, name: str) -> UpdateInfo | None:
+    def open_update_covering(self, name: str) -> UpdateInfo | None:
         """Returns the open update that covers a space."""
         space = self.registry.by_name.get(name)
         return None if space is None else self.open.get(self.registry.update_over(space))
@@ -124,7 +126,7 @@ class UpdateReader(Reader):
             writer = registry.authors.get(_last_writer(registry, space))
             if holder is not None and writer is not None and holder.program != writer.program:
                 return None
-        snapshot = before_update(registry, resolved(registry, space), str(update.id))
+        snapshot = find_update_snapshot(registry, resolved(registry, space), str(update.id))
         began_after_takeover = not isinstance(snapshot, Refusal) and snapshot.facts.epoch >= space.owner
         return None if began_after_takeover else update
 
@@ -137,7 +139,7 @@ class UpdateReader(Reader):
         for uid in uids:
             space = registry.by_uid.get(uid)
             if space is not None and (update_id := registry.update_over(space)):
-                yield in_progress(update_id, f"space {space.name!r}")
+                yield update_in_progress_refusal(update_id, f"space {space.name!r}")
                 return
             yield None
         yield True

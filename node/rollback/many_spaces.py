@@ -19,8 +19,8 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.node.log.commands import (
-    EVERY,
-    UNDO,
+    NAME_HASH_LIMIT,
+    UNDO_LABEL_PREFIX,
     BulkSnapshotOp,
     PrepareSpacesOp,
     RecallSpacesOp,
@@ -54,7 +54,7 @@ from lastgood_server.node.rollback.resolve import (
     SPACES_PER_SLICE,
 )
 from lastgood_server.node.snapshots.take import (
-    PREPARING_MS,
+    ROLLBACK_PREPARATION_MS_MAX,
     expire_snapshot,
     snapshot_older_state,
     trim_rings,
@@ -62,8 +62,8 @@ from lastgood_server.node.snapshots.take import (
 from lastgood_server.node.state.registry import PREPARED_TTL, Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkWayBack
-from lastgood_server.node.undo.window import NoBook
-from lastgood_server.node.writes.catalogue import Catalogue, check_reason, in_progress
+from lastgood_server.node.undo.window import DiscardingUndoBook
+from lastgood_server.node.writes.catalogue import Catalogue, check_reason, update_in_progress_refusal
 from lastgood_server.node.writes.keys import KeyChanges
 from lastgood_server.node.writes.transact import apply_slices, check_pages
 
@@ -72,7 +72,7 @@ REPORTED_NAMES_MAX: Final = 100  # names of deleted spaces in a response
 UNDO_LIST_SPACES_MAX: Final = 65_536  # a rollback of more spaces does not list them for its undo
 
 
-class ManySpaces:
+class BulkRollbacks:
     """Takes and ends bulk snapshots, for rollbacks of many spaces and for updates."""
 
     def __init__(self, registry: Registry, catalogue: Catalogue, keys: KeyChanges) -> None:
@@ -80,13 +80,15 @@ class ManySpaces:
         self.catalogue = catalogue
         self.keys = keys
 
-    def bulk_snapshot(self, request: BulkSnapshotOp, position: int) -> Result:
+    def take_preparation_snapshot(self, request: BulkSnapshotOp, position: int) -> Result:
         """Takes the temporary bulk snapshot that a later `RollbackSpacesOp` refers to."""
-        entry_fields = {**self.catalogue.placed(), "counter": request.counter}
-        self.registry.add_bulk(BulkSnapshot(prefix=request.prefix, reason=MOMENT, ttl_ms=PREPARING_MS, **entry_fields))
+        entry_fields = {**self.catalogue.next_bulk_fields(), "counter": request.counter}
+        self.registry.add_bulk(
+            BulkSnapshot(prefix=request.prefix, reason=MOMENT, ttl_ms=ROLLBACK_PREPARATION_MS_MAX, **entry_fields)
+        )
         return SnapshotsDone(self.catalogue.moment.index, [], spaces=self.registry.count(request.prefix))
 
-    def recall(self, request: RecallSpacesOp | PrepareSpacesOp, position: int) -> Iterator[Result | None]:
+    def install_older_states(self, request: RecallSpacesOp | PrepareSpacesOp, position: int) -> Iterator[Result | None]:
         """Replaces the snapshots that belong to a bulk snapshot with older states, for all listed spaces or none.
 
         If a space has not changed since the bulk snapshot, its `Replacement` can be deferred until the space catches
@@ -99,14 +101,14 @@ class ManySpaces:
             stage = request.stage or ""
             stage_parts = request.stage_parts
         staged_writes = registry.stages.collect(stage, stage_parts)
-        bulk_snapshot = registry.bulk.at(request.snapshot_index)
+        bulk_snapshot = registry.bulk.snapshot_at_index(request.snapshot_index)
         if bulk_snapshot is None or isinstance(staged_writes, Refusal):
             yield staged_writes if isinstance(staged_writes, Refusal) else TOO_LATE
             return
 
         checked_spaces = []
         deferred_replacements: list[Replacement] = []
-        may_defer = registry.bulk.bytes_awaited < DEFERRED_BYTES_MAX
+        may_defer = registry.bulk.replacement_bytes < DEFERRED_BYTES_MAX
         for older in request.spaces:
             facts = registry.look_up(older.uid)
             if facts is not None and facts.gone is None:
@@ -134,10 +136,10 @@ class ManySpaces:
             checked_spaces.append((space, state, tx, writes))
             yield None
 
-        if deferred_replacements and bulk_snapshot.seq not in registry.bulk.waiting:
-            registry.set_timer(bulk_snapshot.now_ms + PREPARING_MS, PREPARED_TTL, bulk_snapshot.seq)
-        registry.bulk.replace(bulk_snapshot, deferred_replacements)
-        book = NoBook()
+        if deferred_replacements and bulk_snapshot.seq not in registry.bulk.replacement_counts:
+            registry.set_timer(bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_TTL, bulk_snapshot.seq)
+        registry.bulk.add_replacements(bulk_snapshot, deferred_replacements)
+        book = DiscardingUndoBook()
         for space, state, tx, writes in checked_spaces:
             for _ in apply_slices(state, tx, writes, book, self.catalogue.moment, position):
                 yield None
@@ -155,17 +157,17 @@ class ManySpaces:
         previous_id = dict(space.taken).get(bulk_seq)
         space.taken = tuple((seq, snapshot_id) for seq, snapshot_id in space.taken if seq != bulk_seq)
         if previous_id is None:  # it was deleted before the bulk snapshot
-            registry.bulk.note(bulk_seq, space.uid)
+            registry.bulk.record_materialized(bulk_seq, space.uid)
         elif not space.snapshots[previous_id].pins:
             expire_snapshot(space, previous_id, entry, registry.events, "ttl")
         snapshot = snapshot_older_state(space, older_state, entry, registry.events, registry.limits)
-        space.remember(bulk_seq, snapshot.id, registry.bulk.operations)
-        registry.watch_ttl(space, snapshot)
+        space.record_bulk_snapshot(bulk_seq, snapshot.id, registry.bulk.operations)
+        registry.schedule_expiry(space, snapshot)
         registry.changed.add(space.uid)
         # This must come last to match release 0.3.0, in which `space.taken` still lists the evicted snapshots.
         trim_rings(space, entry, registry.events)
 
-    def end(
+    def end_bulk_snapshots(
         self,
         bulk_seqs: list[int],
         *,
@@ -190,7 +192,7 @@ class ManySpaces:
             if only_uids != () and (scope := self._scope_fields(snapshot, prefix)) is not None:
                 scope["uids"] = only_uids or scope["uids"]
                 outcome: dict[str, Any] = {"update": update, "back": back, "reason": reason, "fence": epoch}
-                registry.add_bulk(BulkEnd(to=(snapshot.seq,), **scope, **outcome, **self.catalogue.placed()))
+                registry.add_bulk(BulkEnd(to=(snapshot.seq,), **scope, **outcome, **self.catalogue.next_bulk_fields()))
         return epoch
 
     def _scope_fields(self, snapshot: BulkOperation, prefix: str | None) -> dict[str, Any] | None:
@@ -216,9 +218,9 @@ class ManySpaces:
             if plan is None:
                 yield None
         if isinstance(plan, BulkRollbackPlan) and request.fence is not None:
-            open_update = registry.updates.beside(request.fence, 0, EVERY, 0)
+            open_update = registry.updates.find_conflicting(request.fence, 0, NAME_HASH_LIMIT, 0)
             if open_update is not None:
-                plan = in_progress(open_update.id, f"spaces that begin with {request.fence!r}")
+                plan = update_in_progress_refusal(open_update.id, f"spaces that begin with {request.fence!r}")
         if not isinstance(plan, BulkRollbackPlan):
             yield plan
             return
@@ -237,21 +239,23 @@ class ManySpaces:
         registry = self.registry
         targets = plan.bulk_snapshots
         if not targets:
-            for uid in plan.restored:  # restored first, because the combined snapshot must cover them
+            for uid in plan.restored_uids:  # restored first, because the combined snapshot must cover them
                 registry.bring_back(registry.by_uid[uid])
             combined_snapshot = yield from self._combine_snapshots(request.prefix, plan.own_snapshots)
             targets = [combined_snapshot]
         label = undo_label(self.catalogue, request.ident)
         self._take_undo_snapshots(plan, targets, request.prefix, label)
-        deleted_names = [registry.by_uid[uid].name for uid in plan.made[:REPORTED_NAMES_MAX]]
+        deleted_names = [registry.by_uid[uid].name for uid in plan.created_uids[:REPORTED_NAMES_MAX]]
         yield from self._delete_and_restore(plan)
 
         is_undo = any(isinstance(snapshot, BulkWayBack) for snapshot in plan.bulk_snapshots)
-        only_uids = tuple(sorted({*plan.reverted_uids, *plan.restored})) if is_undo else None
+        only_uids = tuple(sorted({*plan.reverted_uids, *plan.restored_uids})) if is_undo else None
         target_seqs = [snapshot.seq for snapshot in targets]
-        epoch = self.end(target_seqs, prefix=request.prefix, reason=request.reason, only_uids=only_uids)
+        epoch = self.end_bulk_snapshots(target_seqs, prefix=request.prefix, reason=request.reason, only_uids=only_uids)
         if request.fence is not None:  # all spaces under that prefix also get the new epoch
-            registry.add_bulk(BulkEnd(to=(), back=False, prefix=request.fence, fence=epoch, **self.catalogue.placed()))
+            registry.add_bulk(
+                BulkEnd(to=(), back=False, prefix=request.fence, fence=epoch, **self.catalogue.next_bulk_fields())
+            )
         yield self._report(request, plan, label, epoch, deleted_names)
 
     def _take_undo_snapshots(
@@ -260,32 +264,36 @@ class ManySpaces:
         """Takes the bulk snapshots with which the rollback can be undone, one for each target."""
         registry = self.registry
         make_snapshot: Callable[..., BulkSnapshot] = BulkSnapshot
-        affected_count = len(plan.reverted_uids) + len(plan.made) + len(plan.restored)
+        affected_count = len(plan.reverted_uids) + len(plan.created_uids) + len(plan.restored_uids)
         if registry.level >= EXACT_BULK_UNDO and affected_count <= UNDO_LIST_SPACES_MAX:
-            changed_uids = {*plan.reverted_uids, *plan.made}
+            changed_uids = {*plan.reverted_uids, *plan.created_uids}
             if not plan.bulk_snapshots:
-                changed_uids.difference_update(plan.restored)
-            make_snapshot = partial(BulkWayBack, changed=tuple(sorted(changed_uids)), returned=tuple(plan.restored))
+                changed_uids.difference_update(plan.restored_uids)
+            make_snapshot = partial(
+                BulkWayBack, changed=tuple(sorted(changed_uids)), returned=tuple(plan.restored_uids)
+            )
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:
-                registry.add_bulk(make_snapshot(reason="rollback", label=label, **scope, **self.catalogue.placed()))
+                registry.add_bulk(
+                    make_snapshot(reason="rollback", label=label, **scope, **self.catalogue.next_bulk_fields())
+                )
 
     def _delete_and_restore(self, plan: BulkRollbackPlan) -> Iterator[None]:
         """Deletes the spaces that were created after the moment, and restores those that were deleted after it."""
         registry = self.registry
         owner_by_name: dict[str, int] = {}  # a restored space inherits the owner of the space that it replaces
-        for uid in plan.made:
-            if plan.restored and registry.level >= OWNER_INHERITANCE:
+        for uid in plan.created_uids:
+            if plan.restored_uids and registry.level >= OWNER_INHERITANCE:
                 owner_by_name[registry.by_uid[uid].name] = registry.by_uid[uid].owner
-            yield from self.catalogue.set_aside(registry.by_uid[uid])
+            yield from self.catalogue.delete_restorably(registry.by_uid[uid])
             yield None
         if plan.bulk_snapshots:  # otherwise `_execute` has already restored them
-            for uid in plan.restored:
+            for uid in plan.restored_uids:
                 space = registry.by_uid[uid]
                 space.owner = owner_by_name.get(space.name, space.owner)
                 registry.bring_back(space)
                 yield None
-        yield from registry.drop_oldest()
+        yield from registry.evict_deleted_spaces()
 
     def _report(
         self, request: RollbackSpacesOp, plan: BulkRollbackPlan, label: str, epoch: int, deleted_names: list[str]
@@ -297,8 +305,8 @@ class ManySpaces:
             "to": request.to,
             "changed": plan.changed,
             "writes": plan.writes,
-            "made": len(plan.made),
-            "restored": len(plan.restored),
+            "made": len(plan.created_uids),
+            "restored": len(plan.restored_uids),
             "undo": label,
         }
         if deleted_names and self.registry.level >= SELECTIVE_ROLLBACK:
@@ -324,7 +332,7 @@ class ManySpaces:
 
 def undo_label(catalogue: Catalogue, request_id: RequestId | None) -> str:
     """Returns the label for the snapshots with which the next bulk rollback can be undone."""
-    return f"{UNDO}{catalogue.fleet_step(request_id) or catalogue.registry.bulk.seq + 1}"
+    return f"{UNDO_LABEL_PREFIX}{catalogue.fleet_step(request_id) or catalogue.registry.bulk.seq + 1}"
 
 
 def at_bulk_snapshot(registry: Registry, space: SpaceState, bulk_seq: int) -> SpaceState | None:
@@ -342,6 +350,6 @@ def at_bulk_snapshot(registry: Registry, space: SpaceState, bulk_seq: int) -> Sp
 def made_under(registry: Registry, update: UpdateInfo) -> Iterator[SpaceState]:
     """Yields the spaces that were created under the prefix of an update while it was open."""
     snapshots = [registry.bulk.operations[seq] for seq in registry.bulk.of_update(update.id)]
-    for space in registry.made_since(snapshots):
+    for space in registry.created_since(snapshots):
         if update.covers(space.name) and not any(snapshot.covers(space) for snapshot in snapshots):
             yield space

@@ -20,7 +20,7 @@ from lastgood_server.node.rollback.catch_up import find_metadata
 from lastgood_server.node.rollback.many_spaces import undo_label
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkReplace, BulkReplacePart
-from lastgood_server.node.writes.catalogue import Catalogue, check_reason, in_progress
+from lastgood_server.node.writes.catalogue import Catalogue, check_reason, update_in_progress_refusal
 from lastgood_server.node.writes.keys import KeyChanges
 
 SPACES_PER_SLICE: Final = 64
@@ -43,7 +43,7 @@ def find_outdated(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[
 
 def _is_at_version(registry: Registry, uid: int, lvc: int) -> bool:
     """Returns whether the space exists and is still at version `lvc`."""
-    if registry.spaces.is_plainly_at(uid, lvc, registry.bulk.seq):
+    if registry.spaces.is_certainly_at(uid, lvc, registry.bulk.seq):
         return True  # the fast path, which nearly all spaces take
     space = find_metadata(registry, uid, snapshots=False)
     return space is not None and space.gone is None and space.lvc == lvc
@@ -75,7 +75,7 @@ def replace_spaces(
             yield Refusal("rate_limited", f"{name} was changed while this was prepared: try it again")
             return
         if registry.updates.open and (update_id := registry.update_over(registry.by_uid[replacement.uid])):
-            yield in_progress(update_id, f"space {registry.by_uid[replacement.uid].name!r}")
+            yield update_in_progress_refusal(update_id, f"space {registry.by_uid[replacement.uid].name!r}")
             return
         undone_writes += replacement.undone or 0
         if count % SPACES_PER_SLICE == 0:
@@ -101,12 +101,16 @@ def replace_spaces(
     catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=undo, uids=uids)
     registry.counter += 1
     operation = make_operation(
-        prefix=request.prefix or "", uids=uids, fence=registry.counter, reason=request.reason, **catalogue.placed()
+        prefix=request.prefix or "",
+        uids=uids,
+        fence=registry.counter,
+        reason=request.reason,
+        **catalogue.next_bulk_fields(),
     )
     registry.add_bulk(operation)
     replacements = iter(replacement_by_uid.values())
     while batch := list(islice(replacements, REPLACEMENTS_PER_SLICE)):
-        registry.bulk.replace(operation, batch)
+        registry.bulk.add_replacements(operation, batch)
         yield None
 
     entry = catalogue.moment

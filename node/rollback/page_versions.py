@@ -56,10 +56,10 @@ def _undo_page(registry: Registry, space: SpaceState, page: int, version: int) -
     page_version, content = _read_page(space.heap, space.table.leaves, page)
     lvc = space.lvc
     while page_version != version:
-        window = registry.book.windows.get(space.uid)
+        window = registry.undo_book.windows.get(space.uid)
         if registry.by_uid.get(space.uid) is not space or window is None or lvc < max(window.first_lvc, version):
             return
-        record = registry.book.read(window, lvc)
+        record = registry.undo_book.read(window, lvc)
         retained_leaves = space.window.retained.get(lvc)
         if retained_leaves is not None and (record.head.kind == ROLLBACK or page >> 8 in retained_leaves):
             page_version, content = _read_page(space.heap, retained_leaves, page)

@@ -25,7 +25,7 @@ from lastgood_server.node.pages.damage import LocalCorruption, Repairable
 from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
 from lastgood_server.node.rollback.count import WHOLE, changes_since, record_rollback
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_to_version
-from lastgood_server.node.snapshots.take import EntryTime, resolve_kind, take_snapshot
+from lastgood_server.node.snapshots.take import ApplyContext, resolve_kind, take_snapshot
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (
@@ -39,7 +39,7 @@ from lastgood_server.node.undo.record import (
     Context,
 )
 from lastgood_server.node.undo.window import UndoBook
-from lastgood_server.node.writes.transact import check_pages, cut, touch_page
+from lastgood_server.node.writes.transact import check_pages, touch_page, truncate_pages
 
 
 def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
@@ -75,7 +75,7 @@ class Reverter:
         self,
         space: SpaceState,
         target: SnapshotState,
-        entry: EntryTime,
+        entry: ApplyContext,
         undo_key: int,
         reason: str | None,
         *,
@@ -102,7 +102,7 @@ class Reverter:
         self,
         space: SpaceState,
         target: SnapshotState | None,
-        entry: EntryTime,
+        entry: ApplyContext,
         undo_key: int,
         reason: str | None,
         *,
@@ -135,7 +135,7 @@ class Reverter:
         self,
         space: SpaceState,
         replacement: Replacement,
-        entry: EntryTime,
+        entry: ApplyContext,
         undo_key: int,
         reason: str | None,
         *,
@@ -177,13 +177,13 @@ class Reverter:
                     pass
             except Repairable as error:
                 raise LocalCorruption(f"the last page of space {space.name!r} is damaged: {error}") from error
-            for _ in cut(copy, replacement.size, copy.lvc):
+            for _ in truncate_pages(copy, replacement.size, copy.lvc):
                 pass
         copy.size = replacement.size
         return copy
 
     def to_lvc(
-        self, space: SpaceState, lvc: int, entry: EntryTime, undo_key: int, reason: str | None
+        self, space: SpaceState, lvc: int, entry: ApplyContext, undo_key: int, reason: str | None
     ) -> Iterator[RollbackDone | None]:
         """Undoes all changes after `lvc`, which must be in the undo window.
 
@@ -203,7 +203,7 @@ class Reverter:
         yield self._finish(space, restored_state, previous, lvc, 0, entry, undo_key, reason)
 
     def _preserve_current(
-        self, space: SpaceState, to_lvc: int | None, entry: EntryTime, target: SnapshotState | None = None
+        self, space: SpaceState, to_lvc: int | None, entry: ApplyContext, target: SnapshotState | None = None
     ) -> _ReplacedState:
         """Takes a snapshot of the state before a rollback, unless a bulk rollback has just taken one.
 
@@ -239,7 +239,7 @@ class Reverter:
         previous: _ReplacedState,
         to_lvc: int,
         target_id: int,
-        entry: EntryTime,
+        entry: ApplyContext,
         undo_key: int,
         reason: str | None,
         changed_pages: tuple[list[int], Bools] | None = None,
@@ -277,7 +277,7 @@ class Reverter:
         )  # fmt: skip
         record = head + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
         space.window.retain(space.lvc, old_leaves)
-        self.book.show_retained(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
+        self.book.log_retained_pages(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
         self.book.append(
             space.window,
             key=undo_key,

@@ -15,19 +15,19 @@ import numpy.typing as npt
 from isal.isal_zlib import crc32
 
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.pages.heap import VERIFIED, Heap, RottenSlot
+from lastgood_server.node.pages.heap import VERIFIED, CorruptSlot, Heap
 from lastgood_server.node.pages.page_table import Leaf, Table
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
     HEAD,
-    SMALL,
+    PAGE_AND_RANGE,
 )
 from lastgood_server.wal.checks import invariant
 
 Rows = npt.NDArray[Any]
 
 PAGES_PER_SLICE: Final = 8  # pages that are undone between two yields
-# NumPy equivalents of the layouts HEAD (only the fields that undoing needs) and SMALL.
+# NumPy equivalents of the layouts HEAD (only the fields that undoing needs) and PAGE_AND_RANGE.
 HEAD_COLUMNS: Final = np.dtype({
     "names": ["kind", "flags", "id_bytes", "ranges", "version", "pages", "uid", "lvc", "seq"],
     "formats": ["u1", "u1", ">u2", ">u2", ">u2", ">u4", ">u8", ">u8", ">u8"],
@@ -38,7 +38,9 @@ SMALL_COLUMNS: Final = np.dtype([
     ("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1"),
     ("offset", ">u8"), ("length", ">u4"), ("nbytes", ">u4"), ("before_crc", ">u4"), ("after_crc", ">u4"),
 ])  # fmt: skip
-invariant(SMALL_COLUMNS.itemsize == SMALL.size, "docs/internals/format.md, undo record", size=SMALL_COLUMNS.itemsize)
+invariant(
+    SMALL_COLUMNS.itemsize == PAGE_AND_RANGE.size, "docs/internals/format.md, undo record", size=SMALL_COLUMNS.itemsize
+)
 
 
 def rows_at(raw: memoryview, starts: npt.NDArray[np.int64], layout: np.dtype[Any]) -> Rows:
@@ -81,7 +83,7 @@ class SnapshotPages:
 def _is_intact(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
     try:
         return crc32(heap.page(slot)[start : start + nbytes]) == crc
-    except RottenSlot:
+    except CorruptSlot:
         return False
 
 
@@ -90,11 +92,11 @@ def undo_small_records(
 ) -> Iterator[None]:
     """Undoes the small records at the offsets `starts` in `raw`, which are ordered newest first.
 
-    Raises RottenSlot, or LocalCorruption if a page does not contain what its newest record wrote.
+    Raises CorruptSlot, or LocalCorruption if a page does not contain what its newest record wrote.
     """
     range_offsets = starts + HEAD.size + heads["id_bytes"]
     rows = rows_at(raw, range_offsets, SMALL_COLUMNS)
-    image_offsets = (range_offsets + SMALL.size).tolist()
+    image_offsets = (range_offsets + PAGE_AND_RANGE.size).tolist()
     # Group the records by page. The stable sort keeps the newest record of each page first.
     order = np.argsort(rows["page"], kind="stable")
     pages = rows["page"][order]

@@ -39,7 +39,7 @@ from lastgood_server.node.undo.record import (
     UndoRange,
     UndoRecord,
     decode_record,
-    seqs_of,
+    log_seq_count,
 )
 from lastgood_server.node.undo.window import UndoBook, UndoWindow
 
@@ -85,7 +85,7 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
     """Turns `state`, a copy of the current state of `space`, into version `to_lvc`.
 
     Verifies that `log_seq` descends without a gap, and that each range contains what its transaction wrote. Raises
-    LocalCorruption, RottenSlot or HeapFull.
+    LocalCorruption, CorruptSlot or HeapFull.
     """
     window = space.window
     from_lvc = space.lvc
@@ -99,7 +99,7 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
             yield
         yield from book.read_ahead(window, lvc)
         if lvc - to_lvc <= FEW_RECORDS:
-            raw = book.raw(window, lvc)
+            raw = book.read_raw(window, lvc)
             oldest_record_start = 0
             record = decode_record(raw)
             seq_stop = _check_link(record.head, window.uid, lvc, seq_stop)
@@ -108,7 +108,7 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
             continue
 
         # Read a batch of records, and undo each sequence of small records in one step.
-        raw, starts = book.joined(window, lvc, to_lvc)
+        raw, starts = book.read_batch(window, lvc, to_lvc)
         heads = rows_at(raw, starts, HEAD_COLUMNS)
         seq_stop = _check_chain(heads, window.uid, lvc, seq_stop)
         is_small = (heads["kind"] == TX) & (heads["ranges"] == 1) & (heads["pages"] == 1)
@@ -156,7 +156,7 @@ def _check_chain(heads: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -
         row = int(np.argmin(is_expected))
         raise LocalCorruption(f"the undo record of LVC {lvcs[row]} of uid {uid} is another one: {heads[row]}")
     seqs = heads["seq"].astype(np.int64)
-    seq_counts = seqs_of(heads["ranges"].astype(np.int64), heads["flags"].astype(np.int64))
+    seq_counts = log_seq_count(heads["ranges"].astype(np.int64), heads["flags"].astype(np.int64))
     ends = seqs + np.where(heads["kind"] == ROLLBACK, 1, seq_counts)
     expected = np.concatenate(([ends[0] if seq_stop is None else seq_stop], seqs[:-1]))
     if not (ends == expected).all():

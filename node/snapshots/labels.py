@@ -17,7 +17,7 @@ from lastgood_server.node.state.image import RemovedLabel
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 
-REMOVED_MAX: Final = 16  # The number of removed labels that a space remembers.
+REMOVED_LABELS_MAX: Final = 16  # The number of removed labels that a space remembers.
 NOTICE_SNAPSHOTS_MAX: Final = 3  # A notice lists at most this many snapshots.
 SPACES_PER_SLICE: Final = 64
 RETENTION_HINT: Final = "pin what must stay longer (--pin), or raise the policy's `labelled`"
@@ -32,7 +32,7 @@ def explain_eviction(space: SpaceState) -> str:
     return f"space {space.name!r} keeps its newest {limit} labelled snapshots; {RETENTION_HINT}"
 
 
-def hint_at_time(wall_ms: int) -> str:
+def rollback_to_time_hint(wall_ms: int) -> str:
     """Returns a hint to roll back to the time of a deleted snapshot, because the archive retains history for longer."""
     timestamp = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return f"To go back all the same, name its time: {timestamp.replace('+00:00', 'Z')}"
@@ -42,7 +42,7 @@ def remember_label(space: SpaceState, info: SnapshotInfo, at_ms: int) -> None:
     """Records the removal of a snapshot's label, unless another snapshot still has that label."""
     if info.label is not None and info.label not in space.labels:
         other_labels = [removal for removal in space.removed if removal.label != info.label]
-        space.removed = (*other_labels, RemovedLabel(info.label, info.id, at_ms))[-REMOVED_MAX:]
+        space.removed = (*other_labels, RemovedLabel(info.label, info.id, at_ms))[-REMOVED_LABELS_MAX:]
 
 
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
@@ -72,9 +72,9 @@ def with_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> ResultT:
     return msgspec.structs.replace(result, notice=f"removed: snapshot {listing}; {explanation}")
 
 
-def before_update(registry: Registry, space: SpaceState, update: str) -> SnapshotState | Refusal:
+def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> SnapshotState | Refusal:
     """Returns the snapshot that an update took of the space. `update` is an ID, or a label for its newest update."""
-    for update_id in reversed(registry.updates.over(space.name, space.uid)):
+    for update_id in reversed(registry.updates.ids_covering(space.name, space.uid)):
         info = registry.updates.find(update_id)
         if info is None or update not in (info.label, str(update_id)):
             continue
@@ -89,7 +89,7 @@ def before_update(registry: Registry, space: SpaceState, update: str) -> Snapsho
             return Refusal("not_found", f"space {space.name!r} was made after {update_name} began")
         snapshot_id = snapshot_ids[0] if snapshot_ids else None
         detail = f"snapshot {snapshot_id} of {update_name} is gone; {explain_eviction(space)}"
-        return Refusal("not_found", f"{detail}. {hint_at_time(info.opened_ms)}")
+        return Refusal("not_found", f"{detail}. {rollback_to_time_hint(info.opened_ms)}")
     return Refusal("not_found", f"there is no update {update!r} over space {space.name!r}, or it ended long ago")
 
 
@@ -100,7 +100,7 @@ def add_label_limits(registry: Registry) -> Iterator[None]:
     """
 
     for number, space in enumerate(registry.by_uid.values()):
-        space.bound_labelled(LABELLED_DEFAULT)
+        space.create_labelled_ring(LABELLED_DEFAULT)
         registry.changed.add(space.uid)
         if number % SPACES_PER_SLICE == SPACES_PER_SLICE - 1:
             yield

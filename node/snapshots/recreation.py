@@ -6,9 +6,9 @@ rollback would restore them.
 
 from __future__ import annotations
 
-from lastgood_server.node.snapshots.take import EntryTime, settle_snapshot
-from lastgood_server.node.state.image import Before
-from lastgood_server.node.state.packed_policy import kept_policy, policy_in, say_policy
+from lastgood_server.node.snapshots.take import ApplyContext, apply_snapshot_retention
+from lastgood_server.node.state.image import PreviousSettings
+from lastgood_server.node.state.packed_policy import decode_policy, encode_policy, kept_policy
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 
@@ -19,13 +19,13 @@ def begin_recreation(space: SpaceState) -> None:
     Only the first call during an update has an effect.
     """
     if space.before is None:
-        policy = say_policy(kept_policy(space.policy, (), 0, (), None, ()))
-        space.before = Before(policy, space.max_pages, space.forked_from, space.snapshot_seq)
-        space.cover_before()
+        policy = encode_policy(kept_policy(space.policy, (), 0, (), None, ()))
+        space.before = PreviousSettings(policy, space.max_pages, space.forked_from, space.snapshot_seq)
+        space.protect_previous_snapshots()
 
 
 def end_recreation(
-    space: SpaceState, entry: EntryTime, events: EventBook, *, back: bool, but: SnapshotState | None = None
+    space: SpaceState, entry: ApplyContext, events: EventBook, *, back: bool, but: SnapshotState | None = None
 ) -> None:
     """Ends the update for a space that may have been recreated during it.
 
@@ -37,7 +37,7 @@ def end_recreation(
     if original is None:
         return
     if back:
-        policy = policy_in(original.policy)
+        policy = decode_policy(original.policy)
         if policy.interval_s != space.policy.interval_s:
             space.interval_due_ms = None
         space.policy = policy
@@ -51,4 +51,4 @@ def end_recreation(
         space.set_covered(snapshot, covered=False)
     for snapshot in released_snapshots:
         if not snapshot.pins and not snapshot.dropped:
-            settle_snapshot(space, snapshot, entry, events)
+            apply_snapshot_retention(space, snapshot, entry, events)

@@ -24,11 +24,11 @@ from blake3 import blake3
 
 from lastgood_server.node.log.levels import PACKED_SPACES
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.pages.digest import DIGEST_BYTES, facts_digest
+from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_metadata_digest
 from lastgood_server.node.pages.digest_table import DigestTable
-from lastgood_server.node.pages.heap import RottenSlot
-from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Leaves
-from lastgood_server.node.state.image import SpaceImage, StateMeta, digested
+from lastgood_server.node.pages.heap import CorruptSlot
+from lastgood_server.node.pages.page_table import MARKS_OFFSET, SLOTS_OFFSET, Leaf, Leaves
+from lastgood_server.node.state.image import SpaceImage, StateMeta, canonical_meta
 from lastgood_server.node.state.packed import AnyImage, Packed
 from lastgood_server.node.state.packed_digests import packed_digest, small_digest
 from lastgood_server.node.state.roots import Task, hash_leaf
@@ -80,14 +80,14 @@ class Auditor:
         # uid -> snapshot ID -> digest of the snapshot's page table, which never changes
         self._snapshot_digests: dict[int, dict[int, bytes]] = {}
         self._has_all_digests = False  # whether `_space_digests` is complete
-        self.left_out = 0  # number of skipped audits
+        self.skipped_count = 0  # number of skipped audits
 
     @property
-    def behind(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether the queue is full, so that the next audit must be skipped."""
         return len(self._queued_views) >= WAITING_MAX
 
-    def take(self, view: AuditView) -> None:
+    def enqueue(self, view: AuditView) -> None:
         """Queues an audit, whose result is later passed to `on_digest`. It must be called on the apply thread."""
         self._queued_views.append(view)
         if not self._is_working:
@@ -100,7 +100,7 @@ class Auditor:
         digest: bytes | None
         try:
             digest = self._hash_state(view)
-        except (RottenSlot, LocalCorruption, Corrupt, OSError):
+        except (CorruptSlot, LocalCorruption, Corrupt, OSError):
             # The scrub and the repair report the corruption.
             digest = None
             self._has_all_digests = False
@@ -123,7 +123,7 @@ class Auditor:
             return None
         for uid in view.removed_uids:
             self._snapshot_digests.pop(uid, None)
-        level = view.meta.raised.needs.level
+        level = view.meta.extended_meta.needs.level
         self._space_digests.update(
             {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
@@ -142,7 +142,7 @@ class Auditor:
 
 
 def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]) -> bytes:
-    """Returns the digest of one space, which does not depend on whether it is packed. Raises RottenSlot.
+    """Returns the digest of one space, which does not depend on whether it is packed. Raises CorruptSlot.
 
     `snapshot_digests` caches the digests of the snapshots' page tables. Missing ones are added, unless the space is
     small.
@@ -155,7 +155,7 @@ def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]
         return digest_if_packed
     hasher = _SPACE.copy()
     window_bounds = image.window.first_lvc, image.window.count
-    hasher.update(_encode((*digested(image.meta), window_bounds)) + table_digest(image.leaves))
+    hasher.update(_encode((*canonical_meta(image.meta), window_bounds)) + table_digest(image.leaves))
     for snapshot in image.snapshots:
         snapshot_id = snapshot.meta.facts.id
         if snapshot_id not in snapshot_digests:
@@ -166,7 +166,7 @@ def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]
 
 
 def table_digest(leaves: Leaves) -> bytes:
-    """Hashes the content, version and mark of every page in a frozen page table. Raises RottenSlot."""
+    """Hashes the content, version and mark of every page in a frozen page table. Raises CorruptSlot."""
     hasher = _TABLE.copy()
     for number in sorted(leaves):
         leaf = leaves[number]
@@ -179,7 +179,9 @@ def _facts_digest(leaf: Leaf) -> bytes:
     digest = leaf.facts_digest
     if digest is None:
         block = leaf.block
-        digest = leaf.facts_digest = facts_digest(block[:SLOTS_AT], block[MARKS_AT:], (leaf.slots != 0).tobytes())
+        digest = leaf.facts_digest = leaf_metadata_digest(
+            block[:SLOTS_OFFSET], block[MARKS_OFFSET:], (leaf.slots != 0).tobytes()
+        )
     return digest
 
 

@@ -23,10 +23,10 @@ from lastgood_server.node.state.packed import (
     Row,
     unpack,
 )
-from lastgood_server.node.undo.window import ENTRIES, ENTRY, WEIGHTS, Entry
+from lastgood_server.node.undo.window import ENTRIES, ENTRY, WEIGHTS, UndoEntry
 from lastgood_server.wal.checks import Corrupt
 
-ROWS_TOGETHER: Final = 16_384  # rows processed by one NumPy step
+ROWS_PER_BATCH: Final = 16_384  # rows processed by one NumPy step
 
 _ROW_DTYPE: Final = np.dtype(
     {
@@ -38,7 +38,7 @@ _ROW_DTYPE: Final = np.dtype(
 )
 
 
-class Rows:
+class PackedRowBatch:
     """Reads the fields of a batch of rows with vectorized NumPy operations, because there may be millions of rows.
 
     The rows are concatenated in one buffer. Offsets refer to that buffer, and offsets and counts are arrays with one
@@ -54,20 +54,20 @@ class Rows:
         self.starts = self.ends + sum_bytes - sizes
         self._buffer = np.frombuffer(b"".join(raws), np.uint8)
         self.fixed = self.gather(self.starts, ROW.size).view(_ROW_DTYPE).ravel()
-        live_slot_count = self.of("live")
-        self.other_slot_count = self.of("taken") + self.of("retained")
-        self.slots = live_slot_count + self.other_slot_count  # total number of slots
+        live_slot_count = self.column("live")
+        self.other_slot_count = self.column("taken") + self.column("retained")
+        self.slot_counts = live_slot_count + self.other_slot_count  # total number of slots
         live_slots_offset = (
-            self.starts + ROW.size + LEAF.size * self.of("leaves") + VERSION_AND_MARK_BYTES * live_slot_count
+            self.starts + ROW.size + LEAF.size * self.column("leaves") + VERSION_AND_MARK_BYTES * live_slot_count
         )
         self.records_offset = live_slots_offset + SLOT_BYTES * live_slot_count
-        self.lasting_offset = self.records_offset + ENTRY.size * self.of("records")
-        self.other_slots_offset = self.lasting_offset + self.of("lasting_bytes")
+        self.lasting_offset = self.records_offset + ENTRY.size * self.column("records")
+        self.other_slots_offset = self.lasting_offset + self.column("lasting_bytes")
         # Each row has two runs of slots: those of the live state, and those of snapshots and undo records.
         self._slot_run_offsets = np.stack((live_slots_offset, self.other_slots_offset), 1)
         self._slot_run_counts = np.stack((live_slot_count, self.other_slot_count), 1)
 
-    def of(self, field: str) -> npt.NDArray[np.int64]:
+    def column(self, field: str) -> npt.NDArray[np.int64]:
         """Returns one field of all rows, as integers."""
         return self.fixed[field].astype(np.int64)
 
@@ -99,13 +99,13 @@ class Rows:
     def _slot_offsets(self) -> npt.NDArray[np.int64]:
         return self.item_offsets(self._slot_run_offsets.ravel(), self._slot_run_counts.ravel(), SLOT_BYTES)
 
-    def of_records(self, field: str) -> npt.NDArray[Any]:
-        """Returns one field of `Entry` for all undo records."""
+    def record_column(self, field: str) -> npt.NDArray[Any]:
+        """Returns one field of `UndoEntry` for all undo records."""
         return self.gather(self._record_field_offsets(field), ENTRIES[field].itemsize).view(ENTRIES[field]).ravel()
 
     def _record_field_offsets(self, field: str) -> npt.NDArray[np.int64]:
-        field_offset = Layout(ENTRY.format[: 1 + Entry._fields.index(field)]).size
-        return self.item_offsets(self.records_offset + field_offset, self.of("records"), ENTRY.size)
+        field_offset = Layout(ENTRY.format[: 1 + UndoEntry._fields.index(field)]).size
+        return self.item_offsets(self.records_offset + field_offset, self.column("records"), ENTRY.size)
 
     def relocated(self, slots: npt.ArrayLike, blobs: npt.ArrayLike, offsets: npt.ArrayLike) -> list[bytes]:
         """Returns copies of the rows in which the slots and the locations of the undo records are replaced."""
@@ -129,7 +129,7 @@ class Rows:
         return name_bytes.tobytes().decode().split("\0")[:-1]
 
 
-class Summary:
+class RecoverySummary:
     """Accumulates the information about all packed spaces that recovery needs, one batch of rows at a time."""
 
     def __init__(self) -> None:
@@ -143,18 +143,18 @@ class Summary:
         self._blobs: list[npt.NDArray[np.uint64]] = []
         self._lengths: list[npt.NDArray[np.uint32]] = []
 
-    def add(self, uids: list[int], rows: Rows) -> None:
+    def add(self, uids: list[int], rows: PackedRowBatch) -> None:
         """Adds the rows of further spaces."""
         fixed = rows.fixed
         self.uids += uids
         self.names += rows.names()
         self.special_uids += fixed["uid"][fixed["is_special"] != 0].tolist()
         self.retaining += fixed["uid"][fixed["retains"] != 0].tolist()
-        self.snapshots += int(rows.of("snapshots").sum())
-        self.page_bytes += int((rows.slots << rows.of("page_shift")).sum())
+        self.snapshots += int(rows.column("snapshots").sum())
+        self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())
         self._weights.append(fixed[list(WEIGHTS.names or ())].astype(WEIGHTS))
-        self._blobs.append(rows.of_records("blob"))
-        self._lengths.append(rows.of_records("length"))
+        self._blobs.append(rows.record_column("blob"))
+        self._lengths.append(rows.record_column("length"))
 
     @property
     def weights(self) -> npt.NDArray[np.void]:
@@ -172,19 +172,19 @@ class Summary:
         return np.concatenate([np.empty(0, np.uint32), *self._lengths])
 
 
-def summarize(images: Mapping[int, AnyImage]) -> Summary:
+def summarize(images: Mapping[int, AnyImage]) -> RecoverySummary:
     """Builds the summary of the packed images among `images`."""
-    summary = Summary()
+    summary = RecoverySummary()
     packed_rows = ((uid, image.raw) for uid, image in images.items() if isinstance(image, Packed))
-    while batch := list(islice(packed_rows, ROWS_TOGETHER)):
-        summary.add([uid for uid, _ in batch], Rows([raw for _, raw in batch]))
+    while batch := list(islice(packed_rows, ROWS_PER_BATCH)):
+        summary.add([uid for uid, _ in batch], PackedRowBatch([raw for _, raw in batch]))
     return summary
 
 
 class SpaceImages(Mapping[int, SpaceImage]):
     """Maps uids to images. A packed image is unpacked on every access, and the result is not cached."""
 
-    def __init__(self, images: dict[int, AnyImage], summary: Summary | None = None) -> None:
+    def __init__(self, images: dict[int, AnyImage], summary: RecoverySummary | None = None) -> None:
         """`summary` describes the packed images, if the caller has already computed it."""
         self.images = images
         self.summary = summary

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.node.pages.digest import domain
+from lastgood_server.node.pages.digest import make_domain_hasher
 from lastgood_server.node.pages.heap import Heap
 from lastgood_server.node.state.image import SpaceImage
 from lastgood_server.node.state.packed import (
@@ -19,7 +19,7 @@ from lastgood_server.node.state.packed import (
 from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.undo.window import ENTRY
 
-_digest: Final = domain("lastgood v1 small space")
+_digest: Final = make_domain_hasher("lastgood v1 small space")
 
 
 def packed_digest(packed: Packed) -> bytes:

@@ -10,7 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood_server.node.log.results import BasicPolicy, PolicyRecord
-from lastgood_server.node.state.image import Before, Gone, KeptPolicy, RemovedLabel, extended
+from lastgood_server.node.state.image import PreviousSettings, RemovedLabel, SpaceDeletion, StoredPolicy, extend_policy
 from lastgood_server.node.tables.bulk import Absences
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -23,14 +23,14 @@ def kept_policy(
     removed: tuple[RemovedLabel, ...],
     seen: int,
     taken: tuple[tuple[int, int], ...],
-    gone: Gone | None,
+    gone: SpaceDeletion | None,
     away: Absences,
-    before: Before | None = None,
+    before: PreviousSettings | None = None,
     owner: int = 0,
-) -> KeptPolicy:
+) -> StoredPolicy:
     """Returns the stored form of a policy, which includes the given `SpaceState` fields unless they are empty."""
     stored_policy = _normalize_numbers(
-        KeptPolicy(
+        StoredPolicy(
             **{name: getattr(policy, name) for name in BasicPolicy.__struct_fields__},
             removed=removed or UNSET,
             seen=seen or UNSET,
@@ -41,14 +41,14 @@ def kept_policy(
             owner=owner or UNSET,
         )
     )
-    return extended(stored_policy, conditional=policy.conditional)
+    return extend_policy(stored_policy, conditional=policy.conditional)
 
 
-def _settings_of(stored_policy: KeptPolicy) -> list[Any]:
+def _settings_of(stored_policy: StoredPolicy) -> list[Any]:
     return [getattr(stored_policy, name) for name in PolicyRecord.__struct_fields__]
 
 
-def _normalize_numbers(policy: KeptPolicy) -> KeptPolicy:
+def _normalize_numbers(policy: StoredPolicy) -> StoredPolicy:
     """Converts integral floats to integers. A restored policy holds floats, and 0.0 is not encoded like 0."""
     fields = {name: getattr(policy, name) for name in policy.__struct_fields__}
     return replace(
@@ -58,20 +58,20 @@ def _normalize_numbers(policy: KeptPolicy) -> KeptPolicy:
 
 
 @lru_cache(maxsize=1_024)
-def policy_of(stored_policy: KeptPolicy) -> PolicyRecord:
+def policy_of(stored_policy: StoredPolicy) -> PolicyRecord:
     """Returns the policy without the other fields stored with it."""
     return PolicyRecord(*_settings_of(stored_policy))
 
 
 @lru_cache(maxsize=1_024)
-def say_policy(stored_policy: KeptPolicy) -> bytes:
+def encode_policy(stored_policy: StoredPolicy) -> bytes:
     """Encodes the settings of a policy as a list in field order, omitting those that are unset."""
     settings = _settings_of(_normalize_numbers(stored_policy))
     return _encode([value for value in settings if value is not UNSET])
 
 
 @lru_cache(maxsize=1_024)
-def policy_in(encoded: bytes) -> PolicyRecord:
-    """Inverse of `say_policy`. Raises msgspec.MsgspecError."""
+def decode_policy(encoded: bytes) -> PolicyRecord:
+    """Inverse of `encode_policy`. Raises msgspec.MsgspecError."""
     settings = msgspec.convert(_decode(encoded), list[float | int | None])
     return msgspec.convert(dict(zip(PolicyRecord.__struct_fields__, settings, strict=False)), PolicyRecord)

@@ -2,7 +2,7 @@
 
 A partly unpacked `SpaceState` has its counters, policy, live page table and undo window. Its other attributes are
 unset. Their encoded form, the *tail* of the row from the lasting section on (node/state/packed.py), stays in
-`SpaceState.left` and is copied into the next row without being decoded.
+`SpaceState.packed_parts` and is copied into the next row without being decoded.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from struct import Struct as Layout
 from typing import Final
 
-from lastgood_server.node.pages.page_table import FEW, SLOTS, Few, Table
+from lastgood_server.node.pages.page_table import COMPACT_ENTRY_COUNTS, PACKED_SLOT_LAYOUTS, SparseLeaf, Table
 from lastgood_server.node.state.packed import (
     LEAF,
     LEAVES_MAX,
@@ -25,14 +25,16 @@ from lastgood_server.node.state.packed import (
     Packed,
     Row,
     policy_at,
-    retain,
+    retain_slots,
     stamp_offset,
 )
 from lastgood_server.node.state.packed_snapshots import PackedSnapshots
 from lastgood_server.node.state.space import PackedParts, SpaceState
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 
-_LEAF_LAYOUTS: Final = {entry_count: Layout(f"{LEAF.format}{entry_count}Q{entry_count}I") for entry_count in FEW}
+_LEAF_LAYOUTS: Final = {
+    entry_count: Layout(f"{LEAF.format}{entry_count}Q{entry_count}I") for entry_count in COMPACT_ENTRY_COUNTS
+}
 _new_uninitialized = object.__new__
 _unpack_row = ROW.unpack_from
 _pack_row = ROW.pack
@@ -75,11 +77,11 @@ def unpack_partly(packed: Packed) -> SpaceState:
     ref_of = heap.ref_of
     for _ in range(row.leaves):
         entry_count = raw[leaf_offset + _ENTRY_COUNT_OFFSET]
-        leaf = Few(heap, table.generation)
+        leaf = SparseLeaf(heap, table.generation)
         leaf_number, _, *versions_and_marks = _LEAF_LAYOUTS[entry_count].unpack_from(raw, leaf_offset)
         leaf.version_of = versions_and_marks[:entry_count]
         leaf.mark_of = versions_and_marks[entry_count:]
-        slots = leaf.slot_of = [*SLOTS[entry_count].unpack_from(raw, slot_offset)]
+        slots = leaf.slot_of = [*PACKED_SLOT_LAYOUTS[entry_count].unpack_from(raw, slot_offset)]
         for slot in slots:
             if slot:
                 ref_of[slot] += 1
@@ -93,9 +95,9 @@ def unpack_partly(packed: Packed) -> SpaceState:
     space.policy = policy_at(tail, 0)
     space.changed = None
     if row.version == STAMPED:
-        index, wall_ms, space.window.evicted = STAMP.unpack_from(tail, stamp_offset(row))
+        index, wall_ms, space.window.last_evicted_index = STAMP.unpack_from(tail, stamp_offset(row))
         space.changed = index, wall_ms
-    space.left = packed, row, tail
+    space.packed_parts = packed, row, tail
     space.owner = 0  # A space that has an owner is never packed.
     for part in (*untracked_parts, space.window):
         _untrack(part)
@@ -138,7 +140,7 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
     row.lvc = space.lvc
     row.first_lvc = window.first_lvc
     ref_of = heap.ref_of
-    leaves: dict[int, Few] = space.table.leaves  # type: ignore[assignment]
+    leaves: dict[int, SparseLeaf] = space.table.leaves  # type: ignore[assignment]
     encoded_leaves = []
     encoded_slots = []
     for leaf_number, leaf in leaves.items():
@@ -147,12 +149,12 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
         encoded_leaves.append(
             _LEAF_LAYOUTS[entry_count].pack(leaf_number, entry_count, *leaf.version_of, *leaf.mark_of)
         )
-        encoded_slots.append(SLOTS[entry_count].pack(*slot_of))
+        encoded_slots.append(PACKED_SLOT_LAYOUTS[entry_count].pack(*slot_of))
         for slot in slot_of:
             if slot:
                 ref_of[slot] += 1
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
-    version, stamp = (STAMPED, STAMP.pack(*space.changed, window.evicted)) if space.changed else (PLAIN, b"")
+    version, stamp = (STAMPED, STAMP.pack(*space.changed, window.last_evicted_index)) if space.changed else (PLAIN, b"")
     before_stamp = tail[: stamp_offset(row)]
     after_stamp = tail[row.lasting_bytes :]
     fixed_fields = _pack_row(
@@ -167,6 +169,6 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
         heap, b"".join((fixed_fields, *encoded_leaves, *encoded_slots, entries, before_stamp, stamp, after_stamp))
     )
     if row.taken:
-        retain(heap, after_stamp[: SLOT_BYTES * row.taken])
-    space.left = packed, row, tail
+        retain_slots(heap, after_stamp[: SLOT_BYTES * row.taken])
+    space.packed_parts = packed, row, tail
     return packed

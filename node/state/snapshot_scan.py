@@ -27,7 +27,7 @@ def scan_stored(spaces: Spaces, uid: int, matches: SnapshotFilter) -> SnapshotSc
     packed = spaces.last_packed(uid)
     if packed is None:
         yield from scan_space(spaces.objects[uid], matches)
-    elif packed.row.snapshots and any(matches(meta.facts) for meta in packed.brief().snapshots.values()):
+    elif packed.row.snapshots and any(matches(meta.facts) for meta in packed.summarize().snapshots.values()):
         for image in reversed(unpack(packed, with_records=False).snapshots):
             info = image.meta.facts
             if matches(info):

@@ -27,11 +27,20 @@ from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
 from lastgood_server.node.pages.heap import U32, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
-from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Row, lasting_offset, policy_at, stamp_of, unpack
-from lastgood_server.node.state.packed_batches import Summary
+from lastgood_server.node.state.packed import (
+    AnyImage,
+    Packed,
+    PackedSummary,
+    Row,
+    lasting_offset,
+    policy_at,
+    stamp_of,
+    unpack,
+)
+from lastgood_server.node.state.packed_batches import RecoverySummary
 from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.undo.window import Entry, Weight
+from lastgood_server.node.undo.window import UndoEntry, WindowWeight
 from lastgood_server.wal.checks import invariant
 
 # The number of spaces that stay fully unpacked. Rolling back an update of 10,000 spaces takes three times as long if
@@ -44,8 +53,8 @@ UNPACKED_MAX: Final = 128  # spaces that are fully unpacked between two explicit
 NAMES_PER_CHUNK: Final = 1_024
 REMOVED_UIDS_SLACK: Final = 64  # `Spaces.order` is rebuilt when its removed uids exceed half of it by this many
 
-SpaceFacts: TypeAlias = Brief | SpaceState  # a read-only view with the fields of `Brief`
-Numbers: TypeAlias = Row | SpaceState  # a much cheaper view with only `size`, `lvc`, `epoch` and `seen`
+SpaceMetadata: TypeAlias = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
+SpaceCounters: TypeAlias = Row | SpaceState  # a much cheaper view with only `size`, `lvc`, `epoch` and `seen`
 # Page tables with their snapshot ID. None denotes the live state, and 0 a table that an undo record retains.
 Tables: TypeAlias = list[tuple[int | None, Leaves]]
 
@@ -67,7 +76,7 @@ class Spaces:
         # This is not a plain dict, because the `gc.freeze` at startup misses an empty one. Every full collection would
         # then visit its entries.
         self.objects = defaultdict[int, SpaceState]()
-        self.whole = OrderedDict[int, None]()  # uids of the fully unpacked spaces, in eviction order
+        self.fully_unpacked = OrderedDict[int, None]()  # uids of the fully unpacked spaces, in eviction order
         self._partly_unpacked = OrderedDict[int, None]()  # uids of the other objects, in eviction order
         self.images: dict[int, AnyImage] = {}  # from the last freeze, or newer
         self.replaced: list[AnyImage] = []  # superseded images whose pages the durable checkpoint may still need
@@ -89,12 +98,12 @@ class Spaces:
         if not self.order or space.uid > self.order[-1]:
             self.order.append(space.uid)
         self.objects[space.uid] = space
-        self.whole[space.uid] = None
+        self.fully_unpacked[space.uid] = None
         self._pack_some()
 
     def remove(self, space: SpaceState) -> None:
         """Removes a space permanently. Its last frozen image stays alive, because the checkpoint may need its pages."""
-        del self.objects[space.uid], self.whole[space.uid]
+        del self.objects[space.uid], self.fully_unpacked[space.uid]
         self.replace(space.uid, None)
         self._removed_count += 1
         if self._removed_count > REMOVED_UIDS_SLACK + len(self.order) // 2:
@@ -104,7 +113,7 @@ class Spaces:
     def __len__(self) -> int:
         return len(self.order) - self._removed_count
 
-    def name(self, name: str, uid: int) -> None:
+    def bind_name(self, name: str, uid: int) -> None:
         self.uids[name] = uid
         self.names.add(name)
 
@@ -144,20 +153,20 @@ class Spaces:
         self.replaced = []
         return replaced_images
 
-    def window_weight(self, uid: int) -> Weight | None:
+    def window_weight(self, uid: int) -> WindowWeight | None:
         """Returns the weight of a packed space's undo window."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
         row = image.row
-        return Weight(row.records, row.counted, row.retained_bytes, row.retains != 0)
+        return WindowWeight(row.records, row.counted, row.retained_bytes, row.retains != 0)
 
-    def entry(self, uid: int, lvc: int) -> Entry | None:
+    def entry(self, uid: int, lvc: int) -> UndoEntry | None:
         """Returns the entry of that LVC in a packed space's undo window, if there is one."""
         packed = self.packed(uid)
         return None if packed is None else packed.entry(lvc)
 
-    def restore(self, images: dict[int, AnyImage], summary: Summary, ever_deleted_uids: set[int]) -> None:
+    def restore(self, images: dict[int, AnyImage], summary: RecoverySummary, ever_deleted_uids: set[int]) -> None:
         """Loads the images of a whole state, and binds the names of its packed spaces.
 
         The caller must index the spaces that are not packed, and those in `ever_deleted_uids`.
@@ -176,12 +185,12 @@ class Spaces:
 
     def uid_of(self, name: str) -> int | None:
         """Returns the uid of the space that `ByName` finds by that name."""
-        return name.uid if type(name) is Deleted else self.uids.get(name)
+        return name.uid if type(name) is DeletedName else self.uids.get(name)
 
     def packed(self, uid: int | None) -> Packed | None:
         """Returns the current state of a space in packed form, or None if it is fully unpacked or does not exist."""
         if (space := self.objects.get(uid or 0)) is not None:
-            return None if space.left is None else repack(space, space.left)
+            return None if space.packed_parts is None else repack(space, space.packed_parts)
         image = self.images.get(uid or 0)
         return image if isinstance(image, Packed) else None
 
@@ -193,15 +202,15 @@ class Spaces:
         space = self.objects.get(uid)
         if space is None:
             return self.packed(uid)
-        if space.left is None:
+        if space.packed_parts is None:
             return None
-        packed, _, _ = space.left
+        packed, _, _ = space.packed_parts
         return packed
 
-    def brief(self, uid: int) -> Brief | None:
+    def packed_summary(self, uid: int) -> PackedSummary | None:
         """Returns the metadata of a space, or None if it is fully unpacked or does not exist."""
         packed = self.last_packed(uid)
-        return None if packed is None else packed.brief(self.objects.get(uid))
+        return None if packed is None else packed.summarize(self.objects.get(uid))
 
     # ------------------------------------------------------------ queries that do not unpack a space
 
@@ -222,7 +231,7 @@ class Spaces:
         packed = None if uid in self.objects else self.packed(uid)
         return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_offset(packed.row))
 
-    def numbers(self, uid: int) -> Numbers | None:
+    def counters(self, uid: int) -> SpaceCounters | None:
         """Returns the size and counters of a space, or None if it does not exist."""
         if (space := self.objects.get(uid)) is not None:
             return space
@@ -247,24 +256,24 @@ class Spaces:
         """Returns whether a space, which must be stored here, is deleted but restorable."""
         if (packed := self.last_packed(uid)) is None:
             return self.objects[uid].gone is not None
-        return packed.is_special and packed.brief().gone is not None
+        return packed.is_special and packed.summarize().gone is not None
 
-    def is_plainly_at(self, uid: int, lvc: int, seen: int) -> bool:
+    def is_certainly_at(self, uid: int, lvc: int, seen: int) -> bool:
         """Checks cheaply that a space is not deleted, is at `lvc`, and has caught up to bulk operation `seen`.
 
         False is inconclusive.
         """
         packed = self.packed(uid)
-        return packed is not None and packed.is_plainly_at(lvc, seen)
+        return packed is not None and packed.is_certainly_at(lvc, seen)
 
     def newest_key(self, uid: int) -> int:
-        """Returns the `Entry.key` of the last change, or 0 if the undo window is empty."""
+        """Returns the `UndoEntry.key` of the last change, or 0 if the undo window is empty."""
         if (space := self.objects.get(uid)) is not None:
             return space.window.newest_key
         packed = self.packed(uid)
         return 0 if packed is None else packed.newest_key
 
-    def resting(self, uid: int) -> tuple[SpaceMeta, int] | None:
+    def packed_meta(self, uid: int) -> tuple[SpaceMeta, int] | None:
         """Returns the metadata of a packed space, and the first LVC of its undo window.
 
         Returns None for a fully unpacked space, for which an ordinary lookup is just as cheap.
@@ -272,7 +281,7 @@ class Spaces:
         packed = self.packed(uid)
         return None if packed is None else packed.read_meta()
 
-    def first_page(self, uid: int) -> tuple[Numbers, Heap, int] | None:
+    def first_page(self, uid: int) -> tuple[SpaceCounters, Heap, int] | None:
         """Returns the counters and heap of a space, and the slot of its page 0, which is valid only within
         this tick.
         """
@@ -286,7 +295,7 @@ class Spaces:
     def first_page_at(self, uid: int, ref: str) -> FirstPage | None:
         """Locates page 0 of the snapshot with this ID or `@label`. The slot is valid only within this tick."""
         space = self.objects.get(uid)
-        if space is not None and space.left is None:
+        if space is not None and space.packed_parts is None:
             snapshot = space.find(ref)
             return (
                 None
@@ -298,16 +307,16 @@ class Spaces:
             return None
         return FirstPage(packed.heap, *facts_and_slot, None)
 
-    def frozen(self, uid: int) -> tuple[Heap, Leaves]:
+    def freeze_table(self, uid: int) -> tuple[Heap, Leaves]:
         """Returns the heap and an immutable copy of the current page table of an existing space."""
         if (packed := self.packed(uid)) is not None:
             return packed.heap, packed.leaves()
         table = self.objects[uid].table
         return table.heap, table.freeze()
 
-    def present(self, uid: int) -> tuple[Numbers, Heap, Leaves] | None:
+    def current_table(self, uid: int) -> tuple[SpaceCounters, Heap, Leaves] | None:
         """Returns the counters, heap and current page table of a space. The table is valid only within this tick."""
-        if (space := self.objects.get(uid)) is not None and space.left is None:
+        if (space := self.objects.get(uid)) is not None and space.packed_parts is None:
             return space, space.heap, space.table.leaves
         packed = self.packed(uid)
         return None if packed is None else (packed.row, packed.heap, packed.leaves())
@@ -318,7 +327,7 @@ class Spaces:
         Otherwise, freezing the table would have to do all of that work in one step.
         """
         space = self.objects.get(uid)
-        return space is not None and space.table.finish_some()
+        return space is not None and space.table.materialize_batch()
 
     def tables_with(self, uid: int, heap: Heap, slots: U32) -> Tables:
         """Returns all page tables of a space, unless they certainly have none of these slots."""
@@ -340,20 +349,20 @@ class Spaces:
     @property
     def snapshots(self) -> int:
         """The number of snapshots in all spaces that are not deleted."""
-        unpacked_spaces = (space for uid in self.whole if (space := self.objects[uid]).gone is None)
+        unpacked_spaces = (space for uid in self.fully_unpacked if (space := self.objects[uid]).gone is None)
         return sum(len(space.snapshots) for space in unpacked_spaces) + self.packed_snapshots
 
     # ------------------------------------------------------------ unpacking and packing
 
-    def use(self, uid: int) -> SpaceState | None:
+    def unpack_for_write(self, uid: int) -> SpaceState | None:
         """Unpacks a packed space at least far enough for small writes. Returns None if there is no such space."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
         space = self.objects[uid] = self.unpack_partly(image)
         self._partly_unpacked[uid] = None
-        if space.left is not None:
-            _, row, _ = space.left
+        if space.packed_parts is not None:
+            _, row, _ = space.packed_parts
             if row.retains:  # Evicting an undo record that retains pages requires its leaves.
                 self.unpack_fully(space)
         self._pack_some()
@@ -373,9 +382,9 @@ class Spaces:
 
     def unpack_fully(self, space: SpaceState | None) -> SpaceState | None:
         """Completes a partly unpacked space in place, and returns it."""
-        if space is not None and space.left is not None:
+        if space is not None and space.packed_parts is not None:
             self.unpack_rest(space)
-            self.whole[space.uid] = self._partly_unpacked.pop(space.uid)
+            self.fully_unpacked[space.uid] = self._partly_unpacked.pop(space.uid)
             if space.gone is None:
                 self.packed_snapshots -= len(space.snapshots)
             self._collect_garbage_if_due()
@@ -384,11 +393,11 @@ class Spaces:
     def find(self, name: str) -> SpaceState | None:
         """Returns the space with this name for a small write. It may be only partly unpacked."""
         uid = self.uids.get(name)
-        return None if uid is None else self.objects.get(uid) or self.use(uid)
+        return None if uid is None else self.objects.get(uid) or self.unpack_for_write(uid)
 
     def make_writable(self, space: SpaceState, writes: list[tuple[int, memoryview]]) -> None:
         """Fully unpacks a partly unpacked space if its leaves have no entry for a page that `writes` modifies."""
-        if space.left is None:
+        if space.packed_parts is None:
             return
         leaves = space.table.leaves
         page_size = space.page_size
@@ -405,22 +414,22 @@ class Spaces:
         The space must not be deleted. Returns False without calling `change` if the space is fully unpacked or too
         large.
         """
-        old_parts = space.left
+        old_parts = space.packed_parts
         if old_parts is None or not change_snapshots(space, old_parts, taken_max, change):
             return False
         _, old_row, _ = old_parts
-        _, new_row, _ = space.left or old_parts
+        _, new_row, _ = space.packed_parts or old_parts
         self.packed_snapshots += new_row.snapshots - old_row.snapshots
         return True
 
     @property
     def has_many_unpacked(self) -> bool:
-        return len(self.whole) > self.objects_max // 8
+        return len(self.fully_unpacked) > self.objects_max // 8
 
     def get_unpacked(self, uid: int) -> SpaceState | None:
         """Returns a space, fully unpacking it if necessary."""
-        space = self.objects.get(uid) or self.use(uid)
-        if space is not None and space.left is not None:
+        space = self.objects.get(uid) or self.unpack_for_write(uid)
+        if space is not None and space.packed_parts is not None:
             self.unpack_fully(space)
             self._pack_some()
         return space
@@ -428,7 +437,7 @@ class Spaces:
     def _pack_some(self) -> None:
         """Tries to evict the oldest objects from each cache that exceeds its capacity."""
         for uids, capacity in (
-            (self.whole, self.objects_max),
+            (self.fully_unpacked, self.objects_max),
             (self._partly_unpacked, PARTLY_UNPACKED_FACTOR * self.objects_max),
         ):
             for _ in range(min(EVICTIONS_PER_ACCESS, len(uids) - capacity)):
@@ -438,7 +447,7 @@ class Spaces:
         """Tries to evict the oldest object, preferring fully unpacked ones. Returns whether there was any object."""
         if not self.objects:
             return False
-        self.try_evict(next(iter(self.whole or self._partly_unpacked)))
+        self.try_evict(next(iter(self.fully_unpacked or self._partly_unpacked)))
         return True
 
     def try_evict(self, uid: int, image: Packed | None = None) -> None:
@@ -448,12 +457,12 @@ class Spaces:
         """
         space = self.objects[uid]
         image = image or self.pack(space)
-        uids = self.whole if space.left is None else self._partly_unpacked
+        uids = self.fully_unpacked if space.packed_parts is None else self._partly_unpacked
         uids.move_to_end(uid)
         if image is None:
             return
         self.replace(uid, image)
-        snapshot_count = len(space.snapshots) if space.left is None and space.gone is None else 0
+        snapshot_count = len(space.snapshots) if space.packed_parts is None and space.gone is None else 0
         weak_space = weakref.ref(space)
         del space, self.objects[uid]
         if (referenced_space := weak_space()) is not None:  # Evicting it would leave its user with a stale object.
@@ -497,7 +506,7 @@ class ByUid(Mapping[int, SpaceState]):
         return len(self._spaces)
 
 
-class Deleted(str):
+class DeletedName(str):
     """An internal name by which readers on this node look up a deleted but restorable space.
 
     A request cannot contain one, because its names are plain strings, and this text is not a valid name.
@@ -505,14 +514,14 @@ class Deleted(str):
 
     __slots__ = ("uid",)
 
-    def __new__(cls, name: str, uid: int) -> Deleted:
+    def __new__(cls, name: str, uid: int) -> DeletedName:
         instance = super().__new__(cls, f"{name} (deleted)")
         instance.uid = uid
         return instance
 
     # Several deleted spaces may have had the same name, and must not share an entry of a dict.
     def __eq__(self, other: object) -> bool:
-        return self.uid == other.uid if isinstance(other, Deleted) else super().__eq__(other)
+        return self.uid == other.uid if isinstance(other, DeletedName) else super().__eq__(other)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -532,7 +541,7 @@ class ByName(Mapping[str, SpaceState]):
     def get(self, name: str, default: None = None) -> SpaceState | None:  # type: ignore[override]
         uid = self._uid_of(name)
         if uid is None:
-            if type(name) is not Deleted:
+            if type(name) is not DeletedName:
                 return None
             uid = name.uid
         return self._spaces.get_unpacked(uid)
@@ -585,7 +594,7 @@ class SortedNames:
         else:
             del self._chunks[chunk_index], self._first_names[chunk_index]
 
-    def below(self, name: str) -> int:
+    def count_before(self, name: str) -> int:
         """Returns how many names sort before that one, whether it exists or not."""
         chunk_index = bisect_right(self._first_names, name) - 1
         return (

@@ -23,13 +23,15 @@ class AuthorBook:
         self.seq = 0  # the newest number
         self.table = Rows[int, Author](newest=lambda: self.seq)
         self.numbers: dict[Author, int] = {}
-        self.of_entry: list[int] = []  # the author of each operation in the current log entry; 0 or empty if unknown
+        self.entry_authors: list[
+            int
+        ] = []  # the author of each operation in the current log entry; 0 or empty if unknown
 
     def get(self, number: int) -> Author | None:
         """Returns the author with that number; None if the change had no author or its row has been dropped."""
         return self.table.rows.get(number)
 
-    def facts(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
+    def response_fields(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
         """Returns the token, program and address for a response. `by` is the token to report for an unknown author."""
         author = self.get(number)
         return (by, None, None) if author is None else (author.token, author.program, author.address)

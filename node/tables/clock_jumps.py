@@ -35,16 +35,16 @@ class ClockJumps:
     def __init__(self) -> None:
         self._periods = deque([ClockPeriod()], JUMPS_MAX)
         self._wall_offset_ms: int | None = None  # wall time minus replicated time, at the newest entry
-        self.live = False  # whether entries are applied as they are committed, rather than replayed from the journal
-        self._was_live = False  # the value of `live` when the newest entry was applied
+        self.is_live = False  # whether entries are applied as they are committed, rather than replayed from the journal
+        self._was_live = False  # the value of `is_live` when the newest entry was applied
 
-    def see(self, now_ms: int, wall_ms: int) -> None:
+    def record_entry(self, now_ms: int, wall_ms: int) -> None:
         """Records the replicated time and the wall time of a new log entry."""
         if periods := self._periods_around_jump(now_ms, wall_ms):
             self._periods.pop()
             self._periods.extend(periods)
         self._wall_offset_ms = wall_ms - now_ms
-        self._was_live = self.live
+        self._was_live = self.is_live
 
     def _periods_around_jump(self, now_ms: int, wall_ms: int) -> list[ClockPeriod]:
         """Returns the periods before and after a jump since the newest entry, or an empty list if there was no jump."""
@@ -57,7 +57,7 @@ class ClockJumps:
             ClockPeriod(wall_ms, follows_downtime=follows_downtime),
         ]
 
-    def ago(self, ms: int, now_ms: int, wall_ms: int) -> int | None:
+    def wall_time_ago(self, ms: int, now_ms: int, wall_ms: int) -> int | None:
         """Returns the wall time that the clock showed `ms` ago, given the current replicated time and wall time.
 
         Returns None if that time is ambiguous, because the clock has since been set back and has shown it again.

@@ -38,7 +38,7 @@ LOG_BYTES_MAX: Final = 72 << 20
 CHANGE_OVERHEAD_BYTES: Final = 64  # counted for each logged change, in addition to the previous row
 TOMBSTONES_MAX: Final = 2 * LOG_MAX
 CACHED_PREFIXES_MAX: Final = 1_000  # prefixes whose index is cached; not replicated
-CHANGES_A_SLICE: Final = 1_000
+CHANGES_PER_SLICE: Final = 1_000
 
 _CHAIN: Final = blake3(derive_key_context="lastgood v1 keys and values")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -68,7 +68,7 @@ class KvBook:
     def __init__(self) -> None:
         self.rows: dict[str, KvRow] = {}
         self.meta = KvMeta()
-        self.living = 0  # number of keys, excluding tombstones
+        self.key_count = 0  # number of keys, excluding tombstones
         self.bytes = 0  # total size of those keys and their values
         self.log: deque[KvChange] = deque()  # the newest has the number `meta.log_seq`
         self.log_bytes = 0
@@ -119,7 +119,7 @@ class KvBook:
     # ------------------------------------------------------------ changing
 
     @property
-    def changing(self) -> int:
+    def uncommitted_count(self) -> int:
         """Number of keys changed since the last commit."""
         return len(self._uncommitted)
 
@@ -146,7 +146,7 @@ class KvBook:
     def _set_row(self, key: str, row: KvRow | None) -> None:
         old_row = self.rows.get(key)
         if old_row is not None and old_row.value is not None:
-            self.living -= 1
+            self.key_count -= 1
             self.bytes -= size_of(key, old_row)
         if row is None:
             del self.rows[key], self._order[bisect_left(self._order, key)]
@@ -155,14 +155,14 @@ class KvBook:
             insort(self._order, key)
         self.rows[key] = row
         if row.value is not None:
-            self.living += 1
+            self.key_count += 1
             self.bytes += size_of(key, row)
 
     def revert(self) -> Iterator[None]:
         """Undoes all changes since the last commit, in slices."""
         for count, (key, old_row) in enumerate(self._uncommitted.items(), 1):
             self._set_row(key, old_row)
-            if count % CHANGES_A_SLICE == 0:
+            if count % CHANGES_PER_SLICE == 0:
                 yield
         self._uncommitted = {}
 
@@ -180,7 +180,7 @@ class KvBook:
             self.log.append(KvChange(index, at_ms, key, old_row))
             self.log_bytes += _change_bytes(key, old_row)
             self._trim_log()
-            if count % CHANGES_A_SLICE == 0:
+            if count % CHANGES_PER_SLICE == 0:
                 yield
         if self.author:
             self.authors.put(index, self.author)
@@ -190,12 +190,12 @@ class KvBook:
         self.log_table.changed.update(added_seqs, evicted_seqs)
         self.meta = KvMeta(index, self.meta.forgotten, seq, hasher.digest(DIGEST_BYTES))
         self.table.changed.update(old_rows)
-        if len(old_rows) > CHANGES_A_SLICE:
+        if len(old_rows) > CHANGES_PER_SLICE:
             self._prefix_indexes.clear()
         for prefix in self._prefix_indexes:
             if any(key.startswith(prefix) for key in old_rows):
                 self._prefix_indexes[prefix] = index
-        if len(self.rows) - self.living > TOMBSTONES_MAX:
+        if len(self.rows) - self.key_count > TOMBSTONES_MAX:
             self._prune_tombstones()
         if self.listener is not None:
             self.listener(old_rows.keys())
@@ -235,12 +235,12 @@ class KvBook:
         self.authors.rows = dict(authors)
         self._order = sorted(self.rows)
         row_sizes = [size_of(key, row) for key, row in self.rows.items() if row.value is not None]
-        self.living = len(row_sizes)
+        self.key_count = len(row_sizes)
         self.bytes = sum(row_sizes)
         self.log = deque(log[seq] for seq in sorted(log))
         self.log_bytes = sum(_change_bytes(change.key, change.before) for change in self.log)
 
-    def jump(self, by: int) -> None:
+    def advance_index(self, by: int) -> None:
         """Advances the index after a recovery, so that no index is reused and every waiting client gets a response."""
         index = self.meta.newest + by
         self.meta = self.meta._replace(newest=index, forgotten=index)

@@ -15,12 +15,12 @@ from blake3 import blake3
 ANCESTORS_MAX: Final = 16
 # A recovery adds this to each counter, which skips as many values as a million per second would use in twelve days.
 # JSON's largest exact integer, 2^53, allows 8,191 such jumps.
-JUMP: Final = 1 << 40
+RECOVERY_COUNTER_JUMP: Final = 1 << 40
 
 
-def recoveries(counter_value: int) -> int:
+def recovery_count(counter_value: int) -> int:
     """Returns how many times the cluster had been recovered when one of its counters had this value."""
-    return counter_value // JUMP
+    return counter_value // RECOVERY_COUNTER_JUMP
 
 
 class Ancestor(NamedTuple):
@@ -37,11 +37,11 @@ class Lineage(NamedTuple):
     key: str = ""
     ancestors: tuple[Ancestor, ...] = ()  # the last ANCESTORS_MAX ancestors, oldest first
 
-    def recovered(self, predecessor: Ancestor, key: str) -> Lineage:
+    def after_recovery(self, predecessor: Ancestor, key: str) -> Lineage:
         """Returns the lineage of the successor, which has another key."""
         return Lineage(key, (*self.ancestors, predecessor)[-ANCESTORS_MAX:])
 
-    def replaced(self, incarnation: str, members: Iterable[str]) -> Ancestor | None:
+    def ancestor_of_incarnation(self, incarnation: str, members: Iterable[str]) -> Ancestor | None:
         """Returns the newest ancestor to which a data directory belonged, unless a current member has that
         directory.
         """

@@ -24,7 +24,7 @@ from lastgood_server.node.tables.rows import Rows
 SECOND_MS: Final = 1_000
 ROWS_MAX: Final = 1 << 18  # three days with an entry in each second; 24 bytes each
 ROWS_PER_CHUNK: Final = 1_024  # rows are stored and evicted in chunks
-EVER: Final = 1 << 62  # greater than any real time, key or counter
+FAR_FUTURE: Final = 1 << 62  # greater than any real time, key or counter
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]]).decode
 
@@ -40,16 +40,16 @@ class LogTime(NamedTuple):
     """
 
     at_ms: int
-    first: int = EVER
-    stop: int = EVER
-    low: int = EVER
-    high: int = EVER
+    first: int = FAR_FUTURE
+    stop: int = FAR_FUTURE
+    low: int = FAR_FUTURE
+    high: int = FAR_FUTURE
 
-    def has(self, counter: int, at_ms: int) -> bool:
+    def has_event_happened(self, counter: int, at_ms: int) -> bool:
         """Returns whether the event that raised the counter to this value, at wall time `at_ms`, had happened."""
         return counter <= self.low or (counter <= self.high and at_ms <= self.at_ms)
 
-    def had(self, index: int, at_ms: int) -> bool:
+    def has_entry_happened(self, index: int, at_ms: int) -> bool:
         """Returns whether the log entry `index`, written at wall time `at_ms`, had happened."""
         key = index << POSITION_BITS
         return key < self.first or (key < self.stop and at_ms <= self.at_ms)
@@ -70,7 +70,7 @@ class LogClock:
         self.table = Rows[int, msgspec.Raw](self._encode_chunk, self._chunk_numbers)
         self.wall_ms = 0  # wall time of the newest entry
 
-    def see(self, index: int, wall_ms: int, counter: int) -> None:
+    def record_entry(self, index: int, wall_ms: int, counter: int) -> None:
         """Records the time of a new entry. `counter` is the registry's counter before that entry."""
         wall_times = self._wall_times
         self.wall_ms = wall_ms
@@ -102,7 +102,7 @@ class LogClock:
     @property
     def since_ms(self) -> int:
         """The oldest time that is known."""
-        return self._wall_times[0] if self._wall_times else EVER
+        return self._wall_times[0] if self._wall_times else FAR_FUTURE
 
     @property
     def newest_ms(self) -> int:
@@ -116,7 +116,7 @@ class LogClock:
         """
         return max(0, wall_ms - self._wall_times[-1]) if self._wall_times else 0
 
-    def when(self, at_ms: int) -> LogTime:
+    def position_at(self, at_ms: int) -> LogTime:
         """Returns the position in the log at which the clock most recently reached `at_ms`."""
         wall_times = self._wall_times
         stop = len(self._wall_times)
@@ -139,16 +139,16 @@ class LogClock:
         first_uncertain_key = next_key if has_second_ended else (self._indexes[next_row - 1] + 1) << POSITION_BITS
         return LogTime(at_ms, first=first_uncertain_key, stop=next_key, low=counter, high=counter)
 
-    def after(self, index: int, at_ms: int) -> LogTime:
+    def position_after(self, index: int, at_ms: int) -> LogTime:
         """Returns the position immediately after the log entry `index`, whose wall time is `at_ms`."""
         row = bisect_right(self._indexes, index)
         key = (index + 1) << POSITION_BITS
-        counter = self._counters[row] if row < len(self._counters) else EVER
+        counter = self._counters[row] if row < len(self._counters) else FAR_FUTURE
         return LogTime(at_ms, key, key, counter if row else 0, counter)
 
     # ------------------------------------------------------------ freezing and recovery
 
-    def store(self) -> None:
+    def start_persisting(self) -> None:
         """Starts to include the rows in checkpoints.
 
         Only the row of the current entry is kept, so that all nodes have the same rows from now on.
@@ -182,6 +182,6 @@ class LogClock:
         self._setback_rows = [row for row in range(1, len(wall_times)) if wall_times[row] < wall_times[row - 1]]
 
 
-def shown(at_ms: int) -> str:
+def format_wall_time(at_ms: int) -> str:
     """Formats a time as the API does, with a precision of one second."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -16,23 +16,23 @@ Row = TypeVar("Row")
 _U64: Final = Layout(">Q")
 
 
-class Names(NamedTuple):
+class NameCodec(NamedTuple):
     """Encoding of a table's row names."""
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
 
 
-TEXT: Final = Names(str.encode, bytes.decode)
-NUMBER: Final = Names(_U64.pack, int.from_bytes)
-BYTES: Final = Names(bytes, bytes)
+TEXT: Final = NameCodec(str.encode, bytes.decode)
+NUMBER: Final = NameCodec(_U64.pack, int.from_bytes)
+BYTES: Final = NameCodec(bytes, bytes)
 
 
 class Table(NamedTuple):
     """Declares a table whose rows are stored as msgpack of type `kind`. `level` is the feature level that added it."""
 
     name: str
-    names: Names
+    names: NameCodec
     kind: Any
     level: int = 1
 
@@ -41,7 +41,7 @@ class RowsImage(NamedTuple):
     """A frozen copy of either all rows of a table, or those that have changed since the previous freeze."""
 
     rows: dict[Any, Any]
-    gone: frozenset[Any] = frozenset()  # names of the deleted rows
+    deleted_names: frozenset[Any] = frozenset()  # names of the deleted rows
 
 
 class Rows(Generic[Name, Row]):

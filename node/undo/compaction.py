@@ -90,7 +90,7 @@ class UndoCompactor:
             minimum_bytes = HEAD_BYTES + book.needed_bytes(blob)
             if minimum_bytes > segment_capacity:
                 continue
-            if not undo.make_room(minimum_bytes):  # Checking first avoids useless reads while the disk is full.
+            if not undo.ensure_capacity(minimum_bytes):  # Checking first avoids useless reads while the disk is full.
                 budget_bytes = -1
                 break
             budget_bytes -= blob.stored_bytes // READ_COST_DIVISOR
@@ -99,7 +99,7 @@ class UndoCompactor:
             except (Corrupt, LocalCorruption):
                 continue  # The blob stays in place. The scrub or a reader will report the corruption.
             nbytes = sum(HEAD_BYTES + len(part) for _, part in parts)
-            if not undo.make_room(nbytes):
+            if not undo.ensure_capacity(nbytes):
                 continue
             budget_bytes -= nbytes
             book.move_blob(unmoved_blobs.pop(), parts)

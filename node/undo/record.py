@@ -33,7 +33,7 @@ AUTHOR: Final = Layout(">I")
 HEAD: Final = Layout(">BBHHHIQQQQQQQQQIIQQQQQI")
 PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present before
 RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, its CRC, CRC of the written bytes
-SMALL: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
+PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
 # from_lvc, to_lvc, target snapshot (0 = none), snapshot of the state before the rollback, pages_reverted
 ROLLED_BACK: Final = Layout(">QQQQQ")
 RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
@@ -44,7 +44,7 @@ RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 invariant(HEAD.size == 136, "docs/internals/format.md, undo record", size=HEAD.size)
 invariant(PAGE.size == 21, "docs/internals/format.md, undo record page", size=PAGE.size)
 invariant(RANGE.size == 24, "docs/internals/format.md, undo record range", size=RANGE.size)
-invariant(SMALL.size == PAGE.size + RANGE.size, "a page and a range", size=SMALL.size)
+invariant(PAGE_AND_RANGE.size == PAGE.size + RANGE.size, "a page and a range", size=PAGE_AND_RANGE.size)
 
 
 INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and an overflow would halt every node at that entry
@@ -100,14 +100,14 @@ class UndoHead(NamedTuple):
     @property
     def seq_stop(self) -> int:
         """The log_seq after the record's last one."""
-        return self.seq + (1 if self.kind == ROLLBACK else seqs_of(self.ranges, self.flags))
+        return self.seq + (1 if self.kind == ROLLBACK else log_seq_count(self.ranges, self.flags))
 
 
 HEAD_CONTEXT: Final = 15
 invariant(UndoHead._fields[HEAD_CONTEXT:] == Context._fields, "the head ends with a context", at=HEAD_CONTEXT)
 
 
-def seqs_of(ranges: Any, flags: Any) -> Any:
+def log_seq_count(ranges: Any, flags: Any) -> Any:
     """Returns how many log_seqs a transaction used. The arguments may be integers or NumPy columns."""
     return ranges + (flags & SETS_SIZE) - (flags & KEEPS_TAIL) // KEEPS_TAIL
 

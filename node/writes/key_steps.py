@@ -13,7 +13,7 @@ from lastgood_server.node.log.commands import KvStep
 from lastgood_server.node.log.results import KvDone, KvFound, KvRow, Refusal, Result
 from lastgood_server.node.tables.keys import (
     BYTES_MAX,
-    CHANGES_A_SLICE,
+    CHANGES_PER_SLICE,
     KEY_BYTES_MAX,
     KEYS_MAX,
     VALUE_BYTES_MAX,
@@ -60,7 +60,7 @@ def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int
         if step.verb == "delete-tree":
             for count, (key, _) in enumerate(key_table.below(step.key), 1):
                 key_table.delete(key, index)
-                if count % CHANGES_A_SLICE == 0:
+                if count % CHANGES_PER_SLICE == 0:
                     yield None
             continue
         rows_or_error = _get_tree(key_table, step) if step.verb == "get-tree" else _run_step(key_table, step, index)
@@ -84,9 +84,9 @@ def _check_outcome(key_table: KvBook, result_rows: list[KvFound], failures: list
 
 
 def check_capacity(key_table: KvBook) -> Refusal | None:
-    if key_table.living > KEYS_MAX or key_table.bytes > BYTES_MAX:
+    if key_table.key_count > KEYS_MAX or key_table.bytes > BYTES_MAX:
         detail = (
-            f"{key_table.living} keys with {key_table.bytes} bytes, at most {KEYS_MAX} with {BYTES_MAX}: delete some"
+            f"{key_table.key_count} keys with {key_table.bytes} bytes, at most {KEYS_MAX} with {BYTES_MAX}: delete some"
         )
         return Refusal("storage_full", detail)
     return None

@@ -7,7 +7,7 @@ from typing import Final
 
 from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp
 from lastgood_server.node.log.levels import ROUTE_ROLLBACK_FENCING
-from lastgood_server.node.log.results import KeptKeys, KvRolledBack, Refusal, Result, UpdateInfo
+from lastgood_server.node.log.results import CoveredKeys, KvRolledBack, Refusal, Result, UpdateInfo
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkEnd
 from lastgood_server.node.tables.keys import (
@@ -72,10 +72,12 @@ class KeyChanges:
         registry = self.registry
         for prefix in rerouted_space_prefixes(registry.kv, since_seq):
             registry.counter += 1
-            fence = BulkEnd(to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.placed())
+            fence = BulkEnd(
+                to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.next_bulk_fields()
+            )
             registry.add_bulk(fence)
 
-    def restore(self, covered_keys: KeptKeys, reason: str | None) -> Iterator[None]:
+    def restore(self, covered_keys: CoveredKeys, reason: str | None) -> Iterator[None]:
         """Restores the keys that an update covers. This ignores the capacity limits, so that it cannot fail."""
         key_table = self.registry.kv
         entry = self.catalogue.moment
@@ -88,14 +90,14 @@ class KeyChanges:
         emit_route_events(self.registry, entry, since_seq, reason)
 
 
-def copy_covered_keys(key_table: KvBook, prefix: str, open_updates: Iterable[UpdateInfo]) -> KeptKeys | Refusal:
+def copy_covered_keys(key_table: KvBook, prefix: str, open_updates: Iterable[UpdateInfo]) -> CoveredKeys | Refusal:
     """Copies the keys that a new update will cover, so that its rollback can restore them.
 
     Returns a refusal if the prefix overlaps that of an open update, or if a limit is exceeded.
     """
     if (error := check_key(prefix)) is not None:
         return Refusal("bad_request", error)
-    key_updates = [(info.id, info.keys.prefix) for info in open_updates if isinstance(info.keys, KeptKeys)]
+    key_updates = [(info.id, info.keys.prefix) for info in open_updates if isinstance(info.keys, CoveredKeys)]
     for update_id, other_prefix in key_updates:
         if prefix.startswith(other_prefix) or other_prefix.startswith(prefix):
             detail = f"update {update_id} is open over the keys below {other_prefix!r}; confirm or abort it first"
@@ -112,4 +114,4 @@ def copy_covered_keys(key_table: KvBook, prefix: str, open_updates: Iterable[Upd
             f"at most {COVERED_KEYS_MAX} with {COVERED_BYTES_MAX}"
         )
         return Refusal("too_large", f"{detail} go into an update")
-    return KeptKeys(prefix, rows)
+    return CoveredKeys(prefix, rows)

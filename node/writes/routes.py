@@ -9,13 +9,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from lastgood_server.node.snapshots.take import EntryTime
+from lastgood_server.node.snapshots.take import ApplyContext
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.keys import (
     KvBook,
 )
 
-ROUTES: Final = "route/"
+ROUTE_KEY_PREFIX: Final = "route/"
 
 
 def rerouted_space_prefixes(key_table: KvBook, since_seq: int) -> list[str]:
@@ -27,7 +27,7 @@ def rerouted_space_prefixes(key_table: KvBook, since_seq: int) -> list[str]:
         rows = (old_rows.get(key), key_table.get(key))
         return {row.value.decode("utf-8", "replace") for row in rows if row is not None and row.value is not None}
 
-    changed_routes = {"/".join(key.split("/")[:2]) for key in old_rows if key.startswith(ROUTES)}
+    changed_routes = {"/".join(key.split("/")[:2]) for key in old_rows if key.startswith(ROUTE_KEY_PREFIX)}
     prefixes = set[str]()
     for route in changed_routes:
         versions = old_and_new_values(f"{route}/current")
@@ -37,13 +37,13 @@ def rerouted_space_prefixes(key_table: KvBook, since_seq: int) -> list[str]:
     return sorted(prefixes)
 
 
-def emit_route_events(registry: Registry, entry: EntryTime, since_seq: int, reason: str | None) -> None:
+def emit_route_events(registry: Registry, entry: ApplyContext, since_seq: int, reason: str | None) -> None:
     """Emits one event for each service whose route keys have changed since `since_seq` in the key log."""
     key_table = registry.kv
     changed_keys = (change.key for change in islice(reversed(key_table.log), key_table.meta.log_seq - since_seq))
-    key_paths = [key.split("/", 2) for key in changed_keys if key.startswith(ROUTES)]
+    key_paths = [key.split("/", 2) for key in changed_keys if key.startswith(ROUTE_KEY_PREFIX)]
     for service in sorted({path[1] for path in key_paths if len(path) > 2}):
-        row = key_table.get(f"{ROUTES}{service}/current")
+        row = key_table.get(f"{ROUTE_KEY_PREFIX}{service}/current")
         version = None if row is None or row.value is None else row.value[:128].decode("utf-8", "replace")
         body = {"service": service, "version": version, "reason": reason}
         registry.events.add(entry.index, "route.changed", "", entry.wall_ms, body)

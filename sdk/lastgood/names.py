@@ -15,7 +15,7 @@ _SIMPLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
 LABEL_CHARS_MAX: Final = 128
 
 
-def several(values: Any) -> list[Any]:
+def ensure_list(values: Any) -> list[Any]:
     """Returns `values` as a list. Users may pass a single name, number or handle where a list is expected."""
     return [values] if isinstance(values, str) or not isinstance(values, Iterable) else list(values)
 
@@ -29,7 +29,7 @@ def snapshot_text(target: int | str) -> str:
     return target if target.isdigit() or target.startswith("@") else f"@{target}"
 
 
-def in_ascii(name: str, chars_max: int) -> str:
+def encode_program_name(name: str, chars_max: int) -> str:
     """Converts a program's name to the form that is stored with its changes.
 
     Characters other than printable ASCII are percent-encoded. A name that is too long is truncated and ends in a
@@ -39,7 +39,7 @@ def in_ascii(name: str, chars_max: int) -> str:
     return encoded if len(encoded) <= chars_max else f"{encoded[: chars_max - 9]}~{crc32(encoded.encode()):08x}"
 
 
-def pointer(path: str) -> str:
+def to_json_pointer(path: str) -> str:
     """Returns the JSON pointer (RFC 6901) of a field that the user wrote as `players/ann/gold`."""
     return path if path in ("", "/") or path.startswith("/") else f"/{path}"
 

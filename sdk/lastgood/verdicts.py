@@ -6,7 +6,7 @@ import sys
 from typing import Any
 
 
-def is_false(result: Any) -> bool:
+def is_failed_check(result: Any) -> bool:
     """Returns whether a check has failed by returning False, NumPy's False, or a boolean array with a false element.
 
     Any other result passes, including the None of a check that reports failures by raising an exception.

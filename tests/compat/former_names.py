@@ -1,4 +1,4 @@
-"""Maps current module names to those of releases up to 0.4.0, whose `node` package had no subpackages."""
+"""Maps current names to those of releases. Up to 0.4.0, the `node` package had no subpackages."""
 
 from __future__ import annotations
 
@@ -21,3 +21,7 @@ FORMER: Final = {
 if find_spec("lastgood_server.node.machine") is None:
     for now, then in FORMER.items():
         sys.modules[f"lastgood_server.{now}"] = import_module(f"lastgood_server.{then}")
+
+levels = import_module("lastgood_server.node.log.levels")
+if not hasattr(levels, "THIS_BUILD"):
+    vars(levels).update(FIRST_BUILD=levels.FIRST, THIS_BUILD=levels.THIS)

@@ -12,9 +12,9 @@ from msgspec.structs import asdict
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP, Author
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import encode_replacements
-from lastgood_server.node.log.levels import LEVEL, THIS, Build
+from lastgood_server.node.log.levels import LEVEL, THIS_BUILD, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.rollback.planning import plan_rollback, restores_namesakes
+from lastgood_server.node.rollback.planning import plan_rollback, restores_duplicate_names
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode
@@ -33,7 +33,7 @@ KEYS: Final = (
     FLEET_MAP,
 )
 AUTHORS: Final = (Author("ops", "lastgood", "10.0.0.1"), Author(None, "game 1.0", "::1"), Author(None, "", ""))
-SESSION_IDS: Final = ops.DRAWN_SESSIONS[:3]  # few, so that they collide
+SESSION_IDS: Final = ops.RANDOM_SESSION_RANGE[:3]  # few, so that they collide
 SMALL_LIMITS: Final = {
     "undo_bytes_total": 60_000,
     "undo_records_max": 6,
@@ -112,9 +112,9 @@ class RandomLog:
     def start(self, limits: StateLimits = LIMITS) -> Self:
         """Begins like the log of a new `DurableNode`. Half of the operations will be writes, to fill the undo log."""
         self.replay.apply_raw(
-            ops.encode_command([ops.RaiseLevel(THIS._replace(level=self.level))], stamp_ms=0, wall_ms=AHEAD_MS)
+            ops.encode_command([ops.RaiseLevel(THIS_BUILD._replace(level=self.level))], stamp_ms=0, wall_ms=AHEAD_MS)
         )
-        self.replay.ahead_ms = AHEAD_MS
+        self.replay.clock_ahead_ms = AHEAD_MS
         self.replay.apply(ops.InitCluster("cluster", {"n1": "one"}, asdict(limits)))
         self.names = self.names[:8]
         self.replay.apply(ops.OpenSessionOp(), *map(ops.CreateSpaceOp, self.names))
@@ -159,13 +159,13 @@ class RandomLog:
         for one in batch:
             if isinstance(one, ops.RollbackSpacesOp) and one.then is not None and self.registry.level < 4:
                 (plan,) = filter(None, plan_rollback(self.registry, one))
-                return [ops.Tick() if restores_namesakes(self.registry, plan) else one]
+                return [ops.Tick() if restores_duplicate_names(self.registry, plan) else one]
         return batch
 
     def entry(self, operations: list[ops.LogOperation]) -> None:
         rng, replay = self.rng, self.replay
         replay.now_ms += rng.choices((0, 10, 1_000, 600_000, 4 * 86_400_000), (20, 50, 30, 1, 0.3))[0]
-        replay.ahead_ms += rng.choices((0, -5_000, 100_000), (100, 1, 1))[0]
+        replay.clock_ahead_ms += rng.choices((0, -5_000, 100_000), (100, 1, 1))[0]
         for outcome in replay.apply(*operations):
             if undo := getattr(outcome, "undo", None):
                 self.undos.append(f"@{undo}")
@@ -341,7 +341,9 @@ class RandomLog:
 
     def recall(self) -> ops.LogOperation:
         recalled = [
-            ops.Recalled(space.uid, space.lvc, self.rng.randint(1, space.lvc), self.rng.randrange(200), self.writes())
+            ops.RecalledState(
+                space.uid, space.lvc, self.rng.randint(1, space.lvc), self.rng.randrange(200), self.writes()
+            )
             for space in self.spaces_then()
         ]
         return ops.RecallSpacesOp(self.prepared[1].snapshot_index, recalled)
@@ -441,8 +443,8 @@ class RandomLog:
     def resume(self) -> ops.LogOperation:
         """Applies the first entry after all nodes were off for a while."""
         replay = self.replay
-        replay.ahead_ms += self.rng.choice((100, 4_000, 100_000))
-        wall_ms = replay.now_ms + replay.ahead_ms
+        replay.clock_ahead_ms += self.rng.choice((100, 4_000, 100_000))
+        wall_ms = replay.now_ms + replay.clock_ahead_ms
         replay.apply_raw(ops.encode_command([ops.Tick()], stamp_ms=ops.RESUMED, wall_ms=wall_ms))
         return ops.Tick()
 
@@ -479,7 +481,7 @@ class RandomLog:
     def put(self) -> ops.CreatingTx:
         rng = self.rng
         name = rng.choice(("a-x:1", "~40b", ":invalid")) if rng.random() < 0.15 else self.name()
-        ident = self.maybe(ops.Key(f"{ops.PUT_KEY}{rng.randrange(20)}", bytes(16)), 0.4) or self.ident()
+        ident = self.maybe(ops.Key(f"{ops.PUT_KEY_PREFIX}{rng.randrange(20)}", bytes(16)), 0.4) or self.ident()
         size = self.maybe(rng.randrange(30_000), 0.5)
         put = ops.CreatingTx(name, self.writes(), ident, size=size, if_empty=rng.random() < 0.3)
         if rng.random() < 0.1:

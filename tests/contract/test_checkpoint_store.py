@@ -9,7 +9,7 @@ import pytest
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.node.checkpoint import store as checkpoint_store
-from lastgood_server.node.checkpoint.store import CheckpointStore, NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointStore
 from lastgood_server.wal.checks import Corrupt, FailStop
 
 TABLES = ("a", "b")
@@ -119,7 +119,7 @@ def test_full_disk_preserves_the_old_rows_and_failed_sync_is_fatal():
     disk = SimDisk(3)
     store = written(disk)
     disk.capacity_bytes = disk.used_bytes() + 10
-    with pytest.raises(NoRoom):
+    with pytest.raises(CheckpointDiskFull):
         store.write(lambda: [("a", [(b"k", b"much" * 5000)])])
     assert store.get("a", b"k") == b"first"
     disk.capacity_bytes = None

@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.apply_bugs import run_apply_bug
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.cluster.service.peers.skips import Skips
+from lastgood_server.cluster.service.peers.skips import SkipCoordinator
 from lastgood_server.node.state.idempotency import IdempotencyBook
 from tests.tiers import slow_after
 
@@ -25,11 +25,11 @@ def test_skip_or_transfer_recovers_halted_nodes(seed: int, faulty: int, at_deadl
 
 
 def _asks_nobody(patches: Patches) -> None:
-    async def nothing_applied(self: Skips, peer: str) -> int:
+    async def nothing_applied(self: SkipCoordinator, peer: str) -> int:
         return 0
 
-    patches.set(Skips, "_fetch_applied_index", nothing_applied)
-    patches.set(Skips, "_require_all_halted", lambda *_: None)
+    patches.set(SkipCoordinator, "_fetch_applied_index", nothing_applied)
+    patches.set(SkipCoordinator, "_require_all_halted", lambda *_: None)
 
 
 def _forgets_refusals(patches: Patches) -> None:
@@ -41,7 +41,7 @@ def _forgets_refusals(patches: Patches) -> None:
 
 
 def _tells_no_new_node(patches: Patches) -> None:
-    before = patches.set(Skips, "on_link", lambda self, peer: None if peer == "n9" else before(self, peer))
+    before = patches.set(SkipCoordinator, "on_link", lambda self, peer: None if peer == "n9" else before(self, peer))
 
 
 @pytest.mark.parametrize(

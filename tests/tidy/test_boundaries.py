@@ -79,7 +79,8 @@ def test_readers_and_writers_do_not_know_which_spaces_are_packed():
     )
     assert (
         using(
-            {"Packed", "Brief", "last_packed", "get_unpacked", "objects"}, readers | inside("node.apply", "node.writes")
+            {"Packed", "PackedSummary", "last_packed", "get_unpacked", "objects"},
+            readers | inside("node.apply", "node.writes"),
         )
         == set()
     )

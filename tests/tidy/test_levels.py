@@ -11,7 +11,7 @@ from tests.tidy.syntax import nodes_of
 
 NODE = Path(__file__).resolve().parents[2] / "node"
 KNOW = {"levels.py", "recovery.py"}  # the second refuses the state of a newer cluster
-OF_THE_BUILD = {"LEVEL", "RELEASE", "THIS", "levels", "require_level"}
+OF_THE_BUILD = {"LEVEL", "RELEASE", "THIS_BUILD", "levels", "require_level"}
 
 
 def taken(source: str) -> set[str]:
@@ -26,7 +26,7 @@ def test_apply_does_not_import_the_level_of_the_build(path: Path) -> None:
 
 
 def test_check_detects_imports_of_the_build_level() -> None:
-    assert taken("from lastgood_server.node.log.levels import FIRST, THIS") == {"THIS"}
+    assert taken("from lastgood_server.node.log.levels import FIRST_BUILD, THIS_BUILD") == {"THIS_BUILD"}
     assert (
         taken("from lastgood_server.node.log import levels")
         == taken("import lastgood_server.node.log.levels")

@@ -16,7 +16,7 @@ from blake3 import blake3
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.backups.documents import Backup, table_name
-from lastgood_server.tools.backups.objects import Objects
+from lastgood_server.tools.backups.objects import ObjectStorage
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from lastgood_server.tools.streams.outgoing import StreamBase
@@ -61,7 +61,7 @@ def _digest(body: bytes | memoryview) -> bytes:
     return bytes(hasher.digest(DIGEST_BYTES))
 
 
-async def put_tables(objects: Objects, prefix: str, batches: AsyncIterator[DigestRows]) -> int:
+async def put_tables(objects: ObjectStorage, prefix: str, batches: AsyncIterator[DigestRows]) -> int:
     """Stores all rows. Returns the number of objects."""
     pending_rows: DigestRows = {}
     table_count = 0
@@ -82,7 +82,7 @@ async def put_tables(objects: Objects, prefix: str, batches: AsyncIterator[Diges
     return table_count
 
 
-async def stored_rows(objects: Objects, prefix: str, table_count: int) -> AsyncIterator[DigestRows]:
+async def stored_rows(objects: ObjectStorage, prefix: str, table_count: int) -> AsyncIterator[DigestRows]:
     """Yields all rows, an object at a time. Raises NoObject, DamagedStream."""
     last_leaf = -1
     for number in range(table_count):

@@ -7,9 +7,9 @@ from contextlib import suppress
 import lastgood
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.begin import (
-    Begun,
+    BackupResult,
     Clock,
-    Made,
+    PendingBackup,
     check_same_space,
     keep_intent_alive,
     now_utc,
@@ -21,22 +21,22 @@ from lastgood_server.tools.backups.digest_tables import put_tables, stream_base_
 from lastgood_server.tools.backups.documents import VERSION, Backup, backup_prefix, life_number, rfc3339
 from lastgood_server.tools.backups.objects import NoObject, ObjectTooLarge
 from lastgood_server.tools.backups.parts import put_stream
-from lastgood_server.tools.backups.progress import told
+from lastgood_server.tools.backups.progress import report_transfer
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream
-from lastgood_server.tools.streams.outgoing import Outgoing, look_at, read_digest_rows
+from lastgood_server.tools.streams.outgoing import OutgoingStream, prepare_stream, read_digest_rows
 from lastgood_server.tools.streams.sinks import Progress
 
 
 async def make(
     store: lastgood.Store,
     repository: Repository,
-    pending: Begun,
+    pending: PendingBackup,
     *,
     codec: PageCodec,
     progress: Progress | None = None,
     now: Clock = now_utc,
-) -> Made:
+) -> BackupResult:
     """Uploads and commits a pending backup. Raises LastgoodError, StorageFailed, DamagedStream, WrongPage, NoBackup."""
     handle = pending.handle
     snapshot = pending.snapshot
@@ -49,28 +49,32 @@ async def make(
         # Another client may have finished the same backup first, and deleted the snapshot.
         for existing_backup in await repository.backups(handle.name):
             if existing_backup.id == pending.intent.id:
-                return Made(existing_backup, went_on=True)
+                return BackupResult(existing_backup, resumed=True)
         raise
     with suppress(lastgood.LastgoodError):  # the backup is already valid, and a later run deletes a leftover snapshot
         await release_snapshot(handle, snapshot, pin_holder(repository))
-    return Made(backup, pending.went_on)
+    return BackupResult(backup, pending.resumed)
 
 
-async def _prepare_stream(repository: Repository, pending: Begun, now: Clock) -> tuple[Begun, Outgoing]:
+async def _prepare_stream(
+    repository: Repository, pending: PendingBackup, now: Clock
+) -> tuple[PendingBackup, OutgoingStream]:
     """Selects the pages to upload. Switches to a full backup if the digests of the base are unreadable."""
     if pending.base is not None:
         try:
-            return pending, await look_at(pending.handle, pending.snapshot, stream_base_of(repository, pending.base))
+            return pending, await prepare_stream(
+                pending.handle, pending.snapshot, stream_base_of(repository, pending.base)
+            )
         except (DamagedStream, NoObject, ObjectTooLarge):
             pending = await restart_as_full(repository, pending, now)
-    return pending, await look_at(pending.handle, pending.snapshot, None)
+    return pending, await prepare_stream(pending.handle, pending.snapshot, None)
 
 
 async def _upload(
     store: lastgood.Store,
     repository: Repository,
-    pending: Begun,
-    outgoing: Outgoing,
+    pending: PendingBackup,
+    outgoing: OutgoingStream,
     codec: PageCodec,
     progress: Progress | None,
     now: Clock,
@@ -82,13 +86,13 @@ async def _upload(
     check_same_space(info.uid, pending.snapshot)
     prefix = backup_prefix(handle.name, intent.id)
     table_count = await put_tables(repository.objects, prefix, read_digest_rows(handle, pending.snapshot))
-    async with told(
+    async with report_transfer(
         store, "backup", outgoing, repository.objects.place, progress, codec=codec.name.lower()
     ) as reporter:
         nbytes, existing_part_count = await put_stream(
             outgoing, repository.objects, prefix, codec, owns_prefix=True, progress=reporter.progress
         )
-        reporter.told.resumes = int(existing_part_count > 0)
+        reporter.report.resumes = int(existing_part_count > 0)
     head = outgoing.head
     if pending.base is not None:
         life = pending.base.life

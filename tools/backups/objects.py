@@ -58,7 +58,7 @@ class ObjectInfo(NamedTuple):
     nbytes: int
 
 
-class Objects(Protocol):
+class ObjectStorage(Protocol):
     """Object storage for streams and backups. Writes are atomic, and are durable when they return."""
 
     @property
@@ -94,7 +94,7 @@ class Objects(Protocol):
     async def close(self) -> None: ...
 
 
-class FolderObjects:
+class DirectoryStorage:
     """Stores objects as files in a directory, which is created on the first write.
 
     New files are accessible only to their owner, and to the group if it has access to the existing backups.

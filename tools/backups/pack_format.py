@@ -12,8 +12,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 import zstandard
 
-from lastgood_server.node.pages.digest import domain
-from lastgood_server.tools.backups.documents import Packed
+from lastgood_server.node.pages.digest import make_domain_hasher
+from lastgood_server.tools.backups.documents import PackedBackup
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StoredPolicy
 from lastgood_server.wal.checks import invariant
 
@@ -25,7 +25,7 @@ PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
 INDEX_ENTRY_BYTES: Final = 512
 SECTION_BYTES_MAX: Final = 4 * PACK_BYTES  # before compression
 T = TypeVar("T")
-_digest: Final = domain("lastgood 2026 backup pack v1")
+_digest: Final = make_domain_hasher("lastgood 2026 backup pack v1")
 
 
 class Content(NamedTuple):
@@ -35,15 +35,15 @@ class Content(NamedTuple):
     data: bytes
 
 
-Item = tuple[Packed, Content]
+PackItem = tuple[PackedBackup, Content]
 
 
-def weight(backup: Packed) -> int:
+def weight(backup: PackedBackup) -> int:
     """Returns the approximate uncompressed size of a backup, including its index entry."""
     return INDEX_ENTRY_BYTES + backup.size
 
 
-def encode_pack(items: Sequence[Item]) -> tuple[list[Packed], bytes, bytes]:
+def encode_pack(items: Sequence[PackItem]) -> tuple[list[PackedBackup], bytes, bytes]:
     """Returns the backups, the encoded index and the encoded pack. Sets each backup's `bytes` to its share."""
     contents = _encode_section([content for _, content in items])
     total_weight = sum(weight(backup) for backup, _ in items)
@@ -62,12 +62,12 @@ def index_section(pack: bytes) -> bytes:
     return pack[: SECTION_HEADER.size + body_bytes]
 
 
-def decode_index(raw: bytes) -> list[Packed]:
+def decode_index(raw: bytes) -> list[PackedBackup]:
     """Returns the backups listed in an index section. Raises DamagedStream or NewerStream."""
-    return _decode_section(raw, list[Packed])
+    return _decode_section(raw, list[PackedBackup])
 
 
-def decode_pack(raw: bytes) -> list[Item]:
+def decode_pack(raw: bytes) -> list[PackItem]:
     """Returns each backup of a pack with its content. Raises DamagedStream or NewerStream."""
     index = index_section(raw)
     backups = decode_index(index)

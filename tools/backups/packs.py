@@ -28,17 +28,17 @@ from lastgood_server.tools.backups.documents import (
     ID_CHARS,
     VERSION,
     DropList,
-    Packed,
+    PackedBackup,
     decode_document,
     is_id,
     next_id,
     seal_document,
 )
-from lastgood_server.tools.backups.objects import NoObject, Objects, ObjectTooLarge, StorageFailed
+from lastgood_server.tools.backups.objects import NoObject, ObjectStorage, ObjectTooLarge, StorageFailed
 from lastgood_server.tools.backups.pack_format import (
     PACK_BYTES,
     Content,
-    Item,
+    PackItem,
     decode_index,
     decode_pack,
     encode_pack,
@@ -52,7 +52,7 @@ INDEX_CACHE_BYTES_MAX: Final = 16 << 20  # indexes are cached in compressed form
 ERASE_ROUNDS_MAX: Final = 20
 _PACK_FILE_PATTERN: Final = re.compile(r"(.{25}-[0-9]{6})\.(?:pack|index)")
 T = TypeVar("T")
-BackupFilter = Callable[[Packed], bool]
+BackupFilter = Callable[[PackedBackup], bool]
 
 
 class _PackReplaced(Exception):
@@ -67,10 +67,10 @@ class PackIndex(NamedTuple):
     """Lists the backups in a pack. `dropped` has the positions of those that have been deleted."""
 
     pack: str
-    backups: list[Packed]
+    backups: list[PackedBackup]
     dropped: Set[int]
 
-    def living(self) -> list[Packed]:
+    def remaining_backups(self) -> list[PackedBackup]:
         return [backup for position, backup in enumerate(self.backups) if position not in self.dropped]
 
     def is_sparse_without(self, positions: Iterable[int]) -> bool:
@@ -99,9 +99,9 @@ class Packs:
     Reads record corrupt objects in `damaged` and continue. Methods can raise StorageFailed and NewerStream.
     """
 
-    def __init__(self, objects: Objects, directory: str) -> None:
+    def __init__(self, objects: ObjectStorage, directory: str) -> None:
         self.objects = objects
-        self.folder = directory
+        self.directory = directory
         self.prefix = f"{PACKS_PREFIX}{directory}/"
         self.damaged: dict[str, DamagedStream] = {}  # by object name
         self.unknown_contents: dict[str, DamagedStream] = {}  # packs for which neither copy of the index is readable
@@ -174,7 +174,7 @@ class Packs:
     async def _read_index(self, pack: str) -> PackIndex | None:
         """Reads a pack's index from the cache, the .index object or the pack itself. Raises _PackReplaced."""
 
-        def decode(raw: bytes) -> tuple[bytes, list[Packed]]:
+        def decode(raw: bytes) -> tuple[bytes, list[PackedBackup]]:
             return raw, decode_index(raw)
 
         raw_and_backups = (
@@ -197,7 +197,7 @@ class Packs:
 
     def _cache_index(self, pack: str, raw: bytes) -> None:
         # Retired packs are not cached. They have one directory per day, so the total would be unbounded.
-        if not is_retired(self.folder) and sum(map(len, self._index_cache.values())) < INDEX_CACHE_BYTES_MAX:
+        if not is_retired(self.directory) and sum(map(len, self._index_cache.values())) < INDEX_CACHE_BYTES_MAX:
             self._index_cache[pack] = raw
 
     async def _read_object(self, pack: str, suffix: str, decode: Callable[[bytes], T]) -> T | None:
@@ -221,8 +221,8 @@ class Packs:
         return None
 
     async def contents(
-        self, index: PackIndex, backups: Iterable[Packed]
-    ) -> list[tuple[Packed, Content | DamagedStream]]:
+        self, index: PackIndex, backups: Iterable[PackedBackup]
+    ) -> list[tuple[PackedBackup, Content | DamagedStream]]:
         """Returns each of these backups of a pack with its content, or with the error that prevents reading it.
 
         If the pack has been replaced, the result is empty, and the ongoing `indexes` call yields the new pack later.
@@ -241,12 +241,12 @@ class Packs:
 
     async def find(
         self, ids_by_space: Mapping[str, str], packs_to_verify: Set[str] = frozenset()
-    ) -> AsyncIterator[Packed]:
+    ) -> AsyncIterator[PackedBackup]:
         """Yields the requested backups that exist. Those in `packs_to_verify` are read, and skipped unless intact."""
         pending_ids = dict(ids_by_space)
         if pending_ids:
             async for index in self.indexes(preferred_ids=set(ids_by_space.values())):
-                matches = [backup for backup in index.living() if pending_ids.get(backup.space) == backup.id]
+                matches = [backup for backup in index.remaining_backups() if pending_ids.get(backup.space) == backup.id]
                 if index.pack in packs_to_verify:
                     matches = [
                         backup
@@ -267,7 +267,7 @@ class Packs:
 
     async def read(
         self, ids_by_space: Mapping[str, str], errors: dict[str, DamagedStream]
-    ) -> AsyncIterator[list[Item]]:
+    ) -> AsyncIterator[list[PackItem]]:
         """Yields the requested backups with their contents, one pack at a time. Adds failures to `errors`, by space."""
         pending_ids = dict(ids_by_space)
         if pending_ids:
@@ -293,7 +293,7 @@ class Packs:
         """Returns an ID that sorts after those of all known packs and drop lists."""
         return next_id(now, max((name[:ID_CHARS] for name in (*self.names, *self._drop_lists)), default=None))
 
-    async def put(self, pack: str, items: Sequence[Item]) -> list[Packed]:
+    async def put(self, pack: str, items: Sequence[PackItem]) -> list[PackedBackup]:
         """Stores a pack, and returns its backups."""
         backups, index, encoded_pack = encode_pack(items)
         await self.objects.put(f"{self.prefix}{pack}.pack", encoded_pack)
@@ -325,7 +325,7 @@ class Packs:
         is_up_to_date = list(old_lists.values()) == ([bitmaps] if bitmaps else [])
         if is_up_to_date:
             return
-        drop_list = DropList(version=VERSION, id=self.next_id(now), space=self.folder, packs=bitmaps)
+        drop_list = DropList(version=VERSION, id=self.next_id(now), space=self.directory, packs=bitmaps)
         if bitmaps:
             await self.objects.put(f"{self.prefix}{drop_list.id}.json", seal_document(msgspec.json.encode(drop_list)))
         self._drop_lists = {f"{drop_list.id}.json": bitmaps} if bitmaps else {}
@@ -417,16 +417,16 @@ class PackWriter:
         self.id = packs.next_id(now)
         self.names: list[str] = []  # the packs written so far
         self._packs = packs
-        self._items: list[Item] = []
+        self._items: list[PackItem] = []
         self._weight = 0
 
-    async def add(self, backup: Packed, content: Content) -> list[Packed]:
+    async def add(self, backup: PackedBackup, content: Content) -> list[PackedBackup]:
         """Adds a backup to the current pack. If this fills the pack, stores it and returns its backups."""
         self._items.append((backup, content))
         self._weight += weight(backup)
         return await self.flush() if self._weight >= PACK_BYTES else []
 
-    async def flush(self) -> list[Packed]:
+    async def flush(self) -> list[PackedBackup]:
         """Stores the current pack unless it is empty, and returns its backups."""
         items = self._items
         self._items = []

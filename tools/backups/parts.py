@@ -13,18 +13,18 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups.objects import NoObject, ObjectExists, Objects, ObjectTooLarge
+from lastgood_server.tools.backups.objects import NoObject, ObjectExists, ObjectStorage, ObjectTooLarge
 from lastgood_server.tools.streams.format import (
-    CutStream,
     DamagedStream,
     PageFrame,
     StreamDecoder,
     StreamHead,
+    TruncatedStream,
     encode_end,
     encode_head,
     split_frames,
 )
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, encoded_frames, run_pipelined
+from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream, encoded_frames, run_pipelined
 from lastgood_server.tools.streams.sinks import OtherStream, Progress
 from lastgood_server.tools.streams.sources import Pages, SingleStreamSource, StateEnd
 
@@ -44,8 +44,8 @@ def count_parts(frames: int) -> int:
 
 
 async def put_stream(
-    outgoing: Outgoing,
-    objects: Objects,
+    outgoing: OutgoingStream,
+    objects: ObjectStorage,
     prefix: str,
     codec: PageCodec,
     *,
@@ -71,10 +71,10 @@ async def put_stream(
         for start, stop in _missing_ranges(existing_parts, count_parts(head.frames)):
             async for number, body in _encode_parts(outgoing, codec, start, stop):
                 total_bytes += len(body)
-                outgoing.moved.nbytes += len(body)
+                outgoing.byte_counter.nbytes += len(body)
                 if progress is not None:
                     bytes_per_part = PART_FRAMES * head.frame_pages * head.page_size
-                    progress(min((number + 1) * bytes_per_part, head.bytes_in_all), head.bytes_in_all)
+                    progress(min((number + 1) * bytes_per_part, head.total_bytes), head.total_bytes)
                 if number == _FIRST_PART and not owns_prefix:
                     await _claim_prefix(outgoing, objects, prefix, body)
                 else:
@@ -85,7 +85,7 @@ async def put_stream(
     return total_bytes, len(existing_parts)
 
 
-async def _existing_parts(outgoing: Outgoing, objects: Objects, prefix: str) -> dict[int, int]:
+async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, prefix: str) -> dict[int, int]:
     """Returns the size of each part of this stream that is already stored, by part number."""
     sizes_by_name = {entry.name: entry.nbytes async for entry in objects.find(f"{prefix}part-")}
     numbers_by_name = {part_name(prefix, number): number for number in range(count_parts(outgoing.head.frames))}
@@ -100,12 +100,12 @@ async def _existing_parts(outgoing: Outgoing, objects: Objects, prefix: str) -> 
     return {numbers_by_name[name]: nbytes for name, nbytes in sizes_by_name.items()}
 
 
-def _check_same_stream(stored_stream: PartsSource, outgoing: Outgoing, objects: Objects) -> None:
+def _check_same_stream(stored_stream: PartsSource, outgoing: OutgoingStream, objects: ObjectStorage) -> None:
     if stored_stream.identity != outgoing.identity:
         raise OtherStream(f"{objects.place} holds a stream of {stored_stream.head.space}@{stored_stream.head.snapshot}")
 
 
-async def _claim_prefix(outgoing: Outgoing, objects: Objects, prefix: str, body: bytes) -> None:
+async def _claim_prefix(outgoing: OutgoingStream, objects: ObjectStorage, prefix: str, body: bytes) -> None:
     """Stores the first part, which identifies the stream. If two streams compete for a prefix, one of them
     fails here.
     """
@@ -131,7 +131,7 @@ def _missing_ranges(existing_parts: dict[int, int], part_count: int) -> list[tup
 
 
 async def _encode_parts(
-    outgoing: Outgoing, codec: PageCodec, start: int, stop: int
+    outgoing: OutgoingStream, codec: PageCodec, start: int, stop: int
 ) -> AsyncIterator[tuple[int, bytes]]:
     """Yields the number and the bytes of each part in [start, stop)."""
     head = outgoing.head
@@ -159,12 +159,14 @@ async def _encode_parts(
 class PartsSource(SingleStreamSource):
     """Reads the stream stored under a prefix. When resuming, it skips the parts before the first requested frame."""
 
-    def __init__(self, objects: Objects, prefix: str, head: StreamHead, identity: bytes, first_part: bytes) -> None:
+    def __init__(
+        self, objects: ObjectStorage, prefix: str, head: StreamHead, identity: bytes, first_part: bytes
+    ) -> None:
         super().__init__(head, identity)
         self._objects = objects
         self._prefix = prefix
         self._cached_first_part: bytes | None = first_part
-        self.moved = ByteCounter(len(first_part))
+        self.byte_counter = ByteCounter(len(first_part))
 
     @property
     def cached_bytes(self) -> int:
@@ -196,7 +198,7 @@ class PartsSource(SingleStreamSource):
                     yield Pages(content, self.head.size)
             needs_only_header = False
         if not decoder.ended:
-            raise CutStream(f"{self._objects.place}: the last part has no end marker")
+            raise TruncatedStream(f"{self._objects.place}: the last part has no end marker")
         yield StateEnd(self.head.size)
 
     async def _read_part(self, number: int) -> bytes:
@@ -205,13 +207,13 @@ class PartsSource(SingleStreamSource):
         name = part_name(self._prefix, number)
         try:
             raw = await self._objects.get(name)
-            self.moved.nbytes += len(raw)
+            self.byte_counter.nbytes += len(raw)
             return raw
         except NoObject as error:
-            raise CutStream(f"part {number} of {count_parts(self.head.frames)} is missing ({error})") from error
+            raise TruncatedStream(f"part {number} of {count_parts(self.head.frames)} is missing ({error})") from error
 
 
-async def open_parts(objects: Objects, prefix: str) -> PartsSource:
+async def open_parts(objects: ObjectStorage, prefix: str) -> PartsSource:
     """Opens a stream and reads its header. Raises NoObject if there is no stream, or DamagedStream."""
     raw = await objects.get(part_name(prefix, _FIRST_PART))
     decoder = StreamDecoder()

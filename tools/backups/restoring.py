@@ -12,10 +12,10 @@ from blake3 import blake3
 import lastgood
 from lastgood_server.tools.backups.documents import Backup
 from lastgood_server.tools.backups.parts import PartsSource, open_parts
-from lastgood_server.tools.backups.progress import told
+from lastgood_server.tools.backups.progress import report_transfer
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.verifying import check_head_matches
-from lastgood_server.tools.streams.incoming import Received, receive
+from lastgood_server.tools.streams.incoming import ReceiveResult, receive
 from lastgood_server.tools.streams.outgoing import ByteCounter
 from lastgood_server.tools.streams.sinks import Progress
 from lastgood_server.tools.streams.sources import Pages, StateEnd, fallback_max_pages
@@ -38,16 +38,16 @@ class Chain:
         for source in sources:
             hasher.update(source.identity)
         self.identity = bytes(hasher.digest(16))
-        self.frames_in_all = sum(source.frames_in_all for source in sources)
-        self.bytes_in_all = sum(source.bytes_in_all for source in sources)
+        self.total_frames = sum(source.total_frames for source in sources)
+        self.total_bytes = sum(source.total_bytes for source in sources)
         self.max_pages = max_pages or fallback_max_pages(
             max(source.head.size for source in sources), last_head.page_size
         )
         self._sources = sources
 
     @property
-    def moved(self) -> ByteCounter:
-        return ByteCounter(sum(source.moved.nbytes for source in self._sources))
+    def byte_counter(self) -> ByteCounter:
+        return ByteCounter(sum(source.byte_counter.nbytes for source in self._sources))
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
         """Yields the frames, numbered consecutively across all backups.
@@ -57,7 +57,7 @@ class Chain:
         """
         start_frame = 0
         for position, source in enumerate(self._sources):
-            end_frame = start_frame + source.frames_in_all
+            end_frame = start_frame + source.total_frames
             if first >= end_frame and position + 1 < len(self._sources):
                 if first == end_frame:
                     yield StateEnd(source.head.size)
@@ -93,14 +93,14 @@ async def restore(
     replace: bool,
     drill: bool,
     progress: Progress | None = None,
-) -> tuple[lastgood.Snapshot, Received | None]:
+) -> tuple[lastgood.Snapshot, ReceiveResult | None]:
     """Restores a backup as the space `name`. Raises NoBackup, NoObject, and the errors of `receive`.
 
     A `drill` only restores it into a hidden space, verifies the root, and deletes that space.
     """
     chain = await repository.read_chain(backup.space, backup.id)
     source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages)
-    async with told(store, "restore", source, repository.objects.place, progress) as reporter:
+    async with report_transfer(store, "restore", source, repository.objects.place, progress) as reporter:
         snapshot, received = await receive(
             store, source, name=name, replace=replace, publish=not drill, progress=reporter.progress
         )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 
 @dataclass(frozen=True)
-class Keep:
+class RetentionRules:
     """The retention rules. If all fields are 0, every backup is retained.
 
     `last` retains the N newest backups. Each other field retains the newest backup in each of the last N hours, days,
@@ -23,7 +23,7 @@ class Keep:
     monthly: int = 0
 
     @property
-    def everything(self) -> bool:
+    def retains_everything(self) -> bool:
         return not (self.last or self.hourly or self.daily or self.weekly or self.monthly)
 
 
@@ -45,14 +45,14 @@ _PERIODS: Final[Mapping[str, Callable[[datetime], tuple[int, ...]]]] = {
 }
 
 
-def retained_ids(backups: Sequence[DatedBackup], rules: Keep, new_backup_id: str | None = None) -> set[str]:
+def retained_ids(backups: Sequence[DatedBackup], rules: RetentionRules, new_backup_id: str | None = None) -> set[str]:
     """Returns the IDs of the backups to retain, including their bases.
 
     `backups` are ordered from oldest to newest, even if their times do not ascend. The newest backup is always
     retained. So are `new_backup_id`, which has just been created, and the newest backup other than that one.
     """
     newest_first = backups[::-1]
-    if rules.everything:
+    if rules.retains_everything:
         return {backup.id for backup in newest_first}
     selected_ids = {backup.id for backup in newest_first[: max(1, rules.last)]}
     if new_backup_id is not None:

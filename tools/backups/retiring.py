@@ -21,7 +21,7 @@ async def retire(
     repository: Repository, packs: Packs, source_packs: Set[str], is_retirable: BackupFilter, now: datetime
 ) -> None:
     """Copies the retirable backups out of `source_packs`, and marks the originals as deleted. Skips corrupt packs."""
-    target = await repository.packs(retired_directory(packs.folder, now))
+    target = await repository.packs(retired_directory(packs.directory, now))
     if not target.names:  # sweeps only once a day, because it visits every directory
         await repository.objects.sweep(PACKS_PREFIX, now - UPLOAD_DURATION_MAX)
     writer = PackWriter(target, now)
@@ -29,7 +29,7 @@ async def retire(
     copied_backups: set[tuple[str, str]] = set()  # concurrent clients may have left a backup in two packs
     async for index in packs.indexes(name_filter=source_packs.__contains__):
         position_of = {backup: position for position, backup in enumerate(index.backups)}
-        for backup, content in await packs.contents(index, filter(is_retirable, index.living())):
+        for backup, content in await packs.contents(index, filter(is_retirable, index.remaining_backups())):
             if isinstance(content, Content):
                 if (backup.space, backup.id) not in copied_backups:
                     copied_backups.add((backup.space, backup.id))
@@ -54,7 +54,7 @@ async def retired_between(
 async def repair_indexes(repository: Repository, directory: str) -> None:
     """Replaces the corrupt indexes of retired packs, which ordinary runs do not read."""
     for packs in await repository.all_packs():
-        if packs.folder.startswith(f"{directory}-"):
+        if packs.directory.startswith(f"{directory}-"):
             async for _ in packs.indexes():
                 pass  # reading the indexes detects the corrupt ones
             await packs.repair_indexes()

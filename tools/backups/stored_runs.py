@@ -123,7 +123,7 @@ async def sweep_withdrawals(repository: Repository, directory: str) -> None:
             await repository.objects.delete(name)
 
 
-class Named:
+class ReferencedBackups:
     """Tracks which backups are referenced by the runs of all clusters.
 
     The asynchronous methods first read any new runs, and the other methods use only the runs already read. `edit` is

@@ -17,7 +17,9 @@ from lastgood_server.tools.streams.sinks import Progress
 from lastgood_server.tools.streams.sources import StateEnd
 
 
-async def check(repository: Repository, backup: Backup, backups: Sequence[Backup], progress: Progress | None) -> int:
+async def verify_standalone_backup(
+    repository: Repository, backup: Backup, backups: Sequence[Backup], progress: Progress | None
+) -> int:
     """Verifies a backup, and returns the total size of its pages. `backups` must include its bases.
 
     It checks that the digest tables produce the backup's root, that the stream contains exactly the pages that differ
@@ -54,7 +56,7 @@ async def check(repository: Repository, backup: Backup, backups: Sequence[Backup
                 )
             done_bytes += len(item.frame.data)
             if progress is not None:
-                progress(done_bytes, source.bytes_in_all)
+                progress(done_bytes, source.total_bytes)
     return done_bytes
 
 

@@ -20,13 +20,13 @@ from lastgood_server.tools.backups.documents import Owner
 from lastgood_server.tools.backups.runs import Scope
 from lastgood_server.tools.cli.apply_backups import BackupScheduler
 from lastgood_server.tools.cli.apply_routes import ReleaseRunner, RouteChange, apply_route, differing_routes
-from lastgood_server.tools.cli.client import REFUSED, Client, client_options, failure, wrong_usage
-from lastgood_server.tools.cli.output import Output, announced, json_text, notice, readable
+from lastgood_server.tools.cli.client import EXIT_REFUSED, Client, as_usage_error, client_options, to_failure
+from lastgood_server.tools.cli.output import Output, announce_if_slow, escape_controls, json_text, print_notices
 from lastgood_server.tools.desired import (
-    Desired,
     DesiredSpace,
-    NotDesired,
-    files_of,
+    DesiredState,
+    InvalidDesiredState,
+    find_desired_files,
     read_desired,
 )
 
@@ -71,11 +71,14 @@ def apply(client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, p
     if watch and not (path.is_file() or path.is_dir()):
         raise click.UsageError(f"{path} can be read only once: --watch needs a file or a directory")
     if watch:
-        with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {path}; press Ctrl-C to stop"):
+        with (
+            suppress(KeyboardInterrupt, asyncio.CancelledError),
+            announce_if_slow(f"watching {path}; press Ctrl-C to stop"),
+        ):
             asyncio.run(_watch(client, path))
         return
-    with wrong_usage(NotDesired):
-        desired = read_desired(files_of(path))
+    with as_usage_error(InvalidDesiredState):
+        desired = read_desired(find_desired_files(path))
     if prune and not desired.spaces:
         raise click.UsageError(f"{path} declares no spaces, so --prune would delete all spaces")
     prune_prefix = (prefix or "") if prune else None
@@ -85,13 +88,13 @@ def apply(client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, p
     if desired.backups:
         click.echo(f"backups are made while `lastgood apply --watch` runs: {', '.join(desired.backups)}", err=True)
     if failure_count:
-        raise SystemExit(REFUSED)
+        raise SystemExit(EXIT_REFUSED)
 
 
 async def _apply_once(
     out: Output,
     store: lastgood.Store,
-    desired: Desired,
+    desired: DesiredState,
     prune_prefix: str | None,
     dry_run: bool,
     releases: ReleaseRunner,
@@ -117,7 +120,7 @@ async def _apply_once(
 
 
 def _print_error(message: str) -> None:
-    click.echo(f"Error: {readable(message)}", err=True)
+    click.echo(f"Error: {escape_controls(message)}", err=True)
 
 
 async def _watch(client: Client, path: Path) -> None:
@@ -145,14 +148,14 @@ async def _watch(client: Client, path: Path) -> None:
                 try:
                     if files.reload_if_changed():
                         files_changed = True
-                except NotDesired as error:
+                except InvalidDesiredState as error:
                     errors.add(str(error))
                 try:
                     store = await client.select_cluster(connected_store)
                     idle_routes = {
                         name: route for name, route in files.desired.routes.items() if name not in releases.running
                     }
-                    desired = Desired(files.desired.spaces, idle_routes, {})
+                    desired = DesiredState(files.desired.spaces, idle_routes, {})
                     for change in await _plan_changes(store, desired, start_release):
                         drift_number = None if files_changed else drift_count + 1
                         error_message = await _apply_change(client.out, change, drift_number=drift_number)
@@ -163,7 +166,7 @@ async def _watch(client: Client, path: Path) -> None:
                     files_changed = False
                     await scheduler.start_due(files.desired.backups)
                 except lastgood.LastgoodError as error:
-                    errors.add(failure(error).message)
+                    errors.add(to_failure(error).message)
                 for error_message in sorted(errors - reported_errors):
                     _print_error(error_message)
                 reported_errors = errors
@@ -180,7 +183,7 @@ class WatchedFiles:
     """
 
     def __init__(self, path: Path) -> None:
-        self.desired = Desired({}, {}, {})
+        self.desired = DesiredState({}, {}, {})
         self._path = path
         self._polled_metadata: list[object] = []
         self._loaded_metadata: list[object] = []
@@ -188,13 +191,13 @@ class WatchedFiles:
     def reload_if_changed(self) -> bool:
         """Polls the files, and returns whether `desired` was reloaded.
 
-        Raises NotDesired while the files are unreadable or invalid. `desired` then keeps its last valid value.
+        Raises InvalidDesiredState while the files are unreadable or invalid. `desired` then keeps its last valid value.
         """
-        files = files_of(self._path)
+        files = find_desired_files(self._path)
         try:
             stats = [(path, path.stat()) for path in files]
         except OSError as error:
-            raise NotDesired(f"{error.filename}: {error.strerror}") from None
+            raise InvalidDesiredState(f"{error.filename}: {error.strerror}") from None
         metadata: list[object] = [(path, stat.st_ino, stat.st_size, stat.st_mtime_ns) for path, stat in stats]
         is_stable = metadata == self._polled_metadata
         self._polled_metadata = metadata
@@ -206,7 +209,7 @@ class WatchedFiles:
 
 
 async def _plan_changes(
-    store: lastgood.Store, desired: Desired, run_release: Callable[[RouteChange], Awaitable[None]]
+    store: lastgood.Store, desired: DesiredState, run_release: Callable[[RouteChange], Awaitable[None]]
 ) -> list[Change]:
     """Returns a change for each space and route that is missing or differs from the files.
 
@@ -266,9 +269,9 @@ async def _apply_change(out: Output, change: Change, *, dry_run: bool = False, d
                 return f"space {name}: {field} is {before} and cannot be changed, but the files specify {after}"
     try:
         if not dry_run:
-            notice(await execute())
+            print_notices(await execute())
     except lastgood.LastgoodError as error:
-        return f"{kind} {name}: {failure(error).message}"
+        return f"{kind} {name}: {to_failure(error).message}"
     if action == "change" and not fields:
         return ""  # the route already matched its file, which only had to be marked as applied
     _print_change(out, change, dry_run=dry_run, drift_number=drift_number)

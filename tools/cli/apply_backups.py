@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import asdict
 
 from lastgood_server.tools.cli.apply_subprocess import LASTGOOD_COMMAND, subprocess_options
+from lastgood_server.tools.cli.argument_types import INTERVAL_TYPE
 from lastgood_server.tools.cli.client import Client
-from lastgood_server.tools.cli.refs import EVERY
 from lastgood_server.tools.desired import (
     Schedule,
 )
@@ -61,6 +61,6 @@ class BackupScheduler:
 def _is_due(last_run: ScheduledRun, schedule: Schedule, now_s: float) -> bool:
     if last_run.process.returncode is None:
         return False
-    interval_s = EVERY.convert(schedule.every, None, None)
+    interval_s = INTERVAL_TYPE.convert(schedule.every, None, None)
     wait_s = interval_s if last_run.process.returncode == 0 else min(interval_s, RETRY_DELAY_S)
     return schedule != last_run.schedule or now_s >= last_run.started_s + wait_s

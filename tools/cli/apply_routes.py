@@ -18,9 +18,9 @@ from msgspec.structs import asdict, replace
 import lastgood
 from lastgood.api.operation import APPLIED_KEYS
 from lastgood.requests import KeyStep
-from lastgood.routes.changes import move
+from lastgood.routes.changes import apply_route_change
 from lastgood.routes.rules import Rules
-from lastgood.routes.state import Draft
+from lastgood.routes.state import RouteDraft
 from lastgood_server.tools.cli.apply_subprocess import LASTGOOD_COMMAND, subprocess_options
 from lastgood_server.tools.cli.client import Client
 from lastgood_server.tools.desired import (
@@ -35,7 +35,7 @@ class RouteChange(NamedTuple):
     """A pending update of a route to the version and rules that a file declares."""
 
     service: str
-    draft: Draft  # contains the current state of the route
+    draft: RouteDraft  # contains the current state of the route
     version: str
     rules: Rules
     mark_applied: KeyStep  # stores the digest of the declaration
@@ -75,7 +75,7 @@ async def apply_route(store: lastgood.Store, change: RouteChange) -> None:
     if change.draft.state.spaces is None:
         await store.kv.txn(steps, CHANGE_REASON)
     else:
-        await move(store, change.draft, steps, CHANGE_REASON)
+        await apply_route_change(store, change.draft, steps, CHANGE_REASON)
 
 
 class ReleaseRunner:

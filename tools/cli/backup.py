@@ -17,16 +17,16 @@ from lastgood_server.tools.backups import deleting
 from lastgood_server.tools.backups.begin import now_utc
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Run
 from lastgood_server.tools.backups.repository import BackupList, Repository
-from lastgood_server.tools.backups.retention import Keep
+from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.backups.stored_runs import all_runs
+from lastgood_server.tools.cli.argument_types import AGE, INTERVAL_TYPE, SPACE, TIME, Integer, ParsedArgument
 from lastgood_server.tools.cli.backup_report import with_repository
 from lastgood_server.tools.cli.backup_restore import RestoreJob
 from lastgood_server.tools.cli.backup_run import BackupJob, BackupPolicy, SpaceSelection
 from lastgood_server.tools.cli.backup_verify import VerifyJob
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
-from lastgood_server.tools.cli.output import Output, announced, readable, size_text, warn
-from lastgood_server.tools.cli.refs import AGE, EVERY, SPACE, TIME, Integer, Word
-from lastgood_server.tools.cli.send import CAUGHT, codec_option, stopped
+from lastgood_server.tools.cli.output import Output, announce_if_slow, escape_controls, size_text, warn
+from lastgood_server.tools.cli.send import STREAM_ERRORS, codec_option, stream_failure
 from lastgood_server.tools.cli.storage_locations import BucketOptions, bucket_options, is_bucket
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ def _parse_backup_ref(text: str) -> tuple[str, str | None] | None:
     return space, backup_id or None
 
 
-BACKUP_REF: Final = Word("space[@backup]", _parse_backup_ref, "is neither SPACE nor SPACE@BACKUP")
+BACKUP_REF: Final = ParsedArgument("space[@backup]", _parse_backup_ref, "is neither SPACE nor SPACE@BACKUP")
 
 
 @click.group(epilog="\b\nExample:\n  lastgood backup run s3://bucket/backups world --keep-last 24 --keep-daily 14")
@@ -59,7 +59,7 @@ def backup() -> None:
 @click.option(
     "--every",
     "every_s",
-    type=EVERY,
+    type=INTERVAL_TYPE,
     default=None,
     help="Repeat at this interval, such as 30m, 1h or 1d, until stopped.",
 )
@@ -113,7 +113,7 @@ def run(
     if bool(spaces) == (prefix is not None):
         raise click.UsageError("specify space names or --prefix ('' for all spaces)")
     selection = SpaceSelection(spaces, prefix)
-    retention = Keep(**{name.removeprefix("keep_"): count for name, count in keep_counts.items()})
+    retention = RetentionRules(**{name.removeprefix("keep_"): count for name, count in keep_counts.items()})
     policy = BackupPolicy(retention, 1 if full else full_every, keep_deleted_s, purge_deleted_s, full)
     has_run = False
     while True:
@@ -137,10 +137,10 @@ def run(
 def _run_without_cluster(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
     """Runs `work` on the repository, and converts its errors to a Failure."""
     try:
-        with announced(f"reading {location}"):
+        with announce_if_slow(f"reading {location}"):
             return asyncio.run(with_repository(location, bucket, work))
-    except CAUGHT as error:
-        raise stopped(error) from None
+    except STREAM_ERRORS as error:
+        raise stream_failure(error) from None
 
 
 @backup.command("list", epilog="\b\nExample:\n  lastgood backup list s3://bucket/backups world")
@@ -159,7 +159,9 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
 
     async def read_listing(repository: Repository) -> list[tuple[str, BackupList]]:
         hides_packed = out.terminal and space is None and bool(await repository.all_packs())
-        backups_by_space = await repository.shelves(None if space is None else {space}, with_packs=not hides_packed)
+        backups_by_space = await repository.list_backups_by_space(
+            None if space is None else {space}, with_packs=not hides_packed
+        )
         if hides_packed:
             out.say("Packed backups are not shown. To list them, specify a space or pipe the output.")
         if space is not None and not backups_by_space:
@@ -172,7 +174,9 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
         for packs in await repository.all_packs():
             for pack_error in packs.damaged.values():
                 click.echo(
-                    readable(f"warning: {pack_error}; run `lastgood backup verify` to see which backups are affected"),
+                    escape_controls(
+                        f"warning: {pack_error}; run `lastgood backup verify` to see which backups are affected"
+                    ),
                     err=True,
                 )
         return list(backups_by_space.items())
@@ -253,10 +257,10 @@ def delete(
     async def delete_backups(repository: Repository) -> list[str]:
         deleted_ids = await deleting.delete(repository, *ref, now_utc(), recreated_too=recreated_too, cluster=cluster)
         if cluster is not None and backup_id is None:
-            remaining_backups = (await repository.whole_shelf(space)).backups
+            remaining_backups = (await repository.list_all_backups(space)).backups
             for owner in dict.fromkeys(entry.owner for entry in remaining_backups):
                 source = f"cluster {owner}" if owner else "a release before 0.5.0"
-                option = f"with --cluster {owner.folder}" if owner else "without --cluster"
+                option = f"with --cluster {owner.key_or_name}" if owner else "without --cluster"
                 warn(f"{space} still has backups from {source}; to delete them, repeat the command {option}")
         return deleted_ids
 
@@ -336,7 +340,7 @@ def restore(
 
     try:
         client.run(lambda store: with_repository(location, bucket, lambda repository: run_job(store, repository)))
-    except CAUGHT as error:
-        raise stopped(error) from None
+    except STREAM_ERRORS as error:
+        raise stream_failure(error) from None
     if job.report.failures:
         raise job.report.failures[-1]

@@ -11,17 +11,17 @@ from typing import Any, Final, TypeVar
 import click
 
 import lastgood
-from lastgood_server.tools.backups.packing import CHANGED_MIN
+from lastgood_server.tools.backups.packing import PACKING_THRESHOLD_SPACES
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.cli.client import Failure
-from lastgood_server.tools.cli.output import Output, notice
-from lastgood_server.tools.cli.send import CAUGHT, stopped
+from lastgood_server.tools.cli.output import Output, print_notices
+from lastgood_server.tools.cli.send import STREAM_ERRORS, stream_failure
 from lastgood_server.tools.cli.storage_locations import BucketOptions, open_objects
 
 T = TypeVar("T")
 LARGE_SPACE_BYTES: Final = 16 << 20
 LARGE_SPACE_CONCURRENCY: Final = 2  # each takes about 50 MB of memory
-REPORTED_ERRORS: Final[tuple[type[Exception], ...]] = (*CAUGHT, lastgood.LastgoodError, OSError)
+REPORTED_ERRORS: Final[tuple[type[Exception], ...]] = (*STREAM_ERRORS, lastgood.LastgoodError, OSError)
 
 
 async def with_repository(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
@@ -43,13 +43,13 @@ class SpaceReport:
         self.failures: list[Failure] = []
 
     def set_space_count(self, space_count: int) -> None:
-        self._summary_only = self._out.terminal and space_count >= CHANGED_MIN
+        self._summary_only = self._out.terminal and space_count >= PACKING_THRESHOLD_SPACES
 
     def add_result(self, document: dict[str, Any] | None, text: str, summary_label: str, count: int = 1) -> None:
         """Prints a result, or adds `count` to the summary under a label such as "spaces restored"."""
         if self._summary_only:
             self._counts[summary_label] += count
-            notice(document)
+            print_notices(document)
         elif document is None:
             self._out.say(text)
         else:
@@ -68,6 +68,6 @@ class SpaceReport:
             self.add_failure(subject, error)
 
     def add_failure(self, subject: str, error: Exception) -> None:
-        failure = stopped(error)
+        failure = stream_failure(error)
         self.failures.append(failure)
         click.echo(f"{subject}: {failure.message}", err=True)

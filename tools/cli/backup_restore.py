@@ -15,23 +15,23 @@ from msgspec import UNSET
 import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.tools.backups import keys, runs
-from lastgood_server.tools.backups.begin import has_state_of, living, owner_of
-from lastgood_server.tools.backups.cut import AT_ONCE
-from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Owner, Packed
+from lastgood_server.tools.backups.begin import current_origin, owner_of, space_matches_backup
+from lastgood_server.tools.backups.cut import PARALLEL_SPACES
+from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Owner, PackedBackup
 from lastgood_server.tools.backups.keys import KeysBackup
-from lastgood_server.tools.backups.pack_format import Item
+from lastgood_server.tools.backups.pack_format import PackItem
 from lastgood_server.tools.backups.packs import Packs
-from lastgood_server.tools.backups.progress import CombinedProgress, Counted, told
+from lastgood_server.tools.backups.progress import AggregateStream, CombinedProgress, report_transfer
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.restoring import restore as restore_backup
-from lastgood_server.tools.backups.unpacking import SMALL_AT_ONCE, Unpacking, content_of
+from lastgood_server.tools.backups.unpacking import PARALLEL_PACKED_RESTORES, PackRestorer, read_packed_content
 from lastgood_server.tools.cli.backup_report import LARGE_SPACE_BYTES, LARGE_SPACE_CONCURRENCY, SpaceReport
-from lastgood_server.tools.cli.byte_progress import paced
+from lastgood_server.tools.cli.byte_progress import show_byte_progress
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import size_text, warn
-from lastgood_server.tools.cli.send import made_of, way_back
+from lastgood_server.tools.cli.send import received_fields, undo_replace_hint
 from lastgood_server.tools.streams.format import DamagedStream
-from lastgood_server.tools.streams.incoming import Received
+from lastgood_server.tools.streams.incoming import ReceiveResult
 from lastgood_server.tools.streams.sinks import Progress
 
 
@@ -39,9 +39,9 @@ def _summarize_names(names: list[str]) -> str:
     return f"{len(names)} spaces, such as {names[0]}" if len(names) > 1 else names[0]
 
 
-def _warn_of_omitted_spaces(moment: runs.OneMoment, prefix: str) -> None:
+def _warn_of_omitted_spaces(moment: runs.RestorePoint, prefix: str) -> None:
     """Warns about backups that the user may expect, but that the selected run does not contain."""
-    for other_run, names in moment.elsewhere:
+    for other_run, names in moment.other_runs:
         advice = f"add --prefix {other_run.prefix}" if other_run.prefix else "restore each by its name"
         spaces = _summarize_names(names)
         click.echo(
@@ -88,7 +88,7 @@ class RestoreJob:
         """Restores one backup of a space, by default the newest."""
         space, backup_id = ref
         last_runs = await runs.last_runs(repository) if backup_id is None else []
-        existing_space = await living(store, space)
+        existing_space = await current_origin(store, space)
         backup = await repository.backup(space, backup_id, existing_space, owner=await owner_of(store), runs=last_runs)
         for run in last_runs:
             shares_cluster_name = backup.owner and backup.owner.is_namesake_of(run.owner)
@@ -97,20 +97,20 @@ class RestoreJob:
                     f"using the backup of cluster {backup.owner}; to restore that of cluster {run.owner} instead, "
                     f"specify {backup.space}@{run_entry.backup}"
                 )
-        if isinstance(backup, Packed):
-            async with aclosing(Unpacking(store, replace=self._replace, drill=self._drill)) as unpacking:
-                content = await content_of(repository, backup)
+        if isinstance(backup, PackedBackup):
+            async with aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as unpacking:
+                content = await read_packed_content(repository, backup)
                 await self._await_and_report(
                     backup, unpacking.restore(backup, content, self._target_name or backup.space)
                 )
             return
-        with paced(self._out, f"restore {backup.space}@{backup.id}") as progress:
+        with show_byte_progress(self._out, f"restore {backup.space}@{backup.id}") as progress:
             await self._restore_stream(store, repository, backup, progress)
 
     async def restore_all(self, store: lastgood.Store, repository: Repository, prefix: str | None) -> None:
         """Restores the spaces of one run. Without a prefix, it also restores the keys."""
         owner = await owner_of(store)
-        moment = await runs.consistent(repository, prefix or "", self._cluster, owner, self.at)
+        moment = await runs.select_restore_point(repository, prefix or "", self._cluster, owner, self.at)
         backup_ids = moment.backups
         run = moment.run
 
@@ -129,7 +129,7 @@ class RestoreJob:
         keys_backup: KeysBackup | None = None
         if run is not None and prefix is None:
             with self.report.catch_failures("keys"):
-                keys_backup = await keys.of_run(repository, run)
+                keys_backup = await keys.key_backup_of_run(repository, run)
         if self.report.failures and self._replace:  # a partial replacement would mix the states of two moments
             advice = "select spaces by name or with --prefix, or select an earlier run with --at"
             raise NoBackup(
@@ -141,7 +141,9 @@ class RestoreJob:
             Origin(info.name, info.uid, info.created): info.lvc async for info in store.spaces(prefix or "")
         }
         self.report.set_space_count(len(backup_ids))
-        with paced(self._out, f"restore {len(stream_backups) + len(packed_ids)} spaces") as report_progress:
+        with show_byte_progress(
+            self._out, f"restore {len(stream_backups) + len(packed_ids)} spaces"
+        ) as report_progress:
             progress = CombinedProgress(report_progress)
             if packs is not None and packed_ids:
                 await self._restore_packed(store, packs, packed_ids, packed_bytes, progress.part(""))
@@ -152,11 +154,11 @@ class RestoreJob:
         if keys_backup is not None:
             await self._restore_keys_backup(store, repository, keys_backup, "")
         elif run and run.keys is UNSET and prefix is None:
-            has_other_key_backups = any(map(run.owner.has, await keys.owners(repository)))
+            has_other_key_backups = any(map(run.owner.is_same_cluster, await keys.owners(repository)))
             if has_other_key_backups:
                 click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
         if run is not None:
-            self._warn_of_other_clusters(run.owner, (other_run.owner for other_run in moment.foreign))
+            self._warn_of_other_clusters(run.owner, (other_run.owner for other_run in moment.foreign_runs))
         self._fail_if_reinstalled(moment, prefix or "")
 
     async def _find_streams(self, repository: Repository, ids_by_space: dict[str, str]) -> dict[str, Backup]:
@@ -165,21 +167,21 @@ class RestoreJob:
 
         async def find_backup(space: str) -> None:
             with self.report.catch_failures(space):
-                chain = await repository.whole_lineage(space, ids_by_space[space])
+                chain = await repository.read_complete_chain(space, ids_by_space[space])
                 backups[space] = chain[-1]
 
-        await in_parallel(list(ids_by_space), AT_ONCE, find_backup)
+        await in_parallel(list(ids_by_space), PARALLEL_SPACES, find_backup)
         return backups
 
     def _warn_of_other_clusters(self, selected_owner: Owner, owners: Iterable[Owner]) -> None:
-        other_owners = sorted({owner for owner in owners if not selected_owner.has(owner)})
+        other_owners = sorted({owner for owner in owners if not selected_owner.is_same_cluster(owner)})
         if other_owners and self._cluster is None:
             warn(
                 f"selected the backups of cluster {selected_owner}, but {self._location} also has backups of "
                 f"{', '.join(map(str, other_owners))}; use --cluster to select another cluster"
             )
 
-    def _fail_if_reinstalled(self, moment: runs.OneMoment, prefix: str) -> None:
+    def _fail_if_reinstalled(self, moment: runs.RestorePoint, prefix: str) -> None:
         """Fails a restore that had no effect because a new cluster was backed up before the lost one was restored."""
         if self._cluster is not None or self._has_restored:
             return
@@ -187,10 +189,10 @@ class RestoreJob:
             raise NoBackup(
                 "no space was restored from this cluster's own backups. An earlier cluster that was also named "
                 f"{predecessor.cluster} has backups of spaces that are missing here; to restore them, add "
-                f"--cluster {predecessor.owner.folder}"
+                f"--cluster {predecessor.owner.key_or_name}"
             )
 
-    async def _read_packed(self, packs: Packs, ids_by_space: dict[str, str]) -> AsyncIterator[list[Item]]:
+    async def _read_packed(self, packs: Packs, ids_by_space: dict[str, str]) -> AsyncIterator[list[PackItem]]:
         """Yields packed backups in batches. Unreadable ones are reported and removed from `ids_by_space`."""
         errors_by_space: dict[str, DamagedStream] = {}
         async for items in packs.read(ids_by_space, errors_by_space):
@@ -202,7 +204,7 @@ class RestoreJob:
     async def _skip_if_identical(self, store: lastgood.Store, backup: Backup) -> bool:
         """Reports a space that already matches its backup, and returns whether it is skipped. Drills skip nothing."""
         has_same_version = self._existing_lvcs.get(backup.origin) == backup.lvc
-        if self._drill or not has_same_version or not await has_state_of(store, backup):
+        if self._drill or not has_same_version or not await space_matches_backup(store, backup):
             return False
         self.report.add_result(
             None, f"{backup.space} already matches backup {backup.id}", "spaces equal to their backups"
@@ -212,22 +214,22 @@ class RestoreJob:
     async def _restore_packed(
         self, store: lastgood.Store, packs: Packs, ids_by_space: dict[str, str], total_bytes: int, progress: Progress
     ) -> None:
-        transfer = Counted(secrets.token_bytes(16), total_bytes)
+        transfer = AggregateStream(secrets.token_bytes(16), total_bytes)
 
-        async def restore_item(item: Item) -> None:
+        async def restore_item(item: PackItem) -> None:
             backup, content = item
             with self.report.catch_failures(backup.space):
                 if not await self._skip_if_identical(store, backup):
                     await self._await_and_report(backup, unpacking.restore(backup, content, backup.space))
-            transfer.moved.nbytes += backup.bytes
-            reporter.progress(reporter.told.done_bytes + backup.size, total_bytes)
+            transfer.byte_counter.nbytes += backup.bytes
+            reporter.progress(reporter.report.done_bytes + backup.size, total_bytes)
 
         async with (
-            told(store, "restore", transfer, packs.objects.place, progress, codec="zstd") as reporter,
-            aclosing(Unpacking(store, replace=self._replace, drill=self._drill)) as unpacking,
+            report_transfer(store, "restore", transfer, packs.objects.place, progress, codec="zstd") as reporter,
+            aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as unpacking,
         ):
             async for items in self._read_packed(packs, ids_by_space):
-                await in_parallel(items, SMALL_AT_ONCE, restore_item)
+                await in_parallel(items, PARALLEL_PACKED_RESTORES, restore_item)
 
     async def _restore_streams(
         self, store: lastgood.Store, repository: Repository, backups: dict[str, Backup], progress: CombinedProgress
@@ -240,11 +242,11 @@ class RestoreJob:
                     async with large_space_slots if backup.size > LARGE_SPACE_BYTES else nullcontext():
                         await self._restore_stream(store, repository, backup, progress.part(backup.space))
 
-        await in_parallel([backups[name] for name in sorted(backups)], AT_ONCE, restore_if_different)
+        await in_parallel([backups[name] for name in sorted(backups)], PARALLEL_SPACES, restore_if_different)
 
     async def restore_keys(self, store: lastgood.Store, repository: Repository, prefix: str) -> None:
         """Restores the keys with this prefix from a cluster's newest key backup, or the newest as of --at."""
-        owner = await runs.whose_keys(repository, self._cluster, await owner_of(store))
+        owner = await runs.select_key_owner(repository, self._cluster, await owner_of(store))
         self._warn_of_other_clusters(owner, await keys.owners(repository))
         keys_backup = await keys.newest(repository, owner, self.at)
         if keys_backup is None:
@@ -259,12 +261,17 @@ class RestoreJob:
         self._has_restored |= outcome.written > 0
         verb = "drill: would restore" if self._drill else "restored"
         text = f"{verb} {outcome.written} keys (backup {keys_backup.id})"
-        document = {"backup": keys_backup.id, "keys": outcome.written, "differ": outcome.differ, "drill": self._drill}
+        document = {
+            "backup": keys_backup.id,
+            "keys": outcome.written,
+            "differ": outcome.conflicting_keys,
+            "drill": self._drill,
+        }
         self._out.line(document, text)
-        if outcome.differ:
+        if outcome.conflicting_keys:
             message = (
-                f"{len(outcome.differ)} keys with different values were skipped, including {outcome.differ[0]}; use "
-                "--replace to overwrite them"
+                f"{len(outcome.conflicting_keys)} keys with different values were skipped, "
+                f"including {outcome.conflicting_keys[0]}; use --replace to overwrite them"
             )
             self.report.failures.append(Failure(message))
 
@@ -283,14 +290,14 @@ class RestoreJob:
         await self._await_and_report(backup, pending_restore)
 
     async def _await_and_report(
-        self, backup: Backup, pending_restore: Awaitable[tuple[lastgood.Snapshot, Received | None]]
+        self, backup: Backup, pending_restore: Awaitable[tuple[lastgood.Snapshot, ReceiveResult | None]]
     ) -> None:
         started_s = time.monotonic()
         snapshot, received = await pending_restore
         self._has_restored = True
         document = {
             "backup": backup.id,
-            **made_of(received),
+            **received_fields(received),
             "root": snapshot.root,
             "size": snapshot.size,
             "drill": self._drill,
@@ -305,4 +312,4 @@ class RestoreJob:
         text += f", root {snapshot.root}, {size_text(snapshot.size)} in {document['took_s']:.1f} s (backup {backup.id})"
         if document["left_snapshot"] is not None:
             summary_label = "spaces replaced (each has a snapshot of its state before)"
-        self.report.add_result(document, text + way_back(document), summary_label)
+        self.report.add_result(document, text + undo_replace_hint(document), summary_label)

@@ -19,34 +19,34 @@ import click
 from msgspec.structs import asdict
 
 import lastgood
-from lastgood.connection.calls import if_there
+from lastgood.connection.calls import none_if_not_found
 from lastgood.files import in_parallel
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups import deleting, keys, retiring, runs
-from lastgood_server.tools.backups.begin import Begun, Made, begin, now_utc, owner_of
-from lastgood_server.tools.backups.cut import AT_ONCE, Cutter
-from lastgood_server.tools.backups.documents import Backup, Owner, Packed, Run
-from lastgood_server.tools.backups.keys import Saved
+from lastgood_server.tools.backups.begin import BackupResult, PendingBackup, begin, now_utc, owner_of
+from lastgood_server.tools.backups.cut import PARALLEL_SPACES, RunSnapshotter
+from lastgood_server.tools.backups.documents import Backup, Owner, PackedBackup, Run
+from lastgood_server.tools.backups.keys import KeyBackupResult
 from lastgood_server.tools.backups.make import make
-from lastgood_server.tools.backups.packing import Outcome, Packing
-from lastgood_server.tools.backups.progress import CombinedProgress, tell_backed_up
-from lastgood_server.tools.backups.pruning import Pruning
+from lastgood_server.tools.backups.packing import Outcome, SmallSpacePacker
+from lastgood_server.tools.backups.progress import CombinedProgress, report_backup_success
+from lastgood_server.tools.backups.pruning import BackupPruner
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.backups.retention import Keep
+from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.backups.runs import Scope
-from lastgood_server.tools.backups.stored_runs import Named
+from lastgood_server.tools.backups.stored_runs import ReferencedBackups
 from lastgood_server.tools.cli.backup_report import (
     LARGE_SPACE_BYTES,
     LARGE_SPACE_CONCURRENCY,
     SpaceReport,
     with_repository,
 )
-from lastgood_server.tools.cli.byte_progress import paced
+from lastgood_server.tools.cli.byte_progress import show_byte_progress
 from lastgood_server.tools.cli.client import Client, Failure
-from lastgood_server.tools.cli.output import readable, size_text
-from lastgood_server.tools.cli.send import CAUGHT, stopped
+from lastgood_server.tools.cli.output import escape_controls, size_text
+from lastgood_server.tools.cli.send import STREAM_ERRORS, stream_failure
 from lastgood_server.tools.cli.storage_locations import BucketOptions
-from lastgood_server.tools.cli.update import tell_on_trial
+from lastgood_server.tools.cli.update import warn_of_open_updates
 from lastgood_server.tools.streams.outgoing import WrongPage
 
 PASSES_MAX: Final = 3  # earlier passes complete interrupted backups, and the last one saves the current state
@@ -62,7 +62,7 @@ class SpaceSelection(NamedTuple):
 class BackupPolicy(NamedTuple):
     """Determines which backups are retained, and how often a backup is full rather than incremental."""
 
-    keep: Keep
+    keep: RetentionRules
     full_every: int
     keep_deleted_s: int | None
     purge_deleted_s: int | None
@@ -94,8 +94,8 @@ class BackupJob:
             )
         except Failure as error:
             self.report.failures.append(error)
-        except CAUGHT as error:
-            self.report.failures.append(stopped(error))
+        except STREAM_ERRORS as error:
+            self.report.failures.append(stream_failure(error))
         self.report.print_summary()
         return self.report.failures[-1] if self.report.failures else None
 
@@ -105,21 +105,21 @@ class BackupJob:
         scope = Scope(await owner_of(store), prefix, self._selection.spaces)
         last_run = await runs.last_run(repository, scope)
         infos = await scope.infos(store)
-        is_first_run = last_run is None or last_run.space != scope.folder
+        is_first_run = last_run is None or last_run.space != scope.directory
         if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
             # The run must not be recorded, or the spaces of that cluster would appear to be deleted.
-            failure = stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}"))
+            failure = stream_failure(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}"))
             self.report.failures.append(failure)
             click.echo(failure.message, err=True)
         elif not infos and prefix is not None and is_first_run:
             # The prefix may be misspelled. In a later run, an empty result means that all its spaces were deleted.
             if not prefix and (saved_keys := await self._save_keys(store, repository, scope.cluster)):
-                await self._prune_keys(repository, saved_keys, Named(repository), retention_changed=False)
-                await tell_backed_up(store, scope, repository.objects.place)
+                await self._prune_keys(repository, saved_keys, ReferencedBackups(repository), retention_changed=False)
+                await report_backup_success(store, scope, repository.objects.place)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
 
-        await tell_on_trial(store, self._selection.spaces, prefix, self._out.say)
+        await warn_of_open_updates(store, self._selection.spaces, prefix, self._out.say)
         self.report.set_space_count(len(infos))
         results = await self._back_up_current_state(store, repository, scope, infos, last_run)
         saved_keys = await self._save_keys(store, repository, scope.cluster)
@@ -127,9 +127,11 @@ class BackupJob:
 
         retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)
         spaces_to_prune = {name for name, result in results.items() if retention_changed or not result.unchanged}
-        packs = await repository.packs(scope.folder)
-        pruning = Pruning(repository, packs, scope.cluster, policy.keep, backups)
-        await pruning.point(spaces_to_prune)  # keeps older releases from mistaking an outdated backup for the newest
+        packs = await repository.packs(scope.directory)
+        pruning = BackupPruner(repository, packs, scope.cluster, policy.keep, backups)
+        await pruning.store_pointers(
+            spaces_to_prune
+        )  # keeps older releases from mistaking an outdated backup for the newest
         retire_before = ""
         if not self.report.failures:
             await self._record_run(repository, scope, last_run, backups, infos, saved_keys)
@@ -137,17 +139,17 @@ class BackupJob:
             await self._expire_deleted_spaces(repository, scope, backups)
 
         del results, infos, last_run  # frees memory for pruning
-        if policy.keep.everything and not retention_changed:
+        if policy.keep.retains_everything and not retention_changed:
             # Only leftovers can be removed, and the histories are long, so scan them only after a full backup.
             spaces_to_prune = {name for name in spaces_to_prune if backups[name].base is None}
         await self._prune(pruning, spaces_to_prune, retire_before)
         if policy.force_full:
-            await retiring.repair_indexes(repository, scope.folder)
+            await retiring.repair_indexes(repository, scope.directory)
         for error in packs.damaged.values():
-            click.echo(readable(f"warning: {error}; this run does not need it"), err=True)
-        await self._prune_keys(repository, saved_keys, pruning.named, retention_changed=retention_changed)
+            click.echo(escape_controls(f"warning: {error}; this run does not need it"), err=True)
+        await self._prune_keys(repository, saved_keys, pruning.references, retention_changed=retention_changed)
         if not self.report.failures:
-            await tell_backed_up(store, scope, repository.objects.place)
+            await report_backup_success(store, scope, repository.objects.place)
 
     async def _back_up_current_state(
         self,
@@ -156,13 +158,13 @@ class BackupJob:
         scope: Scope,
         infos: dict[str, lastgood.SpaceInfo],
         last_run: Run | None,
-    ) -> dict[str, Made]:
+    ) -> dict[str, BackupResult]:
         """Backs up the current state of all spaces as of one moment.
 
         A pass resumes any backups that interrupted runs have started. If their spaces have changed since then, those
         backups are outdated and another pass is needed.
         """
-        results: dict[str, Made] = {}
+        results: dict[str, BackupResult] = {}
         for pass_number in range(PASSES_MAX):
             used_undo_log = self._use_undo_log
             pass_results = await self._run_pass(store, repository, scope, infos, last_run, pass_number)
@@ -177,7 +179,7 @@ class BackupJob:
             resumed_backups = [
                 result.backup
                 for result in pass_results.values()
-                if result.went_on and not isinstance(result.backup, Packed)
+                if result.resumed and not isinstance(result.backup, PackedBackup)
             ]
             has_outdated_backup = any([await _has_changed(store, backup) for backup in resumed_backups])
             if not has_outdated_backup or (pass_number > 0 and self.report.failures):
@@ -193,20 +195,20 @@ class BackupJob:
         infos: dict[str, lastgood.SpaceInfo],
         last_run: Run | None,
         pass_number: int,
-    ) -> dict[str, Made]:
+    ) -> dict[str, BackupResult]:
         """Backs up each space that differs from its last backup.
 
         Spaces that are deleted before they can be backed up are removed from `infos`.
         """
-        unfinished_names = await runs.begun(repository)
-        packing = Packing(store, repository, await repository.packs(scope.folder), scope, infos)
+        unfinished_names = await runs.spaces_with_intents(repository)
+        packing = SmallSpacePacker(store, repository, await repository.packs(scope.directory), scope, infos)
         await packing.choose(last_run, unfinished_names, Random(), anew=self._policy.force_full)
         stream_names = [name for name in self._selection.spaces or infos if name not in packing.spaces]
         base_run = None if pass_number > 0 or self._policy.force_full else last_run
-        unchanged_spaces = await runs.unchanged(
+        unchanged_spaces = await runs.find_unchanged_spaces(
             repository, base_run, {name: infos[name] for name in (infos.keys() & stream_names) - unfinished_names}
         )
-        cutter = Cutter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log)
+        cutter = RunSnapshotter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log)
         latest_backups = base_run.spaces if base_run is not None else {}
         # Each value is a backup that remains to be written, a finished result, or an error.
         pending_outcomes = await begin(
@@ -218,12 +220,12 @@ class BackupJob:
             same=unchanged_spaces,
             cutter=cutter,
         )
-        results: dict[str, Made] = {}
+        results: dict[str, BackupResult] = {}
         deleted_names: set[str] = set()
         large_space_slots = asyncio.Semaphore(LARGE_SPACE_CONCURRENCY)
 
         def record_outcome(name: str, outcome: Outcome) -> None:
-            if isinstance(outcome, Made):
+            if isinstance(outcome, BackupResult):
                 self._report_backup(outcome)
                 results[name] = outcome
             else:
@@ -231,12 +233,12 @@ class BackupJob:
 
         async def finish_backup(name: str) -> None:
             outcome = pending_outcomes[name]
-            snapshot = outcome.snapshot if isinstance(outcome, Begun) else cutter.snapshots.get(name)
+            snapshot = outcome.snapshot if isinstance(outcome, PendingBackup) else cutter.snapshots.get(name)
             with self.report.catch_failures(name):
                 try:
                     if isinstance(outcome, Exception):
                         raise outcome
-                    if isinstance(outcome, Begun):
+                    if isinstance(outcome, PendingBackup):
                         async with large_space_slots if outcome.snapshot.size > LARGE_SPACE_BYTES else nullcontext():
                             outcome = await make(
                                 store, repository, outcome, codec=self._codec, progress=progress.part(name)
@@ -249,16 +251,16 @@ class BackupJob:
                     deleted_names.add(name)
                     await repository.discard(name, snapshot, now_utc())
 
-        with paced(self._out, f"backup {self._location}") as report_progress:
+        with show_byte_progress(self._out, f"backup {self._location}") as report_progress:
             progress = CombinedProgress(report_progress)
             with self.report.catch_failures(f"{len(packing.spaces)} small spaces"):
                 await packing.save(cutter, now_utc(), progress.part(""), record_outcome)
             if packing.needs_snapshots:
                 self._use_undo_log = False
-            await in_parallel(pending_outcomes, AT_ONCE, finish_backup)
+            await in_parallel(pending_outcomes, PARALLEL_SPACES, finish_backup)
 
         for backup in await packing.save_deleted(cutter, deleted_names, now_utc()):
-            record_outcome(backup.space, Made(backup, False))
+            record_outcome(backup.space, BackupResult(backup, False))
         for name in sorted(deleted_names - results.keys()):
             del infos[name]
             text = f"{name}: skipped, because it was deleted during the run"
@@ -269,9 +271,9 @@ class BackupJob:
                 await repository.discard(name, None, now_utc())
         return results
 
-    async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> Saved | None:
+    async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> KeyBackupResult | None:
         saved_keys = await keys.save(store, repository, owner, now_utc(), anew=self._policy.force_full)
-        if saved_keys is not None and saved_keys.fresh:
+        if saved_keys is not None and saved_keys.is_new:
             backup = saved_keys.backup
             self._out.line(
                 {"keys": backup.keys, "id": backup.id, "index": backup.index}, f"{backup.keys} keys: backup {backup.id}"
@@ -285,66 +287,75 @@ class BackupJob:
         last_run: Run | None,
         backups: dict[str, Backup],
         infos: dict[str, lastgood.SpaceInfo],
-        saved_keys: Saved | None,
+        saved_keys: KeyBackupResult | None,
     ) -> None:
         """Records the completed run and the spaces deleted since the previous one, and deletes old runs."""
         if last_run is not None:
-            await deleting.note_deleted_spaces(repository, scope, last_run, backups, now_utc())
-        await runs.note_run(repository, scope, last_run, backups, infos, self._policy.keep, now_utc(), saved_keys)
+            await deleting.record_deleted_spaces(repository, scope, last_run, backups, now_utc())
+        await runs.record_run(repository, scope, last_run, backups, infos, self._policy.keep, now_utc(), saved_keys)
 
     async def _expire_deleted_spaces(self, repository: Repository, scope: Scope, backups: dict[str, Backup]) -> None:
         """Applies --purge-deleted and --keep-deleted."""
         for period_s, purge in ((self._policy.purge_deleted_s, True), (self._policy.keep_deleted_s, False)):
             if period_s is None:
                 continue
-            expiry = deleting.Expiry(repository, scope, backups, period_s, now_utc(), purge=purge)
+            expiry = deleting.DeletedSpaceExpiry(repository, scope, backups, period_s, now_utc(), purge=purge)
             async for name, deleted_ids in expiry.run():
                 text = f"{name} no longer exists: deleted {len(deleted_ids)}{'' if purge else ', kept the last'}"
                 self.report.add_result(
                     {"space": name, "deleted": deleted_ids}, text, "old backups deleted", len(deleted_ids)
                 )
 
-    async def _prune(self, pruning: Pruning, spaces_to_prune: set[str], retire_before: str) -> None:
+    async def _prune(self, pruning: BackupPruner, spaces_to_prune: set[str], retire_before: str) -> None:
         """Applies the retention policy to backups that no run references. Errors do not affect the new backups."""
         deleted_packed_ids: dict[str, list[str]] = {}
         with self.report.catch_failures("packs"):
-            deleted_packed_ids = await pruning.of_packs(spaces_to_prune, now_utc(), retire_before=retire_before)
+            deleted_packed_ids = await pruning.prune_packs(spaces_to_prune, now_utc(), retire_before=retire_before)
 
         async def prune_space(name: str) -> None:
             deleted_ids = deleted_packed_ids.get(name, [])
             with self.report.catch_failures(name):
-                deleted_ids += await pruning.of_space(name, now_utc())
+                deleted_ids += await pruning.prune_standalone(name, now_utc())
             if deleted_ids:
                 text = f"{name}: deleted {len(deleted_ids)} under the retention policy"
                 self.report.add_result(
                     {"space": name, "deleted": deleted_ids}, text, "old backups deleted", len(deleted_ids)
                 )
 
-        await in_parallel(sorted(spaces_to_prune), AT_ONCE, prune_space)
+        await in_parallel(sorted(spaces_to_prune), PARALLEL_SPACES, prune_space)
 
     async def _prune_keys(
-        self, repository: Repository, saved_keys: Saved | None, references: Named, *, retention_changed: bool
+        self,
+        repository: Repository,
+        saved_keys: KeyBackupResult | None,
+        references: ReferencedBackups,
+        *,
+        retention_changed: bool,
     ) -> None:
-        if saved_keys is not None and (saved_keys.fresh or retention_changed) and not self._policy.keep.everything:
+        if (
+            saved_keys is not None
+            and (saved_keys.is_new or retention_changed)
+            and not self._policy.keep.retains_everything
+        ):
             await keys.prune(repository, saved_keys.backup, self._policy.keep, await references.runs())
 
-    def _report_backup(self, result: Made) -> None:
+    def _report_backup(self, result: BackupResult) -> None:
         backup = result.backup
         kind = "full" if backup.base is None else "incremental"
         pages = f"{backup.pages} page{'' if backup.pages == 1 else 's'}"
         text = f"{backup.space}: {kind} backup {backup.id}, {pages}, {size_text(backup.bytes)}"
         if result.unchanged:
             text = f"{backup.space}: unchanged since backup {backup.id}"
-        document = {**asdict(backup), "went_on": result.went_on, "unchanged": result.unchanged}
+        document = {**asdict(backup), "went_on": result.resumed, "unchanged": result.unchanged}
         self.report.add_result(document, text, "spaces unchanged" if result.unchanged else "spaces backed up")
 
 
 async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
-    info = await if_there(store.space_info(name))
+    info = await none_if_not_found(store.space_info(name))
     return info is not None and info.uid == uid
 
 
 async def _has_changed(store: lastgood.Store, backup: Backup) -> bool:
     """Returns whether the space has been changed or deleted since the backup."""
-    info = await if_there(store.space_info(backup.space))
+    info = await none_if_not_found(store.space_info(backup.space))
     return info is None or (info.uid, info.lvc) != (backup.uid, backup.lvc)

@@ -10,15 +10,15 @@ import click
 
 from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.tools.backups import keys, runs
-from lastgood_server.tools.backups.documents import Backup, NoBackup, Packed
+from lastgood_server.tools.backups.documents import Backup, NoBackup, PackedBackup
 from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.backups.verifying import check
-from lastgood_server.tools.cli.byte_progress import paced
-from lastgood_server.tools.cli.client import REFUSED
-from lastgood_server.tools.cli.output import Output, readable
-from lastgood_server.tools.cli.send import CAUGHT
+from lastgood_server.tools.backups.verifying import verify_standalone_backup
+from lastgood_server.tools.cli.byte_progress import show_byte_progress
+from lastgood_server.tools.cli.client import EXIT_REFUSED
+from lastgood_server.tools.cli.output import Output, escape_controls
+from lastgood_server.tools.cli.send import STREAM_ERRORS
 from lastgood_server.tools.streams.format import DamagedStream
 
 
@@ -38,7 +38,7 @@ class VerifyJob:
         """
         space, backup_id = ref or (None, None)
         selected_backup = await repository.backup(space, backup_id) if space and backup_id else None
-        if not isinstance(selected_backup, Packed):
+        if not isinstance(selected_backup, PackedBackup):
             for name in [space] if space else await repository.spaces():
                 await self._check_space(repository, name, selected_backup)
         async for packs in repository.walk_packs():
@@ -55,7 +55,7 @@ class VerifyJob:
             raise NoBackup(f"{repository.objects.place} has no backup" + (f" of {space}" if space else ""))
 
     async def _check_space(self, repository: Repository, space: str, selected_backup: Backup | None) -> None:
-        backups, errors_by_id = await repository.shelf(space)
+        backups, errors_by_id = await repository.list_standalone_backups(space)
         if selected_backup is None:
             for backup_id, metadata_error in errors_by_id.items():
                 self._record_result(space, backup_id, metadata_error)
@@ -64,11 +64,11 @@ class VerifyJob:
         for backup in backups_to_check:
             problem: Exception | None = None
             try:
-                with paced(self._out, f"verify {backup.space}@{backup.id}") as progress:
-                    await check(repository, backup, backups, progress)
+                with show_byte_progress(self._out, f"verify {backup.space}@{backup.id}") as progress:
+                    await verify_standalone_backup(repository, backup, backups, progress)
                 if backup.base in corrupt_ids:
                     raise DamagedStream(f"builds on {backup.base}, which is damaged")
-            except CAUGHT as error:
+            except STREAM_ERRORS as error:
                 problem = error
                 corrupt_ids.add(backup.id)
             self._record_result(backup.space, backup.id, problem, backup.root)
@@ -78,7 +78,9 @@ class VerifyJob:
         summary_only = self._out.terminal and space is None
         async for index in packs.indexes():
             backups = [
-                backup for backup in index.living() if space in (None, backup.space) and backup_id in (None, backup.id)
+                backup
+                for backup in index.remaining_backups()
+                if space in (None, backup.space) and backup_id in (None, backup.id)
             ]
             for backup, content in await packs.contents(index, backups):
                 problem: object = None
@@ -135,7 +137,7 @@ class VerifyJob:
                 findings.append(f"{corrupt_backup_count} of {checked_count - broken_run_count} backups are damaged")
             if broken_run_count:
                 findings.append(f"{broken_run_count} runs cannot be restored")
-            click.echo(readable(f"Error: {', '.join(findings)}: {self._problems[0]}"), err=True)
+            click.echo(escape_controls(f"Error: {', '.join(findings)}: {self._problems[0]}"), err=True)
             click.echo("`lastgood backup run … --full` creates intact backups of the cluster's current data", err=True)
-            raise SystemExit(REFUSED)
+            raise SystemExit(EXIT_REFUSED)
         self._out.say(f"{checked_count} backups are good")

@@ -14,8 +14,8 @@ from typing import Final
 import click
 
 import lastgood
+from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import Client, client_options
-from lastgood_server.tools.cli.refs import Integer
 
 _VALUE_BYTES: Final = 256
 _PAGE_BYTES: Final = 4096

@@ -12,12 +12,12 @@ import click
 import lastgood
 from lastgood import requests
 from lastgood.answers import StateDiff
-from lastgood.bisecting import Search
+from lastgood.bisecting import Bisection
 from lastgood.memento import exact
+from lastgood_server.tools.cli.argument_types import MOMENT, PROGRAM, SPACE_AT, with_moment
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.output import author, moment
-from lastgood_server.tools.cli.refs import MOMENT, PROGRAM, SPACE_AT, with_moment
-from lastgood_server.tools.cli.state import tell_changes
+from lastgood_server.tools.cli.output import format_author, format_moment
+from lastgood_server.tools.cli.state import print_field_changes
 
 FILE_PLACEHOLDER: Final = "{}"
 EXIT_UNTESTABLE: Final = 125
@@ -72,21 +72,21 @@ def bisect(
             return verdict
 
         try:
-            return await Search(handle, check_version, exact.decoder(StateDiff)).run(good, bad)
+            return await Bisection(handle, check_version, exact.decoder(StateDiff)).run(good, bad)
         except ValueError as error:
             raise Failure(str(error)) from None
 
     outcome = client.run(search_history, doing="checking states")
-    bad_version = f"lvc:{outcome.bad}" + (f" of {moment(outcome.at)}" if outcome.at else "")
+    bad_version = f"lvc:{outcome.bad}" + (f" of {format_moment(outcome.at)}" if outcome.at else "")
     if outcome.good is None:
         raise Failure(f"the oldest state that can be checked, {bad_version}, is already bad", bad=outcome.bad)
 
     def print_text() -> None:
-        author_text = author(outcome)
+        author_text = format_author(outcome)
         attribution = f", by {author_text}" if author_text else ""
         client.out.say(f"the first bad state is {bad_version}{attribution}")
         if outcome.changes:
-            tell_changes(client.out, outcome.changes, more=outcome.more)
+            print_field_changes(client.out, outcome.changes, more=outcome.more)
         else:
             client.out.say(f"compare with the current state: lastgood sql {space}@lvc:{outcome.good} --diff")
         if outcome.bad - (outcome.good or 0) > 1:

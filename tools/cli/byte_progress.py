@@ -12,7 +12,7 @@ import click
 
 from lastgood_server.tools.cli.output import Output, Progress, json_text, progress_bar, rate_text, size_text
 
-LINE_S: Final = 5.0  # the interval between lines of text
+PROGRESS_LINE_INTERVAL_S: Final = 5.0  # the interval between lines of text
 JSON_INTERVAL_S: Final = 1.0
 SAMPLE_INTERVAL_S_MIN: Final = 0.2
 RATE_SMOOTHING: Final = 0.3  # the weight of the newest sample in the moving average
@@ -77,7 +77,7 @@ class RateEstimator:
 
 
 @contextmanager
-def paced(out: Output, description: str, *, json_to: TextIO | None = None) -> Iterator[Progress]:
+def show_byte_progress(out: Output, description: str, *, json_to: TextIO | None = None) -> Iterator[Progress]:
     """Shows progress during the block. Yields a function that takes the completed and total bytes.
 
     With --json, the lines are written to `json_to`, which defaults to stdout.
@@ -91,7 +91,9 @@ def paced(out: Output, description: str, *, json_to: TextIO | None = None) -> It
         with progress_bar(description) as report:
             yield report
     else:
-        yield _throttled_reporter(estimator, LINE_S, lambda: click.echo(f"{description}: {estimator.text()}", err=True))
+        yield _throttled_reporter(
+            estimator, PROGRESS_LINE_INTERVAL_S, lambda: click.echo(f"{description}: {estimator.text()}", err=True)
+        )
 
 
 def _throttled_reporter(estimator: RateEstimator, interval_s: float, print_progress: Callable[[], None]) -> Progress:

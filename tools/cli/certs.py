@@ -8,9 +8,9 @@ from typing import Any, Final
 import click
 
 from lastgood_server.tools import certs as authority
+from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import Failure, json_option
-from lastgood_server.tools.cli.output import Output, rough_time
-from lastgood_server.tools.cli.refs import Integer
+from lastgood_server.tools.cli.output import Output, format_local_time
 from lastgood_server.tools.local_secrets import HOSTS
 from lastgood_server.tools.localfiles import CA_CERT
 
@@ -38,8 +38,8 @@ class _MakeByDefaultGroup(click.Group):
 directory_argument = click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 days_option = click.option(
     "--days",
-    type=Integer(1, authority.DAYS_MAX),
-    default=authority.DAYS,
+    type=Integer(1, authority.VALIDITY_DAYS_MAX),
+    default=authority.VALIDITY_DAYS_DEFAULT,
     show_default=True,
     help=f"Validity period in days. macOS and iOS require fewer than {authority.APPLE_DAYS}.",
 )
@@ -70,7 +70,7 @@ def make(directory: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> N
             raise click.UsageError(f"--node {node_id} is given twice")
         hosts_by_node[node_id] = tuple(host.strip() for host in hosts.split(",") if host.strip()) or HOSTS
     try:
-        certificates = authority.make(directory, hosts_by_node, days=days, now=authority.utc_now())
+        certificates = authority.create_certificates(directory, hosts_by_node, days=days, now=authority.utc_now())
     except (authority.CertsError, OSError) as error:
         raise Failure(str(error), code="conflict") from None
     _print_certificates(directory, certificates, as_json, days=days, with_setup_hints=True)
@@ -111,7 +111,12 @@ def renew(
 
 
 def _print_certificates(
-    directory: Path, certificates: list[authority.Issued], as_json: bool, *, days: int, with_setup_hints: bool
+    directory: Path,
+    certificates: list[authority.IssuedCertificate],
+    as_json: bool,
+    *,
+    days: int,
+    with_setup_hints: bool,
 ) -> None:
     if days >= authority.APPLE_DAYS:
         warning = f"macOS and iOS reject certificates that are valid for {authority.APPLE_DAYS} days or more"
@@ -131,7 +136,8 @@ def _print_certificates(
     def print_text() -> None:
         for row in rows:
             click.echo(
-                f"# {row['id']}: {', '.join(row['names']) or 'no hosts'}; valid until {rough_time(row['expires'])}"
+                f"# {row['id']}: {', '.join(row['names']) or 'no hosts'}; "
+                f"valid until {format_local_time(row['expires'])}"
             )
             click.echo(f'tls_cert = "{row["cert"]}"\ntls_key = "{row["key"]}"\ntls_ca = "{ca_path}"\n')
         if with_setup_hints:

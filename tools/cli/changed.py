@@ -7,11 +7,11 @@ from datetime import datetime, timedelta
 import click
 
 from lastgood.api.states import ChangedBy, ChangedSpace, Changes
+from lastgood_server.tools.cli.argument_types import TIME, Integer
 from lastgood_server.tools.cli.changed_fields import show_fields
-from lastgood_server.tools.cli.client import REFUSED, Client, client_options
-from lastgood_server.tools.cli.output import Output, moment, warn
-from lastgood_server.tools.cli.refs import TIME, Integer
-from lastgood_server.tools.cli.state import change_text, tell_other_authors
+from lastgood_server.tools.cli.client import EXIT_REFUSED, Client, client_options
+from lastgood_server.tools.cli.output import Output, format_moment, warn
+from lastgood_server.tools.cli.state import change_text, print_other_authors
 
 
 @click.command(
@@ -47,13 +47,13 @@ def changed(
             warn(f"the result for {space} is incomplete: {reason}")
         if len(changes.incomplete) > limit:
             warn(f"the result is also incomplete for at least {len(changes.incomplete) - limit:,} more; see --limit")
-        raise SystemExit(REFUSED)
+        raise SystemExit(EXIT_REFUSED)
 
 
 def _print_changes(out: Output, changes: Changes, by: str | None, limit: int) -> None:
     out.say(_summary_line(changes, by))
     if not changes.changed:
-        tell_other_authors(out, changes.other_authors or [])
+        print_other_authors(out, changes.other_authors or [])
     if any(author.program or author.by or by for author in changes.authors):
         out.say("")
         columns = ["author", "changes", "first", "last"]
@@ -85,8 +85,8 @@ def _author_row(author: ChangedBy) -> tuple[str | int | None, ...]:
     return (
         _author_label(author),
         author.count,
-        moment(author.first),
-        moment(author.last),
+        format_moment(author.first),
+        format_moment(author.last),
         _space_label(author.example),
         _differences_text(author.example),
     )

@@ -6,9 +6,9 @@ import shutil
 import textwrap
 
 from lastgood.answers import ChangedFields, FieldFinding
-from lastgood_server.tools.cli.client import REFUSED, Client
-from lastgood_server.tools.cli.output import Output, shell_word
-from lastgood_server.tools.cli.state import tell_other_authors
+from lastgood_server.tools.cli.client import EXIT_REFUSED, Client
+from lastgood_server.tools.cli.output import Output, shell_quote
+from lastgood_server.tools.cli.state import print_other_authors
 
 SUGGESTIONS_MAX = 3
 
@@ -18,13 +18,13 @@ def show_fields(client: Client, report: ChangedFields, prefix: str, limit: int) 
     client.out.document(report, lambda: _print_report(client, report, prefix, limit))
     has_gap = any(skipped.reason == "gap" for skipped in report.not_examined)
     if has_gap or (report.not_examined and not report.sampled):
-        raise SystemExit(REFUSED)
+        raise SystemExit(EXIT_REFUSED)
 
 
 def _print_report(client: Client, report: ChangedFields, prefix: str, limit: int) -> None:
     out = client.out
     _print_wrapped(out, report.summary)
-    tell_other_authors(out, report.other_authors)
+    print_other_authors(out, report.other_authors)
     if findings := (report.unusual or report.changed)[:limit]:
         out.say("")
         count_headings = _count_headings(report)
@@ -60,7 +60,7 @@ def _suggest_rollback(client: Client, report: ChangedFields, prefix: str, findin
     if client.cluster:
         command += ["--cluster", client.cluster]
     command.append("--dry-run")
-    client.out.say(f"Preview a rollback: {' '.join(map(shell_word, command))}")
+    client.out.say(f"Preview a rollback: {' '.join(map(shell_quote, command))}")
     if finding.where is None:
         warning = "No condition expresses this change, so undamaged values would be rolled back too."
         _print_wrapped(client.out, f"{warning} To keep them, use `lastgood repair`.")

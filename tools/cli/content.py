@@ -15,15 +15,15 @@ import click
 
 import lastgood
 from lastgood.api.operation import TX_BYTES_MAX
-from lastgood.connection.calls import if_there
-from lastgood.files import import_new, stream_out
+from lastgood.connection.calls import none_if_not_found
+from lastgood.files import import_new, stream_snapshot_chunks
 from lastgood.files.hidden_spaces import held_snapshot
-from lastgood.files.local_files import clear
+from lastgood.files.local_files import prepare_for_replacement
 from lastgood.space import READ_BYTES_MAX
+from lastgood_server.tools.cli.argument_types import MOMENT, NON_NEGATIVE, SNAPSHOT, SPACE, SPACE_AT, with_moment
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import size_text
-from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SNAPSHOT, SPACE, SPACE_AT, with_moment
-from lastgood_server.tools.cli.update import tell_on_trial
+from lastgood_server.tools.cli.update import warn_of_open_updates
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
 _STDOUT_PATHS: Final = (Path("-"), Path("/dev/stdout"))
@@ -35,8 +35,8 @@ _STDOUT_PATHS: Final = (Path("-"), Path("/dev/stdout"))
 )
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
-@click.option("--offset", type=NATURAL, required=True, help="Byte offset to write at.")
-@click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
+@click.option("--offset", type=NON_NEGATIVE, required=True, help="Byte offset to write at.")
+@click.option("--if-lvc", type=NON_NEGATIVE, default=None, help="Refuse unless the space is at this version (LVC).")
 @client_options
 def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int | None) -> None:
     """Write a file (or - for stdin) to a space in one transaction. Returns once a quorum has stored it on disk."""
@@ -63,10 +63,10 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
     "lastgood read room-17 --snapshot @v2.3.0 -o old.bin"
 )
 @click.argument("source", metavar="SPACE[@MOMENT]", type=SPACE_AT)
-@click.option("--offset", type=NATURAL, default=0, help="Byte offset to read from.")
-@click.option("--length", type=NATURAL, default=None, help="Number of bytes to read.  [default: to the end]")
+@click.option("--offset", type=NON_NEGATIVE, default=0, help="Byte offset to read from.")
+@click.option("--length", type=NON_NEGATIVE, default=None, help="Number of bytes to read.  [default: to the end]")
 @click.option("--snapshot", "ref", type=SNAPSHOT, default=None, metavar="ID|@LABEL", help="Read this snapshot.")
-@click.option("--at-lvc", type=NATURAL, default=None, help="Read the state right after this version (LVC).")
+@click.option("--at-lvc", type=NON_NEGATIVE, default=None, help="Read the state right after this version (LVC).")
 @click.option(
     "--at",
     "moment",
@@ -105,7 +105,7 @@ def read(
             chunk = await anext(chunks, b"")  # may fail, so it must happen before the file is truncated
             default_sink = json_buffer if json_buffer is not None else sys.stdout.buffer
             if output is not None:
-                clear(output, chunk)  # SQLite must not apply an old journal to the new file
+                prepare_for_replacement(output, chunk)  # SQLite must not apply an old journal to the new file
             with contextlib.nullcontext(default_sink) if output is None else open(output, "wb") as sink:
                 while chunk:
                     bytes_read += len(chunk)
@@ -147,7 +147,7 @@ async def _read_chunks(
             raise lastgood.RangeNotSatisfiable(
                 f"offset {offset} lies outside the {snapshot.size} bytes of {handle.name}"
             )
-        async with contextlib.aclosing(stream_out(held_copy, offset=offset, length=length)) as chunks:
+        async with contextlib.aclosing(stream_snapshot_chunks(held_copy, offset=offset, length=length)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -169,7 +169,7 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
 
     async def import_content(store: lastgood.Store) -> lastgood.Imported:
         with client.out.progress(f"import {file.name}") as progress:
-            handle = await if_there(store.space(space))
+            handle = await none_if_not_found(store.space(space))
             if handle is None:
                 return await import_new(store, space, path, progress=progress)
             return await handle.import_file(path, progress=progress)
@@ -203,7 +203,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
     async def export_content(store: lastgood.Store) -> lastgood.Exported:
         handle = await store.space(space)
         if moment is None:
-            await tell_on_trial(store, [space])
+            await warn_of_open_updates(store, [space])
         if to_stdout:
             return await _export_to_stdout(handle, moment)
         with client.out.progress(f"export {space}") as progress:
@@ -220,7 +220,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
 async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:
     async with (
         held_snapshot(handle, moment) as (snapshot, held_copy),
-        contextlib.aclosing(stream_out(held_copy)) as chunks,
+        contextlib.aclosing(stream_snapshot_chunks(held_copy)) as chunks,
     ):
         async for chunk in chunks:
             sys.stdout.buffer.write(chunk)

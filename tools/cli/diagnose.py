@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
 from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.diagnose_redaction import (
@@ -27,9 +27,9 @@ from lastgood_server.tools.cli.diagnose_redaction import (
     without_secrets,
 )
 from lastgood_server.tools.cli.node import UNIT_CONFIG_PATH
-from lastgood_server.tools.cli.output import announced
+from lastgood_server.tools.cli.output import announce_if_slow
 from lastgood_server.tools.local_secrets import Secrets
-from lastgood_server.tools.localfiles import default_folder, last_cluster
+from lastgood_server.tools.localfiles import default_cluster_directory, last_cluster
 from lastgood_server.tools.probe import fetch
 
 T = TypeVar("T")
@@ -59,11 +59,11 @@ def diagnose(
     others with --log and --config.
     """
     now = datetime.now(UTC)
-    with announced(client.waiting), ThreadPoolExecutor(len(client.endpoints)) as threads:
+    with announce_if_slow(client.waiting_message), ThreadPoolExecutor(len(client.endpoints)) as threads:
         descriptions = threads.map(lambda url: _describe_node(client, url), client.endpoints)
         nodes = dict(zip(client.endpoints, descriptions, strict=True))
     if client.local and (cluster := last_cluster()) is not None:
-        directories = [default_folder() / node.id for node in cluster.nodes]
+        directories = [default_cluster_directory() / node.id for node in cluster.nodes]
         configs += tuple(directory / "node.toml" for directory in directories)
         logs += tuple(path.open("rb") for directory in directories if (path := directory / "node.log").exists())
     elif not configs and os.access(UNIT_CONFIG_PATH, os.R_OK):
@@ -92,7 +92,7 @@ def _result_or_problem(read: Callable[[T], Any], source: T) -> Any:
     try:
         return read(source)
     except (OSError, ValueError) as error:
-        return {"problem": plain(error) if isinstance(error, OSError) else type(error).__name__}
+        return {"problem": format_error_for_user(error) if isinstance(error, OSError) else type(error).__name__}
 
 
 def _describe_host() -> dict[str, Any]:

@@ -13,7 +13,7 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from lastgood_server.cluster.config import PATHS, NodeConfig
+from lastgood_server.cluster.config import PATH_SETTINGS, NodeConfig
 from lastgood_server.cluster.units import decode_text
 from lastgood_server.tools.local import FATAL_LINE_PREFIX
 
@@ -87,7 +87,7 @@ def clean_settings(raw: bytes) -> dict[str, Any]:
     """
     values = tomllib.loads(decode_text(raw))
     settings = {name: value for name, value in values.items() if name in NodeConfig.__dataclass_fields__}
-    return {name: "set" if name in PATHS and name != "data" else value for name, value in settings.items()}
+    return {name: "set" if name in PATH_SETTINGS and name != "data" else value for name, value in settings.items()}
 
 
 def without_secrets(value: Any) -> Any:

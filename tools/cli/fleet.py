@@ -15,13 +15,13 @@ from lastgood.answers import DeletedSpace
 from lastgood.api.fleet import FLEET_NAME
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
 from lastgood.connection.endpoints import Endpoints
-from lastgood.fleet import Map, new_map
+from lastgood.fleet import FleetMap, new_map
 from lastgood.fleet.map import read_map
 from lastgood.requests import KeyStep
 from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION
-from lastgood_server.tools.cli.client import Client, failure, make_client, raw_client_options, wrong_usage
+from lastgood_server.tools.cli.client import Client, as_usage_error, make_client, raw_client_options, to_failure
 from lastgood_server.tools.cli.fleet_split import SPLIT_KEY, misplaced_spaces, split_copies
-from lastgood_server.tools.cli.output import announced
+from lastgood_server.tools.cli.output import announce_if_slow
 
 _EXAMPLE = "lastgood fleet create a=http://10.0.0.1:7801 b=http://10.0.0.4:7801"
 
@@ -53,16 +53,16 @@ def create(
     for cluster_spec in clusters:
         name, _, urls = cluster_spec.partition("=")
         urls_by_name[name] = urls
-    with wrong_usage(ValueError):
+    with as_usage_error(ValueError):
         requested_map = new_map(urls_by_name)
     if len(urls_by_name) < len(clusters):
         raise click.UsageError("two clusters have the same name")
     client = make_client(",".join(requested_map.clusters.values()), token_file, cacert, timeout_s, as_json)
     try:
-        with announced("comparing and splitting the copies" if split else client.waiting):
+        with announce_if_slow("comparing and splitting the copies" if split else client.waiting_message):
             fleet_map = asyncio.run(make_fleet(client, requested_map.clusters, split=split))
     except lastgood.LastgoodError as error:
-        raise failure(error) from None
+        raise to_failure(error) from None
     rows = [{"cluster": name, "nodes": urls} for name, urls in fleet_map.clusters.items()]
     client.out.document(rows, lambda: client.out.show(rows, "cluster nodes"))
 
@@ -72,10 +72,10 @@ class _ClusterInfo(NamedTuple):
 
     identity_key: str
     urls: str  # comma-separated
-    stored_map: Map | None
+    stored_map: FleetMap | None
 
 
-async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool = False) -> Map:
+async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool = False) -> FleetMap:
     """Writes the same fleet map to all clusters. Repeating an interrupted call completes it. Raises LastgoodError."""
     stores = {name: client.connect(urls.split(",")) for name, urls in sorted(clusters.items())}
     try:
@@ -110,7 +110,7 @@ async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool
         await asyncio.gather(*(store.close() for store in stores.values()))
 
 
-def _with_new_addresses(fleet_map: Map, urls_by_name: dict[str, str]) -> Map:
+def _with_new_addresses(fleet_map: FleetMap, urls_by_name: dict[str, str]) -> FleetMap:
     """Returns the next version of a map. Raises Conflict if the set of clusters would change."""
     if fleet_map.clusters.keys() != urls_by_name.keys():
         names = ", ".join(fleet_map.clusters)
@@ -118,7 +118,7 @@ def _with_new_addresses(fleet_map: Map, urls_by_name: dict[str, str]) -> Map:
     return msgspec.structs.replace(fleet_map, version=fleet_map.version + 1, clusters=urls_by_name)
 
 
-async def _require_no_misplaced_space(name: str, store: lastgood.Store, fleet_map: Map) -> None:
+async def _require_no_misplaced_space(name: str, store: lastgood.Store, fleet_map: FleetMap) -> None:
     space = await anext(misplaced_spaces(name, store, fleet_map), None)
     if space is not None:
         kind = "deleted space" if isinstance(space, DeletedSpace) else "space"

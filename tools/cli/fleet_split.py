@@ -18,9 +18,9 @@ from typing import Final, TypeVar
 import lastgood
 from lastgood import requests
 from lastgood.answers import DeletedSpace
-from lastgood.connection.calls import if_there
-from lastgood.fleet import Map
-from lastgood.fleet.steps import newest
+from lastgood.connection.calls import none_if_not_found
+from lastgood.fleet import FleetMap
+from lastgood.fleet.steps import find_newest_update
 from lastgood.requests import KeyStep
 
 SPLIT_KEY: Final = "fleet/split"  # holds the role of the cluster, such as "b of a, b, c"
@@ -30,7 +30,7 @@ T = TypeVar("T")
 MisplacedSpace = lastgood.SpaceInfo | DeletedSpace
 
 
-async def misplaced_spaces(name: str, store: lastgood.Store, fleet_map: Map) -> AsyncIterator[MisplacedSpace]:
+async def misplaced_spaces(name: str, store: lastgood.Store, fleet_map: FleetMap) -> AsyncIterator[MisplacedSpace]:
     """Yields the spaces of cluster `name` that belong in another cluster.
 
     Deleted spaces are included, and come last, because a rollback could restore them.
@@ -41,7 +41,7 @@ async def misplaced_spaces(name: str, store: lastgood.Store, fleet_map: Map) -> 
                 yield space
 
 
-async def split_copies(stores: Mapping[str, lastgood.Store], fleet_map: Map) -> int:
+async def split_copies(stores: Mapping[str, lastgood.Store], fleet_map: FleetMap) -> int:
     """Leaves each space only in its home cluster, and the keys only in the first cluster.
 
     Returns the ID of the newest update, which all copies share. Raises Conflict if the copies differ.
@@ -70,7 +70,7 @@ async def split_copies(stores: Mapping[str, lastgood.Store], fleet_map: Map) -> 
         if (space.name, space.uid) in deleted_at_home and (is_deleted or is_resuming):
             return
         home = fleet_map.home(space.name)
-        home_info = await if_there(stores[home].space_info(space.name))
+        home_info = await none_if_not_found(stores[home].space_info(space.name))
         if home_info is None or not isinstance(space, lastgood.SpaceInfo):
             verb = "has deleted the" if is_deleted else "has the"
             raise _copies_differ_error(
@@ -119,7 +119,7 @@ async def _read_keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
 
 async def _newest_update(name: str, store: lastgood.Store) -> tuple[int, str]:
     """Returns the ID and opening time of the newest update, or (0, ""). Raises Conflict if any update is open."""
-    open_update = await newest(store, lambda update: update.state == "open")
+    open_update = await find_newest_update(store, lambda update: update.state == "open")
     if open_update is not None:
         raise lastgood.Conflict(
             f"update {open_update.id} ({open_update.label}) is open in cluster {name}; "

@@ -9,15 +9,15 @@ from typing import Final
 import click
 
 import lastgood
+from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import (
     Output,
-    author,
-    moment,
-    readable,
-    shell_word,
+    escape_controls,
+    format_author,
+    format_moment,
+    shell_quote,
 )
-from lastgood_server.tools.cli.refs import Integer
 
 CONSISTENT_READ_TIMEOUT_S: Final = 3.0
 
@@ -51,7 +51,7 @@ def history(client: Client, limit: int) -> None:
             _print_event(client.out, event)
             for step in event.steps:
                 attribution = f" by {step.by}" if step.by else ""
-                click.echo(readable(f"  {moment(step.at)}  {step.what}{attribution}"))
+                click.echo(escape_controls(f"  {format_moment(step.at)}  {step.what}{attribution}"))
 
     client.out.document(events, print_text)
 
@@ -65,7 +65,7 @@ def _print_event(out: Output, event: lastgood.Happening) -> None:
     if event.undo and event.service is None:
         undo_command = f"lastgood rollback {event.undo}"
         if event.only:
-            undo_command += f" --only {shell_word(event.only)}"
+            undo_command += f" --only {shell_quote(event.only)}"
     elif is_single_rollback and event.named and (undo_target := event.named[0].back) is not None:
         undo_label = "what was there"  # Scripts depend on the released wording.
         undo_command = f"lastgood rollback {event.named[0].space} {undo_target}"
@@ -73,10 +73,10 @@ def _print_event(out: Output, event: lastgood.Happening) -> None:
     if not out.terminal:
         if undo_command:
             details.append(f"{undo_label}: {undo_command}")
-        out.say("; ".join([f"{moment(event.at)}  {summary}", *details]))
+        out.say("; ".join([f"{format_moment(event.at)}  {summary}", *details]))
         return
     summary = re.sub(" leads$", " became the leader", summary.replace(" below '", " with prefix '"))
-    out.paragraph(f"{moment(event.at)}  {summary}")
+    out.paragraph(f"{format_moment(event.at)}  {summary}")
     out.paragraph("; ".join(details), indent="  ")
     if undo_command:
         out.say(f"  undo: {undo_command}")
@@ -92,7 +92,7 @@ def _event_summary(event: lastgood.Happening) -> str:
 
 def _event_details(event: lastgood.Happening) -> list[str]:
     details = []
-    if author_name := author(event):
+    if author_name := format_author(event):
         details.append(f"by {author_name}")
     space_names = [space.space for space in event.named]
     if space_names and space_names[0] not in event.what.split():

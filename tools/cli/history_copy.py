@@ -12,15 +12,15 @@ from lastgood_server.tools.cli.output import size_text
 STALL_S: Final = 30.0  # commands stop waiting for a copy that has not advanced for this long
 
 
-def state_of(node: lastgood.NodeStatus) -> str | None:
+def history_state(node: lastgood.NodeStatus) -> str | None:
     return None if node.history is None else node.history.state
 
 
 def is_copying(node: lastgood.NodeStatus) -> bool:
-    return node.state != "down" and state_of(node) in ("checking", "copying")
+    return node.state != "down" and history_state(node) in ("checking", "copying")
 
 
-def why_incomplete(node: lastgood.NodeStatus) -> str | None:
+def incomplete_history_text(node: lastgood.NodeStatus) -> str | None:
     """Describes a node that is known to lack history. cluster/ui/cluster.js uses the same words."""
     if (history := node.history) is None:
         return None

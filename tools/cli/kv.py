@@ -9,13 +9,13 @@ import click
 
 import lastgood
 from lastgood.api.keys import FLAGS_MAX
+from lastgood_server.tools.cli.argument_types import NON_NEGATIVE, TIME, Integer
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.output import author, counted, moment, shell_word, size_text
-from lastgood_server.tools.cli.refs import NATURAL, TIME, Integer
+from lastgood_server.tools.cli.output import format_author, format_count, format_moment, shell_quote, size_text
 
 VALUE_CHARS_SHOWN: Final = 60
 cas_option: Final = click.option(
-    "--cas", type=NATURAL, default=None, help="Require this modify index; 0 means that the key must not exist."
+    "--cas", type=NON_NEGATIVE, default=None, help="Require this modify index; 0 means that the key must not exist."
 )
 
 
@@ -130,7 +130,10 @@ def list_(client: Client, prefix: str) -> None:
 def history(client: Client, prefix: str, limit: int) -> None:
     """List the retained changes to keys that begin with PREFIX, newest first."""
     changes = client.run(lambda store: store.kv.history(prefix, limit=limit))
-    rows = [(change.index, moment(change.at), change.key, _preview(change.value), author(change)) for change in changes]
+    rows = [
+        (change.index, format_moment(change.at), change.key, _preview(change.value), format_author(change))
+        for change in changes
+    ]
     client.out.document(changes, lambda: client.out.table(["index", "at", "key", "became", "by"], rows))
 
 
@@ -185,11 +188,11 @@ def rollback(
                 out.say(f"… ({len(rows):,} of {response.keys:,})")
         else:
             if out.terminal:
-                out.say(f"{counted(response.keys, 'key')} rolled back to index {response.to_index}")
+                out.say(f"{format_count(response.keys, 'key')} rolled back to index {response.to_index}")
             else:
                 out.show(response, "index to_index keys")
             if response.undo:
-                quoted_prefix = shell_word(prefix)
+                quoted_prefix = shell_quote(prefix)
                 undo_option = f"--undo {response.undo}"
                 if prefix.startswith("-"):
                     arguments = f"{undo_option} -- {quoted_prefix}"

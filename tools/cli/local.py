@@ -19,23 +19,30 @@ from click.decorators import FC
 import lastgood
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood_server.cluster.config import ConfigError
-from lastgood_server.cluster.telemetry.logs import plain
-from lastgood_server.node.log.levels import RELEASE, THIS, Build, NewerLevel, require_level
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
+from lastgood_server.node.log.levels import RELEASE, THIS_BUILD, Build, NewerLevel, require_level
 from lastgood_server.tools.certs import CertsError
-from lastgood_server.tools.cli.client import NO_ANSWER, USAGE, Client, Failure, failure, json_option
+from lastgood_server.tools.cli.argument_types import Integer
+from lastgood_server.tools.cli.client import (
+    EXIT_NO_RESPONSE,
+    EXIT_USAGE_ERROR,
+    Client,
+    Failure,
+    json_option,
+    to_failure,
+)
 from lastgood_server.tools.cli.fleet import make_fleet
-from lastgood_server.tools.cli.output import Output, announced
-from lastgood_server.tools.cli.refs import Integer
+from lastgood_server.tools.cli.output import Output, announce_if_slow
 from lastgood_server.tools.local import LocalCluster, LocalClusterError, NotReady, OptionsDiffer
 from lastgood_server.tools.local_secrets import is_secured
 from lastgood_server.tools.localfiles import (
     CLUSTER_FILE,
     BadClusterFile,
     clusters_in,
-    default_folder,
-    note_last,
+    default_cluster_directory,
     read_cluster,
-    state_folder,
+    record_last_cluster,
+    state_directory,
 )
 from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
 
@@ -115,7 +122,7 @@ def up(
     local_clusters: list[LocalCluster] = []
     started_ids: dict[LocalCluster, list[str]] = {}
     try:
-        layout = list(_plan_layout((directory or state_folder()).absolute(), clusters, nodes, ports))
+        layout = list(_plan_layout((directory or state_directory()).absolute(), clusters, nodes, ports))
         if chaos and len(layout) > 1:
             raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(layout)}")
         node_count = nodes or (1 if clusters else None)
@@ -130,11 +137,11 @@ def up(
             if cluster.proxies.is_partitioned():  # waiting for readiness would only time out
                 raise Failure("all nodes are started, but the cluster is partitioned; run `lastgood chaos heal`")
     except OptionsDiffer as error:
-        raise Failure(str(error), exit_code=USAGE) from None
+        raise Failure(str(error), exit_code=EXIT_USAGE_ERROR) from None
     except (LocalClusterError, BadClusterFile, ConfigError, CertsError, OSError) as error:
         for cluster, node_ids in started_ids.items():
             cluster.stop(node_ids)
-        raise Failure(plain(error)) from None
+        raise Failure(format_error_for_user(error)) from None
 
     for cluster, node_ids in started_ids.items():
         if node_ids and sys.stderr.isatty():
@@ -144,9 +151,12 @@ def up(
     if len(local_clusters) > 1:
         _form_fleet(local_clusters)
     try:
-        note_last(local_clusters[0].folder)
+        record_last_cluster(local_clusters[0].folder)
     except OSError as error:
-        text = f"cannot record this cluster ({plain(error)}); other commands need --endpoints, and `down` needs --data"
+        text = (
+            f"cannot record this cluster ({format_error_for_user(error)}); other commands need --endpoints, "
+            "and `down` needs --data"
+        )
         click.echo(text, err=True)
 
     endpoints = [url for cluster in local_clusters for url in cluster.endpoints]
@@ -195,7 +205,7 @@ def _wait_and_upgrade(
         starting_ids = []  # the nodes have started, so a failed upgrade must not stop them
         _upgrade(cluster, stop_requested, [] if detach else cluster.ids)
     except NotReady as error:
-        raise Failure(str(error), exit_code=NO_ANSWER, lines=True) from None
+        raise Failure(str(error), exit_code=EXIT_NO_RESPONSE, lines=True) from None
     except LocalClusterError as error:
         cluster.stop(starting_ids)
         raise Failure(str(error), lines=True) from None
@@ -209,7 +219,7 @@ def _form_fleet(clusters: list[LocalCluster]) -> None:
     try:
         asyncio.run(make_fleet(client, urls_by_name))
     except lastgood.LastgoodError as error:
-        raise failure(error) from None
+        raise to_failure(error) from None
 
 
 @click.command("down", epilog="\b\nExample:\n  lastgood down --data /tmp/try")
@@ -225,10 +235,10 @@ def down(directory: Path | None, as_json: bool) -> None:
         root, clusters = find_clusters(directory)
         running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
         location = "" if directory else f" in {root}"
-        with announced(f"stopping {', '.join(running_nodes)}{location}"):
+        with announce_if_slow(f"stopping {', '.join(running_nodes)}{location}"):
             killed_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.stop()]
     except (LocalClusterError, BadClusterFile, ConfigError, OSError) as error:
-        raise Failure(plain(error)) from None
+        raise Failure(format_error_for_user(error)) from None
     text = f"stopped {', '.join(running_nodes)}{location}" if running_nodes else f"nothing was running{location}"
     kill_note = f" (had to kill {', '.join(killed_nodes)})" if killed_nodes else ""
     Output(as_json=as_json).line({"stopped": running_nodes, "killed": killed_nodes}, text + kill_note)
@@ -236,7 +246,7 @@ def down(directory: Path | None, as_json: bool) -> None:
 
 def find_clusters(directory: Path | None) -> tuple[Path, list[LocalCluster]]:
     """Returns the directory that --data selects, and the cluster or the clusters of the fleet in it."""
-    root = (directory or default_folder()).absolute()
+    root = (directory or default_cluster_directory()).absolute()
     if directory is None and root in clusters_in(root.parent):
         root = root.parent
     clusters = [LocalCluster(path) for path in clusters_in(root) or [root]]
@@ -256,7 +266,7 @@ def _require_matching_endpoints(clusters: list[LocalCluster], env_value: str | N
     try:
         env_endpoints = parse_endpoints(env_value)
     except ValueError as error:
-        raise Failure(f"LASTGOOD_ENDPOINTS: {error}", exit_code=USAGE) from None
+        raise Failure(f"LASTGOOD_ENDPOINTS: {error}", exit_code=EXIT_USAGE_ERROR) from None
     endpoints = [url for cluster in clusters for url in cluster.endpoints]
     if not {*map(_normalized_address, env_endpoints)} <= {*map(_normalized_address, endpoints)}:
         directory = _root_directory(clusters)
@@ -264,7 +274,7 @@ def _require_matching_endpoints(clusters: list[LocalCluster], env_value: str | N
             f"the local cluster started last is {','.join(endpoints)} in {directory}, but "
             f"LASTGOOD_ENDPOINTS names {','.join(env_endpoints)}; to select the local cluster, pass --data "
             f"{shlex.quote(str(directory))}",
-            exit_code=USAGE,
+            exit_code=EXIT_USAGE_ERROR,
         )
 
 
@@ -339,7 +349,7 @@ def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop
     if not ids_to_restart:
         return
     try:
-        require_level(Build(view["cluster_version"], releases.get(view["leader"]) or ""), THIS)
+        require_level(Build(view["cluster_version"], releases.get(view["leader"]) or ""), THIS_BUILD)
     except NewerLevel as error:
         click.echo(f"the nodes keep running their current release: {error}", err=True)
         return

@@ -11,21 +11,23 @@ from typing import Final
 import click
 
 import lastgood
-from lastgood.connection.calls import if_there
-from lastgood_server.cluster.config import ID
+from lastgood.connection.calls import none_if_not_found
+from lastgood_server.cluster.config import ID_PATTERN
+from lastgood_server.tools.cli.argument_types import Duration, ParsedArgument, accept_if
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.history_copy import CopyProgress, is_copying, state_of, why_incomplete
+from lastgood_server.tools.cli.history_copy import CopyProgress, history_state, incomplete_history_text, is_copying
 from lastgood_server.tools.cli.output import warn
-from lastgood_server.tools.cli.refs import Duration, Word, when
 
-LOOK_S: Final = 0.1
+STATUS_POLL_INTERVAL_S: Final = 0.1
 
-MEMBER: Final = Word("id", when(ID.match), "is not a valid ID; use up to 64 letters, digits, '.', '_' or '-'")
+MEMBER_ID: Final = ParsedArgument(
+    "id", accept_if(ID_PATTERN.match), "is not a valid ID; use up to 64 letters, digits, '.', '_' or '-'"
+)
 # These checks catch only obvious mistakes. The node validates addresses more strictly.
-_parse_address: Final = when(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
-HOST_PORT: Final = Word("HOST:PORT", _parse_address, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
-URL: Final = Word(
-    "URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is not a URL, such as https://10.0.0.4:7801"
+_parse_address: Final = accept_if(re.compile(r"[^/\s]+:[0-9]{1,5}").fullmatch)
+HOST_PORT: Final = ParsedArgument("HOST:PORT", _parse_address, "is not of the form HOST:PORT, such as 10.0.0.4:7811")
+URL: Final = ParsedArgument(
+    "URL", accept_if(re.compile(r"https?://[^/\s]+/?").fullmatch), "is not a URL, such as https://10.0.0.4:7801"
 )
 
 
@@ -43,7 +45,7 @@ def list_(client: Client) -> None:
 
 
 @members.command("show", epilog="\b\nExample:\n  lastgood members show n4 --json | jq -r .role")
-@click.argument("member_id", metavar="ID", type=MEMBER)
+@click.argument("member_id", metavar="ID", type=MEMBER_ID)
 @client_options
 def show_member(client: Client, member_id: str) -> None:
     """Show a member's voting status and addresses."""
@@ -55,7 +57,7 @@ def show_member(client: Client, member_id: str) -> None:
     epilog="\b\nExample:\n  lastgood members add n4 --raft 10.0.0.4:7811 --bulk 10.0.0.4:7821 --http http://10.0.0.4:7801"
     "\n  lastgood node --config n4.toml          # on the new machine, with an empty data directory"
 )
-@click.argument("member_id", metavar="ID", type=MEMBER)
+@click.argument("member_id", metavar="ID", type=MEMBER_ID)
 @click.option(
     "--raft",
     required=True,
@@ -93,8 +95,8 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
         was_already_voter = member.role == "voter"
         deadline_s = time.monotonic() + wait_s
         while member.role == "learner" and time.monotonic() < deadline_s:
-            await asyncio.sleep(LOOK_S)
-            current_member = await if_there(store.member(member_id))
+            await asyncio.sleep(STATUS_POLL_INTERVAL_S)
+            current_member = await none_if_not_found(store.member(member_id))
             if current_member is None:
                 raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
             member = current_member
@@ -127,17 +129,17 @@ async def _wait_for_history(store: lastgood.Store, member_id: str, wait_s: float
                 nodes = [node for node in (await store.cluster()).nodes if node.id == member_id]
                 if not progress.is_progressing(nodes):
                     break
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(STATUS_POLL_INTERVAL_S)
     for node in nodes:
-        if not node.reachable or state_of(node) not in (None, "complete", "disabled"):
-            problem = why_incomplete(node) or f"{member_id}: history is not yet known to be complete"
+        if not node.reachable or history_state(node) not in (None, "complete", "disabled"):
+            problem = incomplete_history_text(node) or f"{member_id}: history is not yet known to be complete"
             warn(f"{problem}; check `lastgood status` before you replace another member")
 
 
 @members.command(
     epilog="\b\nExample:\n  lastgood members update n4 --raft 10.0.1.4:7811 --bulk 10.0.1.4:7821 --http http://10.0.1.4:7801"
 )
-@click.argument("member_id", metavar="ID", type=MEMBER)
+@click.argument("member_id", metavar="ID", type=MEMBER_ID)
 @click.option("--raft", metavar="HOST:PORT", type=HOST_PORT, help="Raft address that other members connect to.")
 @click.option(
     "--bulk", metavar="HOST:PORT", type=HOST_PORT, help="Address that other members use for snapshot transfers."
@@ -160,7 +162,7 @@ def update(client: Client, member_id: str, raft: str | None, bulk: str | None, h
 
 
 @members.command(epilog="\b\nExample:\n  lastgood members remove n2")
-@click.argument("member_id", metavar="ID", type=MEMBER)
+@click.argument("member_id", metavar="ID", type=MEMBER_ID)
 @click.option("--force", is_flag=True, help="Do not wait for history to be copied, even if some may be lost.")
 @client_options
 def remove(client: Client, member_id: str, force: bool) -> None:
@@ -189,7 +191,7 @@ def remove(client: Client, member_id: str, force: bool) -> None:
                 elif not progress.is_progressing(node for node in nodes if node.id != member_id):
                     raise
                 has_waited = True
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(STATUS_POLL_INTERVAL_S)
             else:
                 return _may_lose_history(nodes, member_id)
 
@@ -206,12 +208,12 @@ def _may_lose_history(nodes: list[lastgood.NodeStatus], member_id: str) -> bool:
     """Returns whether an accepted removal may have lost history. `nodes` is the status from just before it."""
     removed_node = next((node for node in nodes if node.id == member_id), None)
     remaining_nodes = [node for node in nodes if node is not removed_node and node.state != "down"]
-    if removed_node is None or removed_node.role == "learner" or state_of(removed_node) == "disabled":
+    if removed_node is None or removed_node.role == "learner" or history_state(removed_node) == "disabled":
         return False
     if removed_node.history is not None and removed_node.state != "down" and any(map(is_copying, remaining_nodes)):
         return False  # the leader has waited for that copy
-    has_archives = any(state_of(node) not in (None, "disabled") for node in nodes)
-    return has_archives and "complete" not in map(state_of, remaining_nodes)
+    has_archives = any(history_state(node) not in (None, "disabled") for node in nodes)
+    return has_archives and "complete" not in map(history_state, remaining_nodes)
 
 
 @click.group(epilog="\b\nExample:\n  lastgood leader show")
@@ -229,7 +231,7 @@ def show(client: Client) -> None:
 
 
 @leader.command(epilog="\b\nExample:\n  lastgood leader move n2")
-@click.argument("member_id", metavar="[ID]", type=MEMBER, required=False)
+@click.argument("member_id", metavar="[ID]", type=MEMBER_ID, required=False)
 @client_options
 def move(client: Client, member_id: str | None) -> None:
     """Transfer leadership to ID, or to any member that has caught up. Writes pause for a few milliseconds."""

@@ -10,8 +10,8 @@ from typing import Final
 
 import click
 
-from lastgood_server.cluster.telemetry.logs import plain
-from lastgood_server.tools.cli.client import USAGE, Failure, json_option
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
+from lastgood_server.tools.cli.client import EXIT_USAGE_ERROR, Failure, json_option
 from lastgood_server.tools.cli.local import existing_directory_option, find_clusters
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
@@ -34,12 +34,15 @@ def partition(node_ids: tuple[str, ...], directory: Path | None, as_json: bool) 
     """
     with _proxied_cluster(directory) as cluster:
         if unknown_ids := [node_id for node_id in node_ids if node_id not in cluster.ids]:
-            raise Failure(f"unknown node {unknown_ids[0]!r}: the nodes are {', '.join(cluster.ids)}", exit_code=USAGE)
+            raise Failure(
+                f"unknown node {unknown_ids[0]!r}: the nodes are {', '.join(cluster.ids)}", exit_code=EXIT_USAGE_ERROR
+            )
         isolated_ids = [node_id for node_id in cluster.ids if node_id in node_ids]
         other_ids = [node_id for node_id in cluster.ids if node_id not in node_ids]
         if not other_ids:
             raise Failure(
-                f"cannot isolate {', '.join(isolated_ids)}: no node would be on the other side", exit_code=USAGE
+                f"cannot isolate {', '.join(isolated_ids)}: no node would be on the other side",
+                exit_code=EXIT_USAGE_ERROR,
             )
         cluster.proxies.partition(isolated_ids, cluster.ids)
         for side in (isolated_ids, other_ids):
@@ -80,7 +83,7 @@ def _proxied_cluster(directory: Path | None) -> Iterator[LocalCluster]:
     except LocalClusterError as error:
         raise Failure(f"{error}; start one with `lastgood up --chaos`") from None
     except (BadClusterFile, OSError) as error:
-        raise Failure(plain(error)) from None
+        raise Failure(format_error_for_user(error)) from None
 
 
 def _wait_until_leaderless(cluster: LocalCluster, minority: list[str]) -> None:

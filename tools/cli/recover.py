@@ -9,11 +9,11 @@ import click
 
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import ConfigError, NodeConfig
-from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
+from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy
 from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
-from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
+from lastgood_server.tools.cli.client import Failure, as_usage_error, json_option
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.cli.recover_storage import (
     RECOVERY_BUILD_MIN,
@@ -34,8 +34,10 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
 
     DIR is the data directory of the surviving node. Changes stored only on the lost nodes are not recovered.
     """
-    if not (directory / identities.NAME).is_file():
-        raise click.UsageError(f"{directory} is not a node's data directory: it has no file `{identities.NAME}`")
+    if not (directory / identities.IDENTITY_FILE).is_file():
+        raise click.UsageError(
+            f"{directory} is not a node's data directory: it has no file `{identities.IDENTITY_FILE}`"
+        )
     new_id = cluster_id or f"recovered-{secrets.token_hex(4)}"
     try:
         lock = DataLock.take(directory)
@@ -73,7 +75,7 @@ def _check_new_id(new_id: str, survivor: Survivor) -> None:
         raise click.UsageError(
             f"--as {new_id}: the directory already belongs to a cluster with that ID{hint}, or choose another ID"
         )
-    with wrong_usage(ConfigError, what=f"--as {new_id}: "):
+    with as_usage_error(ConfigError, what=f"--as {new_id}: "):
         NodeConfig(id=survivor.node_id, cluster_id=new_id, data="data")  # The constructor validates the ID.
 
 

@@ -8,9 +8,9 @@ import click
 
 import lastgood
 from lastgood.routes.checks import Check
-from lastgood.routes.releases import WEIGHTS
+from lastgood.routes.releases import DEFAULT_WEIGHTS
+from lastgood_server.tools.cli.argument_types import SIMPLE_NAME, Duration, ParsedArgument
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.refs import SIMPLE_NAME, Duration, Word
 
 STEP_S_MAX = 6 * 86_400
 
@@ -44,10 +44,10 @@ def _parse_first_cohort(text: str) -> dict[str, list[str]] | None:
 )
 @click.option(
     "--weights",
-    type=Word(
+    type=ParsedArgument(
         "percent,…", _parse_weights, "is not a valid list of weights; use comma-separated numbers that rise to 100"
     ),
-    default=",".join(f"{weight:g}" for weight in WEIGHTS),
+    default=",".join(f"{weight:g}" for weight in DEFAULT_WEIGHTS),
     show_default=True,
     help="Percentage of users on the new version at each step.",
 )
@@ -75,7 +75,7 @@ def _parse_first_cohort(text: str) -> dict[str, list[str]] | None:
 )
 @click.option(
     "--first",
-    type=Word("attribute=value,…", _parse_first_cohort, "is not of the form user=ann,bob or group=beta"),
+    type=ParsedArgument("attribute=value,…", _parse_first_cohort, "is not of the form user=ann,bob or group=beta"),
     help="Users who get the new version first, in a separate step.",
 )
 @click.option("--approve", is_flag=True, help="After each step wait for `lastgood route resume`.")

@@ -12,12 +12,12 @@ import zstandard
 import lastgood
 from lastgood.linux import reuse_buffers
 from lastgood.repair import run
-from lastgood.repair.menders import of_script
 from lastgood.repair.record import check_name
-from lastgood_server.tools.cli.byte_progress import LINE_S
-from lastgood_server.tools.cli.client import Client, client_options, failure_with_notes, wrong_usage
-from lastgood_server.tools.cli.output import Output, shell_word, warn
-from lastgood_server.tools.cli.refs import MOMENT, TIME
+from lastgood.repair.script_runners import script_runner
+from lastgood_server.tools.cli.argument_types import MOMENT, TIME
+from lastgood_server.tools.cli.byte_progress import PROGRESS_LINE_INTERVAL_S
+from lastgood_server.tools.cli.client import Client, as_usage_error, client_options, failure_with_notes
+from lastgood_server.tools.cli.output import Output, shell_quote, warn
 from lastgood_server.tools.cli.rollback import read_space_names
 from lastgood_server.tools.cli.state import change_text
 
@@ -43,7 +43,7 @@ class _ProgressPrinter:
 
     def __call__(self, phase: str, done: int, total: int) -> None:
         if time.monotonic() >= self._due_s:
-            self._due_s = time.monotonic() + LINE_S
+            self._due_s = time.monotonic() + PROGRESS_LINE_INTERVAL_S
             click.echo(f"{done:,} of {total:,} spaces {phase} …", err=True)
 
 
@@ -105,7 +105,7 @@ def repair(
     A repair with a given NAME changes each space at most once, so you can rerun the command to resume. If any spaces
     are skipped or have lost their repair, they are reported and the exit status is 1.
     """
-    with wrong_usage(ValueError):
+    with as_usage_error(ValueError):
         check_name(name)
     has_repair_option = any(value is not None for value in (prefix, names, since, until, command))
     has_repair_flag = any((steps, exact_steps, or_before, rolled_back_too, recreated_too, merge))
@@ -125,7 +125,7 @@ def repair(
             return await store.undo_repair(
                 name, add=add, ignore_deleted=ignore_deleted, dry_run=dry_run, progress=_ProgressPrinter()
             )
-        options = run.Asked(
+        options = run.RepairOptions(
             prefix,
             space_names,
             since,
@@ -140,7 +140,7 @@ def repair(
             exact_steps,
         )
         reuse_buffers()
-        async with of_script(command) as script:
+        async with script_runner(command) as script:
             # Zstandard is several times faster than zlib.
             return await run.repair(
                 store, name, script, options, dry_run=dry_run, progress=_ProgressPrinter(), codec=zstandard
@@ -188,4 +188,4 @@ def _print_report(out: Output, name: str, report: lastgood.Repaired, *, undo: bo
     for space, reason in report.left.items():
         out.say(f"left: {space}: {reason}")
     if not undo and not dry_run and (report.changed or report.earlier):
-        out.say(f"undo it: lastgood repair {shell_word(name)} --undo")
+        out.say(f"undo it: lastgood repair {shell_quote(name)} --undo")

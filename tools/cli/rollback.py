@@ -18,14 +18,12 @@ import msgspec
 
 import lastgood
 from lastgood.answers import SpaceMended, StateDiff
-from lastgood.moments import time_of
+from lastgood.moments import parse_time_expression
 from lastgood.names import is_space_name
 from lastgood.rollbacks.record import UNDO_PREFIX as GROUP_UNDO_PREFIX
-from lastgood_server.tools.cli.client import Client, client_options, failure, failure_with_notes, past_guards
-from lastgood_server.tools.cli.output import Output, counted, moment, named, notice, shell_word, size_text
-from lastgood_server.tools.cli.refs import (
+from lastgood_server.tools.cli.argument_types import (
     MOMENT,
-    NATURAL,
+    NON_NEGATIVE,
     SPACE,
     SPACE_AT,
     SPACE_OR_MOMENT,
@@ -36,8 +34,18 @@ from lastgood_server.tools.cli.refs import (
     means_space,
     with_moment,
 )
+from lastgood_server.tools.cli.client import Client, client_options, failure_with_notes, retry_while_guarded, to_failure
+from lastgood_server.tools.cli.output import (
+    Output,
+    format_count,
+    format_moment,
+    labelled_fields,
+    print_notices,
+    shell_quote,
+    size_text,
+)
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
-from lastgood_server.tools.cli.state import change_text, fetch_diff, print_diff, tell_other_authors
+from lastgood_server.tools.cli.state import change_text, fetch_diff, print_diff, print_other_authors
 
 ITEMS_SHOWN_MAX: Final = 20  # in each list of spaces, prefixes or authors
 CLI_PROGRAM: Final = "lastgood"  # the program that is recorded as the author of this command's changes
@@ -65,10 +73,10 @@ _single_use_option = partial(click.option, multiple=True, callback=_single_value
 @click.argument("space", metavar="[SPACE]", type=SPACE_OR_MOMENT, required=False)
 @click.argument("target", metavar="[MOMENT]", type=MOMENT, required=False)
 @click.option("--prefix", default=None, help="Atomically roll back all spaces with this prefix.")
-@click.option("--lvc", type=NATURAL, default=None, help="Roll back to this version (LVC).")
+@click.option("--lvc", type=NON_NEGATIVE, default=None, help="Roll back to this version (LVC).")
 @click.option("--update", default=None, metavar="LABEL|ID", help="Roll back to before this update, confirmed or not.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
+@click.option("--if-lvc", type=NON_NEGATIVE, default=None, help="Refuse unless the space is at this version (LVC).")
 @click.option("--keep-new", is_flag=True, help="With multiple spaces: keep those created after the target moment.")
 @click.option(
     "--or-before",
@@ -222,7 +230,7 @@ def _roll_back_space(
             fresh_handle = await store.space(space)  # The rollback of a guard may have changed the epoch.
             return await fresh_handle.rollback(absolute_target, lvc=lvc, if_lvc=if_lvc, reason=reason, update=update)
 
-        return await past_guards(store, attempt)
+        return await retry_while_guarded(store, attempt)
 
     report = client.run(roll_back)
     if isinstance(report, lastgood.DryRun):
@@ -265,7 +273,7 @@ def _print_space_report(
     else:
         fields = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
         time_rows = [("back to", target_time)] if target_time is not None and report.snapshot is None else []
-        out.facts([("space", space), *time_rows, *named(report, fields)])
+        out.labelled_values([("space", space), *time_rows, *labelled_fields(report, fields)])
         _print_undone_count(out, "changes undone", report)
     if report.left_snapshot is not None:  # the snapshot of the state before the rollback
         out.say(f"undo it: lastgood rollback {space} {report.left_snapshot}")
@@ -274,21 +282,21 @@ def _print_space_report(
 def _undone_text(count: int, *, dry_run: bool = False) -> str:
     if not count:
         return ""
-    return f"; {counted(count, 'change')} {'would be ' if dry_run else ''}undone"
+    return f"; {format_count(count, 'change')} {'would be ' if dry_run else ''}undone"
 
 
 def _bulk_summary(report: lastgood.SpacesRolledBack, destination: str | None, *, dry_run: bool) -> str:
     would_be = "would be " if dry_run else ""
-    text = f"{counted(report.changed, 'space')} {would_be}rolled back"
+    text = f"{format_count(report.changed, 'space')} {would_be}rolled back"
     if destination:
         text += f" to {destination}"
     if report.earlier:
         text += f" ({report.earlier:,} of them to an earlier state)"
     text += _undone_text(report.writes or 0, dry_run=dry_run)
     if report.made:
-        text += f"; {counted(report.made, 'newer space')} {would_be}deleted"
+        text += f"; {format_count(report.made, 'newer space')} {would_be}deleted"
     if report.restored:
-        text += f"; {counted(report.restored, 'deleted space')} {would_be}restored"
+        text += f"; {format_count(report.restored, 'deleted space')} {would_be}restored"
     return text
 
 
@@ -301,7 +309,7 @@ async def _open_existing_space(store: lastgood.Store, name: str) -> lastgood.Spa
             if deleted_space.name == name:
                 remedy = f"run `lastgood space restore {name}` before rolling it back"
                 raise lastgood.NotFound(
-                    f"space {name!r} was deleted at {moment(deleted_space.deleted)}: {remedy}"
+                    f"space {name!r} was deleted at {format_moment(deleted_space.deleted)}: {remedy}"
                 ) from None
         raise
 
@@ -320,9 +328,9 @@ async def _reject_ambiguous_label(store: lastgood.Store, target: str | None) -> 
     """Raises Conflict if `target` is a label of several prefixes, because the API would silently use the newest."""
     if target is None or not target.startswith("@") or target.startswith(UNDO_LABEL_PREFIX):
         return
-    prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=target))).prefixes or []
+    prefixes = (await retry_while_guarded(store, lambda: store.rollback_dry_run(to=target))).prefixes or []
     if len(prefixes) > 1:
-        choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:ITEMS_SHOWN_MAX])
+        choices = " or ".join(f"--prefix {shell_quote(prefix)}" for prefix in prefixes[:ITEMS_SHOWN_MAX])
         raise lastgood.Conflict(f"snapshots {target} were taken of several prefixes; select one with {choices}")
 
 
@@ -335,7 +343,7 @@ async def _warn_of_ambiguous_update(store: lastgood.Store, label: str) -> None:
             f"only the newest update {label!r} (ID {updates[0].id}) is selected. Other spaces had separate updates "
             "with that label"
         )
-        notice({"notice": f"{text}; select them with --prefix"})
+        print_notices({"notice": f"{text}; select them with --prefix"})
 
 
 def _run_rollback(
@@ -364,7 +372,7 @@ def _run_rollback(
         )
         if has_groups:
             message = "the current group may still complete; repeat the command within an hour to continue"
-        raise failure(lastgood.UnknownOutcome(message)) from None
+        raise to_failure(lastgood.UnknownOutcome(message)) from None
 
 
 def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **options: Any) -> None:
@@ -381,7 +389,7 @@ def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, d
         if dry_run:
             return await store.rollback_dry_run(prefix, **options)
         options["to"], _ = await make_absolute(store, options["to"])
-        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **options))
+        return await retry_while_guarded(store, lambda: store.rollback(prefix, reason=reason, **options))
 
     report = _run_rollback(client, roll_back, "looking up past states", dry_run=dry_run)
 
@@ -395,7 +403,9 @@ def _roll_back_many(client: Client, prefix: str | None, reason: str | None, *, d
 
 
 def _print_bulk_report(out: Output, report: lastgood.SpacesRolledBack, *, dry_run: bool) -> None:
-    target_time = None if report.to is None else local_time_text(time_of(report.to, datetime.now().astimezone()))
+    target_time = (
+        None if report.to is None else local_time_text(parse_time_expression(report.to, datetime.now().astimezone()))
+    )
     if out.terminal:
         out.paragraph(_bulk_summary(report, target_time or report.to, dry_run=dry_run))
     else:
@@ -405,7 +415,7 @@ def _print_bulk_report(out: Output, report: lastgood.SpacesRolledBack, *, dry_ru
         counts = report.changed, report.writes, report.made, report.restored
         time_rows = [] if target_time is None else [("back to", target_time)]
         earlier_rows = [("to a state before that", report.earlier)] if report.earlier else []
-        out.facts([*time_rows, *zip(labels, counts, strict=True), *earlier_rows])
+        out.labelled_values([*time_rows, *zip(labels, counts, strict=True), *earlier_rows])
     _print_authors(out, report)
     if report.deleted:
         _print_deleted_spaces(out, report, report.deleted, dry_run=dry_run)
@@ -454,8 +464,8 @@ def _roll_back_selected(
         if not has_groups:
             options["to"], _ = await make_absolute(store, options["to"])
         if dry_run:
-            return await past_guards(store, lambda: store.rollback_dry_run(prefix, **options))
-        return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **options))
+            return await retry_while_guarded(store, lambda: store.rollback_dry_run(prefix, **options))
+        return await retry_while_guarded(store, lambda: store.rollback(prefix, reason=reason, **options))
 
     report = _run_rollback(client, roll_back, "searching for matching spaces", dry_run=dry_run, has_groups=has_groups)
     client.out.document(report, lambda: _print_selective_report(client.out, report, options, client.cluster))
@@ -481,7 +491,7 @@ def _print_selective_report(
     if report.unknown_paths:
         out.say(f"no state has a value to compare at: {', '.join(report.unknown_paths)}")
     if not report.changed:
-        tell_other_authors(out, report.other_authors or [])
+        print_other_authors(out, report.other_authors or [])
     if report.writes:
         subject = f"changes of {path}" if path else "changes"
         verb = "to undo" if report.dry_run else "undone"
@@ -496,7 +506,7 @@ def _print_selective_report(
     if report.undo is not None:
         command = f"lastgood rollback {report.undo}"
         if path:  # Repeating --only makes the command correct at every feature level.
-            command += f" --only {shell_word(path)}"
+            command += f" --only {shell_quote(path)}"
         if cluster and report.groups:
             command += f" --cluster {cluster}"
         out.say(f"undo it: {command}")
@@ -530,7 +540,7 @@ def _print_skipped_matches(out: Output, entries: list[str]) -> None:
 def _preview_line(preview: SpaceMended) -> str:
     """Describes what a selective rollback would change in one space, and where the restored values come from."""
     changes = ", ".join(map(change_text, preview.changes)) + (" …" if preview.more else "")
-    time = f", as of {moment(preview.at)}" if preview.at else ""
+    time = f", as of {format_moment(preview.at)}" if preview.at else ""
     if preview.versions:  # No single moment has all these values.
         return f"{preview.space}   {changes}, from {preview.versions} versions"
     if not changes:
@@ -573,7 +583,7 @@ def _print_authors(
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")
 @click.argument("space", type=SPACE)
-@click.option("--from-seq", type=NATURAL, default=0, help="Begin with this log_seq.")
+@click.option("--from-seq", type=NON_NEGATIVE, default=0, help="Begin with this log_seq.")
 @click.option("--limit", type=Integer(1), default=None, help="Maximum number of records to show.")
 @client_options
 def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:

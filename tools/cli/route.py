@@ -16,9 +16,9 @@ import click
 
 import lastgood
 from lastgood.routes import nginx
-from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, shell_word
-from lastgood_server.tools.cli.refs import SIMPLE_NAME
+from lastgood_server.tools.cli.argument_types import SIMPLE_NAME
+from lastgood_server.tools.cli.client import Client, Failure, as_usage_error, client_options
+from lastgood_server.tools.cli.output import Output, shell_quote
 from lastgood_server.wal.disk import RealDisk, install_file
 
 PERCENT = click.FloatRange(0, 100)
@@ -54,7 +54,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
         return
     targets = {rules.default, *(cohort.target for cohort in rules.cohorts), *(share.target for share in rules.weights)}
     if version not in targets:
-        command = f"lastgood route start {service} {shell_word(version)} --percent 10"
+        command = f"lastgood route start {service} {shell_quote(version)} --percent 10"
         click.echo(f"{version} already exists but receives no traffic; run `{command}` to route users to it", err=True)
 
 
@@ -236,7 +236,7 @@ def render_nginx(
         raise click.UsageError("--watch and --reload need --output")
     if output is not None and os.path.exists(output) and not os.path.isfile(output):
         raise click.UsageError(f"--output {output} is not a regular file; omit --output to print the route")
-    with wrong_usage(ValueError, what="--reload: "):
+    with as_usage_error(ValueError, what="--reload: "):
         if reload_command is not None and not shlex.split(reload_command):
             raise ValueError("the command is empty")
     variables: dict[str, str] = {}

@@ -12,12 +12,12 @@ import msgspec
 import lastgood
 from lastgood import answers, requests
 from lastgood_server.cluster.storage.skips import read_halt
-from lastgood_server.tools.cli.client import Client, Failure, failure, make_client, raw_client_options
-from lastgood_server.tools.cli.members import MEMBER
-from lastgood_server.tools.cli.output import announced, shell_word
-from lastgood_server.tools.cli.refs import Integer
+from lastgood_server.tools.cli.argument_types import Integer
+from lastgood_server.tools.cli.client import Client, Failure, make_client, raw_client_options, to_failure
+from lastgood_server.tools.cli.members import MEMBER_ID
+from lastgood_server.tools.cli.output import announce_if_slow, shell_quote
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
-from lastgood_server.tools.localfiles import last_folder
+from lastgood_server.tools.localfiles import last_cluster_directory
 from lastgood_server.wal.disk import RealDisk
 
 RETRY_PAUSE_S: Final = 0.2
@@ -32,7 +32,7 @@ RETRY_PAUSE_S: Final = 0.2
     "--without",
     multiple=True,
     metavar="ID",
-    type=MEMBER,
+    type=MEMBER_ID,
     help="Proceed even though this member may have applied the entry. "
     "If it has acknowledged the entry's writes, skipping loses them.",
 )
@@ -61,10 +61,10 @@ def skip(
     client = make_client(endpoints, token_file, cacert, timeout_s, as_json)
     request = requests.SkipEntry(entry=entry, copy=copy, without=[*without], all_updates=all_updates, dry_run=dry_run)
     try:
-        with announced(f"waiting for the nodes that have halted at entry {entry}"):
+        with announce_if_slow(f"waiting for the nodes that have halted at entry {entry}"):
             response = asyncio.run(_skip_with_retries(client, request))
     except (lastgood.LastgoodError, LocalClusterError, OSError) as error:
-        raise failure(error) from None
+        raise to_failure(error) from None
 
     def print_text() -> None:
         for line in _report_lines(response, dry_run):
@@ -130,7 +130,7 @@ async def _require_unapplied(client: Client, entry: int) -> None:
 
 def _start_halted(entry: int) -> list[str]:
     """Starts the local nodes that have halted at this entry. Returns their IDs, even if they were already running."""
-    directory = last_folder()
+    directory = last_cluster_directory()
     if directory is None:
         return []
     cluster = LocalCluster(directory)
@@ -157,7 +157,7 @@ def _report_lines(response: answers.SkippedEntry, dry_run: bool) -> list[str]:
         if response.operations > len(response.named):
             summary += f" and {response.operations - len(response.named)} more"
     return [summary] + [
-        f"update {update.id} ({shell_word(update.label)}) {tense} NOT rolled back: it ends as confirmed, and its "
+        f"update {update.id} ({shell_quote(update.label)}) {tense} NOT rolled back: it ends as confirmed, and its "
         f"changes stay. `lastgood update show {update.id}` names its spaces"
         for update in response.not_rolled_back
     ]

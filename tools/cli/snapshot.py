@@ -9,10 +9,10 @@ from msgspec import UNSET
 
 import lastgood
 from lastgood.requests import SnapshotKind
-from lastgood_server.tools.cli.client import Client, client_options, first
-from lastgood_server.tools.cli.output import Output, counted, size_text
-from lastgood_server.tools.cli.refs import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
-from lastgood_server.tools.cli.update import tell_on_trial
+from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
+from lastgood_server.tools.cli.client import Client, client_options, limit_items
+from lastgood_server.tools.cli.output import Output, format_count, size_text
+from lastgood_server.tools.cli.update import warn_of_open_updates
 
 
 @click.group(epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0")
@@ -55,7 +55,7 @@ def create(
 
     async def take_snapshots(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
         if label is not None:
-            await tell_on_trial(store, spaces, prefix)
+            await warn_of_open_updates(store, spaces, prefix)
         if is_bulk:
             names = None if prefix is not None else spaces
             return await store.snapshot_many(names, prefix=prefix, label=label, **options)
@@ -102,13 +102,13 @@ def list_(
     label = label and label.removeprefix("@")
 
     async def list_for_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
-        return [row async for row in first(store.snapshots(prefix or "", label=label, kind=kind), limit)]
+        return [row async for row in limit_items(store.snapshots(prefix or "", label=label, kind=kind), limit)]
 
     async def list_for_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
         matches = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
-        return [row async for row in first(matches, limit)]
+        return [row async for row in limit_items(matches, limit)]
 
-    snapshots = client.run(list_for_prefix) if space is None else client.on(space, list_for_space)
+    snapshots = client.run(list_for_prefix) if space is None else client.run_on_space(space, list_for_space)
     client.out.document(snapshots, lambda: _print_table(client.out, snapshots, with_space=space is None))
 
 
@@ -119,7 +119,7 @@ def list_(
 def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
     """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
     space, ref = _select_snapshot(space_at, ref)
-    snapshot = client.on(space, lambda handle: handle.get_snapshot(ref))
+    snapshot = client.run_on_space(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
 
 
@@ -133,7 +133,7 @@ def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None,
     space, from_ref, to_ref = compared_moments(space_at, from_ref, to_ref)
     base = str(SNAPSHOT.convert(from_ref, None, None))
     target = None if to_ref == "live" else str(SNAPSHOT.convert(to_ref, None, None))
-    page_diff = client.on(space, lambda handle: handle.diff(base, target))
+    page_diff = client.run_on_space(space, lambda handle: handle.diff(base, target))
 
     def print_text() -> None:
         page_count = f"{page_diff.pages_changed} page{'' if page_diff.pages_changed == 1 else 's'}"
@@ -152,7 +152,7 @@ def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None,
 def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
     """Keep a snapshot until it is unpinned."""
     space, ref = _select_snapshot(space_at, ref)
-    snapshot = client.on(space, lambda handle: handle.pin(ref, holder))
+    snapshot = client.run_on_space(space, lambda handle: handle.pin(ref, holder))
     client.out.line(snapshot, f"snapshot {snapshot.id} is pinned by {', '.join(snapshot.pins)}")
 
 
@@ -169,7 +169,7 @@ def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, hol
         snapshot_before = await handle.get_snapshot(ref)
         return holder in snapshot_before.pins, await handle.unpin(snapshot_before.id, holder)
 
-    had_pin, snapshot = client.on(space, remove_pin)
+    had_pin, snapshot = client.run_on_space(space, remove_pin)
     pin_status = f"is still pinned by {', '.join(snapshot.pins)}" if snapshot.pins else "is not pinned any more"
     if not had_pin:
         pin_status = f"had no pin of {holder!r}, and {pin_status}" if snapshot.pins else "was not pinned"
@@ -191,7 +191,7 @@ def delete(client: Client, space_at: tuple[str, str | None], ref: str | None) ->
         is_in_undo_log = (await handle.info()).undo_from_lvc <= lvc
         return f"; `lastgood rollback {space} lvc:{lvc}` can still restore that state" if is_in_undo_log else ""
 
-    restore_hint = client.on(space, delete_snapshot)
+    restore_hint = client.run_on_space(space, delete_snapshot)
     client.out.line({"space": space, "deleted": ref}, f"deleted snapshot {ref} of {space}{restore_hint}")
 
 
@@ -206,9 +206,13 @@ def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple
 def _summary(snapshots: list[lastgood.Snapshot]) -> str:
     label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
     if len(snapshots) != 1:
-        return f"took snapshots of {counted(len(snapshots), 'space')}{label}"
+        return f"took snapshots of {format_count(len(snapshots), 'space')}{label}"
     snapshot = snapshots[0]
-    pages = counted(snapshot.pages, "page") if snapshot.kind == "full" else counted(snapshot.dirty_pages, "dirty page")
+    pages = (
+        format_count(snapshot.pages, "page")
+        if snapshot.kind == "full"
+        else format_count(snapshot.dirty_pages, "dirty page")
+    )
     pin_note = ", pinned" if snapshot.pins else ""
     return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{pin_note}"
 

@@ -11,9 +11,9 @@ import click
 import msgspec
 
 import lastgood
-from lastgood_server.tools.cli.client import Client, client_options, first, together
-from lastgood_server.tools.cli.output import Output, named, rough_time, size_text
-from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration, Integer, Ttl
+from lastgood_server.tools.cli.argument_types import BYTES, NON_NEGATIVE, SPACE, SPACE_AT, Duration, Integer, Ttl
+from lastgood_server.tools.cli.client import Client, client_options, combine_options, limit_items
+from lastgood_server.tools.cli.output import Output, format_local_time, labelled_fields, size_text
 
 
 @click.group(epilog="\b\nExample:\n  lastgood space create room-17 --page-size 8192")
@@ -21,7 +21,7 @@ def space() -> None:
     """Create, list, show, change and delete spaces."""
 
 
-_policy_options = together(
+_policy_options = combine_options(
     click.option(
         "--dirty-ratio",
         type=click.FloatRange(0, 1, min_open=True),
@@ -131,7 +131,7 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
         overrides["ttl_s"] = None
     if not overrides:
         raise click.UsageError("specify a setting to change, such as --ring 32")
-    info = client.on(name, lambda handle: handle.set_policy(lastgood.Policy(**overrides)))  # type: ignore[arg-type]
+    info = client.run_on_space(name, lambda handle: handle.set_policy(lastgood.Policy(**overrides)))  # type: ignore[arg-type]
     settings = ", ".join(f"{key} = {_setting_text(key, getattr(info.policy, key))}" for key in overrides)
     client.out.result(info, f"changed the policy of {name}: {settings}", lambda: _print_space(client.out, info))
     if "ttl_s" in overrides:
@@ -210,13 +210,13 @@ def show(client: Client, name: str) -> None:
 def _retention_rows(retention: lastgood.Reach | None) -> list[tuple[str, str | None]]:
     """Describes when the history starts at each resolution. Of those that start together, only the finest is shown."""
     starts = {} if retention is None else msgspec.structs.asdict(retention)
-    finest_by_start = {rough_time(start): resolution for resolution, start in reversed(starts.items()) if start}
+    finest_by_start = {format_local_time(start): resolution for resolution, start in reversed(starts.items()) if start}
     return [(f"each {resolution} since", start) for start, resolution in reversed(finest_by_start.items())]
 
 
 @space.command("delete", epilog="\b\nExample:\n  lastgood space delete room-17")
 @click.argument("name", type=SPACE)
-@click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
+@click.option("--if-lvc", type=NON_NEGATIVE, default=None, help="Refuse unless the space is at this version (LVC).")
 @client_options
 def delete(client: Client, name: str, if_lvc: int | None) -> None:
     """Delete a space and its snapshots. `lastgood space restore` can restore spaces of up to 1 GiB for a week."""
@@ -232,7 +232,7 @@ def delete(client: Client, name: str, if_lvc: int | None) -> None:
 
 async def _restore_hint(store: lastgood.Store, name: str) -> str:
     with suppress(lastgood.LastgoodError):  # Older releases do not retain deleted spaces.
-        async for deleted_space in first(store.deleted_spaces(name), 100):
+        async for deleted_space in limit_items(store.deleted_spaces(name), 100):
             if deleted_space.name != name:
                 continue
             cluster = await store.cluster()
@@ -299,8 +299,8 @@ def _print_space(out: Output, info: lastgood.SpaceInfo, *extra_rows: tuple[str, 
     policy = msgspec.structs.asdict(info.policy)
     if out.terminal:
         policy_rows = [(f"policy.{name}", _setting_text(name, value)) for name, value in policy.items()]
-        rows = named(info, fields.removesuffix(" policy"), size=size_text, page_size=size_text)
-        out.facts([*rows, *extra_rows, *policy_rows])
+        rows = labelled_fields(info, fields.removesuffix(" policy"), size=size_text, page_size=size_text)
+        out.labelled_values([*rows, *extra_rows, *policy_rows])
         return
     policy_text = " ".join(f"{name}={value}" for name, value in policy.items())
-    out.facts([*named(info, fields, policy=lambda _: policy_text), *extra_rows])
+    out.labelled_values([*labelled_fields(info, fields, policy=lambda _: policy_text), *extra_rows])

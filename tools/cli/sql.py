@@ -16,9 +16,9 @@ import click
 import lastgood
 import lastgood.sqlite
 from lastgood.store import SyncStore
-from lastgood_server.tools.cli.client import Client, Failure, client_options, failure
-from lastgood_server.tools.cli.output import Output, announced, cut
-from lastgood_server.tools.cli.refs import SPACE_AT
+from lastgood_server.tools.cli.argument_types import SPACE_AT
+from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
+from lastgood_server.tools.cli.output import Output, announce_if_slow, truncate_text
 from lastgood_server.tools.cli.sqldiff import (
     BEFORE_SCHEMA,
     RowChange,
@@ -67,7 +67,7 @@ def sql(
         style.headers = True
     try:
         with SyncStore(client.connect()) as store:
-            with announced(client.waiting):
+            with announce_if_slow(client.waiting_message):
                 db = lastgood.sqlite.connect(
                     store, name, at=None if diff else moment, create=False, follow=is_interactive
                 )
@@ -137,7 +137,9 @@ def _as_utf8(argument: str) -> str:
 def _to_failure(error: BaseException, local: bool) -> Failure:
     """Converts an error into the command's `Failure`. Prefers the cluster's error if that was the cause."""
     cause = error.__cause__ if isinstance(error.__cause__, lastgood.LastgoodError) else error
-    return failure(cause, local=local) if isinstance(cause, lastgood.LastgoodError) else Failure(str(cause), code="sql")
+    return (
+        to_failure(cause, local=local) if isinstance(cause, lastgood.LastgoodError) else Failure(str(cause), code="sql")
+    )
 
 
 def _statement_failure(error: ScriptFailed, is_script: bool, local: bool) -> Failure:
@@ -212,4 +214,4 @@ def _column_change_text(change: RowChange) -> str:
 
 
 def _short_literal(value: Any) -> str:
-    return cut(literal(value))
+    return truncate_text(literal(value))

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NamedTuple
 import apsw
 import msgspec
 
-from lastgood.sqlite.texts import answer
+from lastgood.sqlite.texts import run_statement
 from lastgood_server.tools.cli.sqlformat import quote_identifier
 
 BEFORE_SCHEMA = "before"  # schema name of the earlier database
@@ -128,7 +128,7 @@ def _unmatched_rows(
         query += (
             f" where not exists (select 1 from {other.qualified_name} two where {_key_match_condition(table.keys)})"
         )
-    for row in answer(db, query, errors="backslashreplace").rows:
+    for row in run_statement(db, query, errors="backslashreplace").rows:
         key, values = _split_row(table, table.columns, row)
         if change == "added":
             yield RowChange(table.name, change, key, after=values)
@@ -148,7 +148,7 @@ def _changed_rows(db: apsw.Connection, old: Table, new: Table) -> Iterator[RowCh
     )
     join_clause = f"{old.qualified_name} one join {new.qualified_name} two on {_key_match_condition(old.keys)}"
     query = f"select {', '.join(key_terms + value_terms)} from {join_clause} where {any_value_differs}"
-    for row in answer(db, query, errors="backslashreplace").rows:
+    for row in run_statement(db, query, errors="backslashreplace").rows:
         key, before = _split_row(old, columns, row)
         after = dict(zip(columns, row[len(key_terms) + len(columns) :], strict=True))
         changed_columns = [

@@ -14,7 +14,7 @@ import apsw
 import apsw.unicode
 import msgspec
 
-from lastgood_server.tools.cli.output import for_stdout, readable
+from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout
 
 Row = tuple[Any, ...]
 
@@ -118,7 +118,7 @@ class Style:
                 text = encode([dict(zip(names, row, strict=True)) for row in batch])
             except UnicodeEncodeError:
                 text = encode([dict(zip(names, map(_replace_invalid_utf8, row), strict=True)) for row in batch])
-            yield for_stdout(text.decode())
+            yield escape_json_for_stdout(text.decode())
 
     def _format_json(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         prefix = "["
@@ -242,7 +242,7 @@ def _escape_controls(values: Sequence[str]) -> Sequence[str]:
     """Escapes line breaks and control characters, which a terminal would interpret."""
     if "".join(values).isprintable():
         return values
-    return [readable(value).replace("\t", "\\t") for value in values]
+    return [escape_controls(value).replace("\t", "\\t") for value in values]
 
 
 def _blob_as_hex(value: bytes) -> str:

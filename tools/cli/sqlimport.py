@@ -16,7 +16,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from lastgood_server.tools.cli.output import cut
+from lastgood_server.tools.cli.output import truncate_text
 from lastgood_server.tools.cli.sqlformat import quote_identifier
 
 Row = list[str | None]
@@ -158,7 +158,8 @@ def _reject_lossy_values(rows: Iterable[tuple[int, Row]], is_any_by_column: dict
         for index, name in any_columns:
             if (value := row[index]) and _is_lossy_as_number(value):
                 raise BadCsv(
-                    f"line {line}: column {name} is ANY and would convert {cut(value)!r} to a number; use a TEXT "
+                    f"line {line}: "
+                    f"column {name} is ANY and would convert {truncate_text(value)!r} to a number; use a TEXT "
                     "column, or NUMERIC if you want the conversion"
                 )
         yield row

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Final, TextIO
 import apsw
 import apsw.unicode
 
-from lastgood.sqlite.texts import answer
+from lastgood.sqlite.texts import run_statement
 from lastgood_server.tools.cli.sqlformat import (
     UNDECODED_BYTE,
     Style,
@@ -131,7 +131,7 @@ class SqlRunner:
 
     def run(self, sql: str, bindings: Any = None) -> None:
         """Runs one statement and prints its result. Raises apsw.Error."""
-        columns, rows, is_readonly = answer(self.db, require_utf8(sql), bindings)
+        columns, rows, is_readonly = run_statement(self.db, require_utf8(sql), bindings)
         if columns == QUERY_PLAN_COLUMNS:
             self.stdout.writelines(format_query_plan(rows))
         elif columns:

@@ -17,8 +17,8 @@ import apsw
 import apsw.ext
 import apsw.shell
 
-from lastgood.sqlite.texts import answer
-from lastgood_server.tools.cli.output import cut, readable
+from lastgood.sqlite.texts import run_statement
+from lastgood_server.tools.cli.output import escape_controls, truncate_text
 from lastgood_server.tools.cli.sqlformat import MODES, Style, literal, quote_identifier
 from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, SeparatorDetector, declared_separator, import_csv
 from lastgood_server.tools.cli.sqlscript import (
@@ -168,7 +168,7 @@ class Shell(apsw.shell.Shell):
             raise self.Error("expected .import FILE TABLE") from None
 
         def warn(text: str) -> None:
-            self.stderr.write(readable(f"{arguments.file} {text}") + "\n")
+            self.stderr.write(escape_controls(f"{arguments.file} {text}") + "\n")
 
         style = self.runner.style
         separator = "," if arguments.csv else style.column_separator
@@ -193,7 +193,9 @@ class Shell(apsw.shell.Shell):
             except BadCsv as error:
                 raise self.Error(f"{arguments.file}: {error}") from None
         for column, value in text_columns.items():
-            self.stderr.write(readable(f"column {column} is TEXT, so that {cut(value)!r} stays as written") + "\n")
+            self.stderr.write(
+                escape_controls(f"column {column} is TEXT, so that {truncate_text(value)!r} stays as written") + "\n"
+            )
         self.runner.record_completion(changed=True)
 
 
@@ -238,7 +240,7 @@ def _dump(db: apsw.Connection, patterns: Sequence[str]) -> Iterator[str]:
         columns = [
             column for (column,) in db.execute("select name from pragma_table_xinfo(?) where hidden = 0", (name,))
         ]
-        content = answer(db, f"select {', '.join(map(quote_identifier, columns))} from {quote_identifier(name)}")
+        content = run_statement(db, f"select {', '.join(map(quote_identifier, columns))} from {quote_identifier(name)}")
         yield from Style("insert", table=name).format(content.columns, content.rows)
     other_objects_query = (
         f"select sql from sqlite_schema where type <> 'table' and {condition} order by type desc, rowid"

@@ -15,16 +15,14 @@ import msgspec
 
 import lastgood
 from lastgood.answers import FieldChange, FieldLog, FieldValue, ListedState, StateDiff, StatePage, Written
-from lastgood.connection.calls import PAGE
-from lastgood.connection.http_client import Reply
+from lastgood.connection.calls import LISTING_LIMIT_MAX
+from lastgood.connection.http_client import HttpResponse
 from lastgood.listings import StateListing
 from lastgood.memento import exact
-from lastgood.names import pointer
+from lastgood.names import to_json_pointer
 from lastgood.requests import ListStates
-from lastgood_server.cluster.units import check_names, decode_text
-from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, author, counted, cut, json_text, moment, readable, shell_word, warn
-from lastgood_server.tools.cli.refs import (
+from lastgood_server.cluster.units import decode_text, reject_duplicate_names
+from lastgood_server.tools.cli.argument_types import (
     MOMENT,
     MOMENT_OR_LIVE,
     SPACE,
@@ -32,6 +30,18 @@ from lastgood_server.tools.cli.refs import (
     Integer,
     compared_moments,
     with_moment,
+)
+from lastgood_server.tools.cli.client import Client, Failure, as_usage_error, client_options
+from lastgood_server.tools.cli.output import (
+    Output,
+    escape_controls,
+    format_author,
+    format_count,
+    format_moment,
+    json_text,
+    shell_quote,
+    truncate_text,
+    warn,
 )
 from lastgood_server.tools.cli.state_import import JSON_HEADERS, import_
 from lastgood_server.tools.cli.state_table import StateTable
@@ -59,7 +69,7 @@ state.add_command(import_)
 def show(client: Client, space: tuple[str, str | None], path: str, at: str | None) -> None:
     """Show the current or a past state, or only the field at PATH (such as players/ann/gold)."""
     name, past_moment = with_moment(space, at)
-    params = {"path": pointer(path)}
+    params = {"path": to_json_pointer(path)}
 
     async def fetch_state(store: lastgood.Store) -> bytes:
         cluster = await store.home(name)
@@ -79,7 +89,7 @@ def show(client: Client, space: tuple[str, str | None], path: str, at: str | Non
 
 def _moment_hint(space: str, path: str) -> str:
     """A separate `@word` is a path, because fields such as `@type` exist."""
-    return f"{path!r} was read as a path. For a past state, write {shell_word(space + path)}"
+    return f"{path!r} was read as a path. For a past state, write {shell_quote(space + path)}"
 
 
 @state.command("list", epilog="\b\nExample:\n  lastgood state list --prefix player- --where 'gold > 100' gold")
@@ -97,7 +107,9 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
     """
     if len(where) > 1:
         raise click.UsageError("--where can be given only once; combine conditions with `and` or `or`")
-    request = ListStates(prefix=prefix, where=where[0] if where else None, path=pointer(path), limit=PAGE)
+    request = ListStates(
+        prefix=prefix, where=where[0] if where else None, path=to_json_pointer(path), limit=LISTING_LIMIT_MAX
+    )
 
     async def print_states(store: lastgood.Store) -> None:
         listing = StateListing(store, request, exact.decoder(StatePage))
@@ -116,14 +128,14 @@ def list_(client: Client, path: str, prefix: str, where: tuple[str, ...]) -> Non
             if client.out.terminal:
                 table.add(full_row)
                 continue
-            columns = full_row.space, full_row.etag, moment(full_row.changed) or "-", _short_json(full_row.state)
+            columns = full_row.space, full_row.etag, format_moment(full_row.changed) or "-", _short_json(full_row.state)
             client.out.line(full_row, "  ".join(columns))
         if not row_count:
             client.out.say("no matching states")
         elif client.out.terminal:
             table.flush()
-            matches = f"{row_count:,} of {counted(listing.seen, 'space')} matched"
-            client.out.say(matches if where else counted(row_count, "state"))
+            matches = f"{row_count:,} of {format_count(listing.seen, 'space')} matched"
+            client.out.say(matches if where else format_count(row_count, "state"))
         if listing.unknown:
             _warn_of_skipped_spaces(listing, request.where)
         if incomplete_count:
@@ -161,7 +173,7 @@ def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create
     """Replace the state of a space with JSON from a file (or - for stdin)."""
     if create and if_lvc is not None:
         raise click.UsageError("--create cannot be combined with --if-lvc, which requires an existing space")
-    with wrong_usage(ValueError, what=f"{file.name}: "):
+    with as_usage_error(ValueError, what=f"{file.name}: "):
         body = decode_text(file.read()).encode()
 
     async def replace(store: lastgood.Store) -> Written:
@@ -216,7 +228,7 @@ def edit(client: Client, space: str) -> None:
     If another client saves while you are editing, the command fails and keeps your edits in a file.
     """
 
-    async def fetch_state(store: lastgood.Store) -> Reply:
+    async def fetch_state(store: lastgood.Store) -> HttpResponse:
         cluster = await store.home(space)
         return await cluster.door.request("GET", _state_url(space))
 
@@ -240,7 +252,7 @@ def edit(client: Client, space: str) -> None:
         _print_saved(client, space, save_result)
 
 
-def _edit_and_save(client: Client, space: str, file: Path, original: Reply) -> Written | None:
+def _edit_and_save(client: Client, space: str, file: Path, original: HttpResponse) -> Written | None:
     """Lets the user edit the state until it can be saved, or the user gives up. Returns None if it has not changed."""
 
     async def replace(store: lastgood.Store) -> Written | lastgood.BadRequest:
@@ -253,7 +265,7 @@ def _edit_and_save(client: Client, space: str, file: Path, original: Reply) -> W
         click.edit(filename=str(file))
         try:
             text = decode_text(file.read_bytes())
-            check_names(text)
+            reject_duplicate_names(text)
             body = text.encode()
             if _normalize_json(body) == _normalize_json(original.body):
                 return None
@@ -264,7 +276,7 @@ def _edit_and_save(client: Client, space: str, file: Path, original: Reply) -> W
             if isinstance(save_result, Written):
                 return save_result
             problem = save_result.detail
-        click.echo(readable(f"{file.name} cannot be saved: {problem}"), err=True)
+        click.echo(escape_controls(f"{file.name} cannot be saved: {problem}"), err=True)
         click.confirm("Edit it again?", default=True, abort=True, err=True)
 
 
@@ -312,7 +324,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
     name, start_moment = space
 
     async def print_log(store: lastgood.Store) -> None:
-        shows_differences = client.out.terminal and not pointer(path)
+        shows_differences = client.out.terminal and not to_json_pointer(path)
         values_max = limit + 1 if limit and shows_differences else limit  # the last save needs the state before it
         newer: FieldValue | None = None
         count = 0
@@ -332,13 +344,13 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
             client.out.say(f"no history was found for {path or 'a state'}")
         elif shows_differences and count != values_max:
             client.out.say(_log_line(newer))
-            client.out.say(f"  oldest state: {cut(_short_json(newer.value), 60)}")
+            client.out.say(f"  oldest state: {truncate_text(_short_json(newer.value), 60)}")
 
     client.run(print_log)
 
 
 def _log_line(entry: FieldValue, value: str = "", *, is_compact: bool = True) -> str:
-    version = f"{moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
+    version = f"{format_moment(entry.at) or 'before':<23}  lvc:{entry.lvc}"
     shows_tx_id = entry.tx_id and not _DEFAULT_TX_ID.fullmatch(entry.tx_id)
     if is_compact and _SDK_TX_ID.fullmatch(entry.tx_id or ""):  # The line has to fit into 80 columns.
         shows_tx_id = False
@@ -348,7 +360,7 @@ def _log_line(entry: FieldValue, value: str = "", *, is_compact: bool = True) ->
         columns.append(value)
     if shows_tx_id:
         columns.append(f"({entry.tx_id})")
-    if author_name := author(entry):
+    if author_name := format_author(entry):
         columns.append(f"by {author_name}")
     return "  ".join(columns)
 
@@ -364,7 +376,7 @@ async def _print_save(out: Output, store: lastgood.Store, space: str, older: Fie
     for change in changes[:LOGGED_FIELDS_MAX]:
         out.say(f"  {change_text(change)}")
     if len(changes) > LOGGED_FIELDS_MAX:
-        out.say(f"  … more fields: lastgood state diff {shell_word(space)} {' '.join(moments)}")
+        out.say(f"  … more fields: lastgood state diff {shell_quote(space)} {' '.join(moments)}")
 
 
 async def fetch_diff(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
@@ -379,23 +391,23 @@ async def fetch_diff(store: lastgood.Store, space: str, first: str, second: str)
 
 def print_diff(out: Output, state_diff: StateDiff) -> None:
     """Prints a line for each field: `players/ann/gold: 20 → -5`."""
-    tell_changes(out, state_diff.changes, more=state_diff.more)
+    print_field_changes(out, state_diff.changes, more=state_diff.more)
     if not state_diff.changes:
         out.say("no field differs")
 
 
-def tell_changes(out: Output, changes: list[FieldChange], *, more: bool) -> None:
+def print_field_changes(out: Output, changes: list[FieldChange], *, more: bool) -> None:
     for change in changes:
         out.say(change_text(change))
     if more:
         out.say(f"and more; these are the first {len(changes)}")
 
 
-def tell_other_authors(out: Output, names: list[str]) -> None:
+def print_other_authors(out: Output, names: list[str]) -> None:
     """Prints the other authors that the user could select with `--by`."""
     if not names:
         return
-    text = ", ".join(map(shell_word, names[:AUTHORS_SHOWN_MAX]))
+    text = ", ".join(map(shell_quote, names[:AUTHORS_SHOWN_MAX]))
     if len(names) > AUTHORS_SHOWN_MAX:
         text += f" … ({AUTHORS_SHOWN_MAX} of {len(names):,}; --json has all)"
     out.say(f"authors of other changes: {text}")
@@ -408,7 +420,7 @@ def change_text(change: FieldChange) -> str:
 
 
 def _short_json(value: object) -> str:
-    return "(none)" if value is msgspec.UNSET else cut(json_text(value))
+    return "(none)" if value is msgspec.UNSET else truncate_text(json_text(value))
 
 
 def _state_url(space: str) -> str:

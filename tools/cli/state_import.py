@@ -16,8 +16,8 @@ import lastgood
 from lastgood.answers import SaveResult, StatesSaved
 from lastgood.errors import from_problem
 from lastgood.requests import StateSave
-from lastgood_server.tools.cli.client import Client, Failure, client_options, failure
-from lastgood_server.tools.cli.output import readable
+from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
+from lastgood_server.tools.cli.output import escape_controls
 from lastgood_server.tools.documents import BadDocument, Document, Layout, read_documents
 
 BATCH_DOCUMENTS_MAX: Final = 500
@@ -69,7 +69,7 @@ def import_(client: Client, file: IO[bytes], key: str | None, value: str | None,
         try:
             await importer.run(store, read_documents(file, layout))
         except lastgood.LastgoodError as error:
-            cause = failure(error, local=client.local)
+            cause = to_failure(error, local=client.local)
             text = f"{cause.message}\n{importer.counts} so far; run the command again to continue"
             document = cause.document | msgspec.structs.asdict(importer.counts)
             raise Failure(text, exit_code=cause.exit_code, lines=True, **document) from None
@@ -161,7 +161,7 @@ class _Importer:
             self.counts.skipped += 1
         elif result.code in DOCUMENT_ERRORS:
             self.counts.failed += 1
-            click.echo(readable(f"line {line}: {result.space}: {result.detail}"), err=True)
+            click.echo(escape_controls(f"line {line}: {result.space}: {result.detail}"), err=True)
         else:
             return False
         return True

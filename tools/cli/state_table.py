@@ -9,9 +9,9 @@ from typing import Final
 from msgspec import UNSET
 
 from lastgood.answers import ListedState
-from lastgood.states.fields import ABSENT, escaped
+from lastgood.states.fields import ABSENT, escape_segment
 from lastgood_server.cluster.sandbox.where import ConditionError, parse
-from lastgood_server.tools.cli.output import Output, cut, json_text, moment
+from lastgood_server.tools.cli.output import Output, format_moment, json_text, truncate_text
 
 ROWS_MAX: Final = 1000  # a longer listing is printed as several tables, so that it need not fit into memory
 VALUE_CHARS_MIN: Final = 20
@@ -29,7 +29,7 @@ class StateTable:
 
     def add(self, row: ListedState) -> None:
         value = "(none)" if row.state is UNSET else self._matching_fields(row.state) or json_text(row.state)
-        self._rows.append((row.space, moment(row.changed), cut(value, VALUE_CHARS_MAX)))
+        self._rows.append((row.space, format_moment(row.changed), truncate_text(value, VALUE_CHARS_MAX)))
         if len(self._rows) == ROWS_MAX:
             self.flush()
 
@@ -38,7 +38,7 @@ class StateTable:
             return
         name_chars = max(len("space"), *(len(space) for space, _, _ in self._rows))
         value_chars = max(shutil.get_terminal_size().columns - name_chars - FIXED_CHARS, VALUE_CHARS_MIN)
-        rows = [(space, changed_at, cut(value, value_chars)) for space, changed_at, value in self._rows]
+        rows = [(space, changed_at, truncate_text(value, value_chars)) for space, changed_at, value in self._rows]
         self._out.table(["space", "changed", "value"], rows)
         self._rows.clear()
 
@@ -55,5 +55,5 @@ class StateTable:
                 for path in condition.paths:
                     wildcard_keys = iter(binding)
                     names = [str(next(wildcard_keys)) if name is None else name for name in path.names]
-                    fields["/".join(map(escaped, names))] = path.find(state, binding)
+                    fields["/".join(map(escape_segment, names))] = path.find(state, binding)
         return ", ".join(f"{name}: {json_text(value)}" for name, value in fields.items() if value is not ABSENT)

@@ -14,19 +14,19 @@ import msgspec
 import lastgood
 from lastgood_server.node.tables.keys import BYTES_MAX as KEYS_BYTES_MAX
 from lastgood_server.node.tables.keys import KEYS_MAX
-from lastgood_server.tools.cli.client import Client, client_options, failure
+from lastgood_server.tools.cli.argument_types import Duration
+from lastgood_server.tools.cli.client import Client, client_options, to_failure
 from lastgood_server.tools.cli.health import node_state, unreachable_ids, verdict, waiting_text, with_readiness
-from lastgood_server.tools.cli.history_copy import state_of, why_incomplete
-from lastgood_server.tools.cli.members import LOOK_S, MEMBER
+from lastgood_server.tools.cli.history_copy import history_state, incomplete_history_text
+from lastgood_server.tools.cli.members import MEMBER_ID, STATUS_POLL_INTERVAL_S
 from lastgood_server.tools.cli.output import (
     Output,
+    duration_text,
     size_text,
-    span_text,
     warn,
 )
-from lastgood_server.tools.cli.refs import Duration
 from lastgood_server.tools.local_secrets import Secrets
-from lastgood_server.tools.probe import ask as probe
+from lastgood_server.tools.probe import fetch_json as probe
 from lastgood_server.tools.probe import why_not_ready
 
 DISK_FULL_WARNING_S: Final = 86_400  # A disk that will be full within this time causes a warning.
@@ -70,10 +70,10 @@ def status(client: Client) -> None:
         if cluster.leader is None and store.stream.fleet == "?":  # The node does not know yet if it is in a fleet.
             cluster = await _await_first_leader(client, store)
         if (fleet := await store.fleet()) is not None:
-            clusters.update(await fleet.all(lambda cluster_store: cluster_store.cluster()))
+            clusters.update(await fleet.query_all(lambda cluster_store: cluster_store.cluster()))
             # The steps are read from the fleet's first cluster, which may be down.
             with suppress(lastgood.Unavailable, lastgood.NoAnswer, lastgood.NoLeader):
-                open_steps.extend(await fleet.steps.open_steps())
+                open_steps.extend(await fleet.steps.describe_unfinished_steps())
             errors_by_cluster.update({name: reason for name, reason in fleet.down.items() if name not in clusters})
             misplaced_spaces.update(await fleet.misplaced())
         return cluster
@@ -94,7 +94,7 @@ async def _await_first_leader(client: Client, store: lastgood.Store) -> lastgood
         async with asyncio.timeout(ELECTION_WAIT_S if client.out.terminal else None):
             await store.fleet()
     except (TimeoutError, lastgood.NoLeader, lastgood.NoAnswer) as error:
-        command_failure = failure(error)
+        command_failure = to_failure(error)
         _show_cluster(client, await store.cluster(), error=command_failure.document)
         if not client.out.terminal:
             click.echo(f"Error: {command_failure.message}", err=True)
@@ -235,9 +235,9 @@ def _node_row(node: lastgood.NodeStatus) -> dict[str, Any]:
     return {
         **msgspec.structs.asdict(node),
         "state": node_state(node) if node.reachable else node.state,
-        "history": state_of(node),
+        "history": history_state(node),
         "free": disk and size_text(disk.free_bytes),
-        "full_in": disk and disk.full_in_s and span_text(disk.full_in_s),
+        "full_in": disk and disk.full_in_s and duration_text(disk.full_in_s),
         "restart": {True: "yes", False: "no", None: None}[node.safe_to_restart],
     }
 
@@ -252,7 +252,7 @@ def _retention_rows(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
     return [
         {
             "all_spaces_have": label,
-            "for_the_last": span_text(retention_s),
+            "for_the_last": duration_text(retention_s),
             "limited_by": limiting_space,
             "reason": _retention_limit_reason(cluster, resolution),
         }
@@ -271,7 +271,7 @@ def _transfer_text(transfer: lastgood.Transfer) -> str:
     if transfer.total_bytes:
         details.append(f"{size_text(transfer.done_bytes)} of {size_text(transfer.total_bytes)}")
     if transfer.eta_s:
-        details.append(f"{span_text(transfer.eta_s)} left")
+        details.append(f"{duration_text(transfer.eta_s)} left")
     return ", ".join(details) + (f"; {transfer.state}: {transfer.reason}" if transfer.reason else "")
 
 
@@ -294,7 +294,7 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         )
     if cluster.archive_space is not None and cluster.archive_s is not None:
         reason = _retention_limit_reason(cluster, "seconds") or "it has a large share of the archive (archive_bytes)"
-        yield f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: {reason}"
+        yield f"{cluster.archive_space} has each second of the last {duration_text(cluster.archive_s)} only: {reason}"
     for node_id in cluster.certificates_refused:
         yield f"{node_id}: cannot load its TLS files and still uses the previous certificate; see its log"
     for node_id in cluster.tokens_refused:
@@ -315,7 +315,7 @@ def _node_warnings(node: lastgood.NodeStatus, trust: Secrets) -> Iterator[str]:
         yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
     if node.copy is not None:
         yield f"{node.id}: {_transfer_text(node.copy)}"
-    if history_warning := why_incomplete(node):
+    if history_warning := incomplete_history_text(node):
         yield history_warning
     if node.history is not None and node.history.lost_gaps:
         yield f"{node.id}: gaps in history that no member can fill: {node.history.lost_gaps}"
@@ -324,11 +324,11 @@ def _node_warnings(node: lastgood.NodeStatus, trust: Secrets) -> Iterator[str]:
         shortage = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
         yield f"{node.id}: the disk is full: {shortage}. Free space there, or delete spaces: `space list --sort size`"
     elif disk is not None and disk.full_in_s is not None and disk.full_in_s < DISK_FULL_WARNING_S:
-        yield f"{node.id}: the disk will be full in {span_text(disk.full_in_s)} at the current rate"
+        yield f"{node.id}: the disk will be full in {duration_text(disk.full_in_s)} at the current rate"
     ahead_s = node.clock_ahead_s or 0
     if abs(ahead_s) >= CLOCK_SKEW_WARNING_S:
         direction = "ahead of" if ahead_s > 0 else "behind"
-        yield f"{node.id}: the clock is {span_text(abs(ahead_s))} {direction} the others"
+        yield f"{node.id}: the clock is {duration_text(abs(ahead_s))} {direction} the others"
 
 
 def _storage_warnings(cluster: lastgood.ClusterStatus) -> Iterator[str]:
@@ -349,7 +349,7 @@ def _storage_warnings(cluster: lastgood.ClusterStatus) -> Iterator[str]:
 
 
 @click.command(epilog="\b\nExample:\n  lastgood safe-to-restart n2 && ssh db2 systemctl restart lastgood")
-@click.argument("node", metavar="NODE", type=MEMBER)
+@click.argument("node", metavar="NODE", type=MEMBER_ID)
 @click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait for a restart to become safe.")
 @client_options
 def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
@@ -373,7 +373,7 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
                 voter_count = sum(member.role != "learner" for member in cluster.nodes)
                 if voter_count < 3:
                     raise
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(STATUS_POLL_INTERVAL_S)
 
     response = client.run(wait_until_safe)
     if response.warning:

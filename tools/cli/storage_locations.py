@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 import click
 
-from lastgood_server.tools.backups.objects import FolderObjects, Objects
-from lastgood_server.tools.cli.client import wrong_usage
-from lastgood_server.tools.cli.refs import Duration
+from lastgood_server.tools.backups.objects import DirectoryStorage, ObjectStorage
+from lastgood_server.tools.cli.argument_types import Duration
+from lastgood_server.tools.cli.client import as_usage_error
 
 T = TypeVar("T")
 
@@ -73,11 +73,11 @@ def is_directory(location: str) -> bool:
     return location.endswith("/") or os.path.isdir(location)
 
 
-def open_objects(location: str, options: BucketOptions) -> Objects:
+def open_objects(location: str, options: BucketOptions) -> ObjectStorage:
     """Opens a directory or bucket. Raises UsageError, which contains no secrets."""
     if not is_bucket(location):
-        return FolderObjects(location)
+        return DirectoryStorage(location)
     from lastgood_server.tools.backups.s3 import S3
 
-    with wrong_usage(ValueError):
+    with as_usage_error(ValueError):
         return S3(location, **vars(options))

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from lastgood_server.cluster.security.tokens import ROLES, Prefixes, new_token, token_line
-from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
+from lastgood_server.tools.cli.client import Failure, as_usage_error, json_option
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.localfiles import write_atomically
 
@@ -37,12 +37,12 @@ def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], ou
     """
     secret = new_token()
     restrictions = Prefixes(spaces, keys).words
-    with wrong_usage(ValueError, what=f"{' '.join(restrictions)}: " if restrictions else ""):
+    with as_usage_error(ValueError, what=f"{' '.join(restrictions)}: " if restrictions else ""):
         line = token_line(secret, role, name, restrictions)
     if out is not None:
         if out.exists():
             raise Failure(f"{out} already exists", code="conflict")
-        with wrong_usage(OSError, what=f"--out {out}: "):
+        with as_usage_error(OSError, what=f"--out {out}: "):
             write_atomically(out, secret + "\n", mode=0o600)
         document = {"token": None, "file": str(out), "line": line}
         text = line

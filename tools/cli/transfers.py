@@ -6,10 +6,10 @@ import click
 import msgspec
 
 import lastgood
-from lastgood_server.tools.cli.client import Client, client_options, failure
+from lastgood_server.tools.cli.client import Client, client_options, to_failure
 from lastgood_server.tools.cli.output import (
+    escape_controls,
     rate_text,
-    readable,
     size_text,
 )
 
@@ -26,13 +26,13 @@ def transfers(client: Client) -> None:
         except lastgood.LastgoodError as error:
             return error
 
-    responses = dict(zip(client.endpoints, client.at_each(fetch_transfers), strict=True))
+    responses = dict(zip(client.endpoints, client.query_each_endpoint(fetch_transfers), strict=True))
     failures = [response for response in responses.values() if isinstance(response, lastgood.LastgoodError)]
     if len(failures) == len(responses):
-        raise failure(failures[0])
+        raise to_failure(failures[0])
     for url, response in responses.items():
         if isinstance(response, lastgood.LastgoodError):
-            click.echo(readable(f"warning: the transfers of {url} are missing: {response}"), err=True)
+            click.echo(escape_controls(f"warning: the transfers of {url} are missing: {response}"), err=True)
     rows = [
         {"endpoint": url, **msgspec.structs.asdict(transfer)}
         for url, response in responses.items()

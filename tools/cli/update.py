@@ -15,9 +15,9 @@ import lastgood
 from lastgood.moments import time_text
 from lastgood.names import is_space_name
 from lastgood.routes.key_layout import ROUTES
-from lastgood_server.tools.cli.client import Client, client_options, past_guards
-from lastgood_server.tools.cli.output import Output, counted, moment, rough_time, shell_word
-from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration, Integer
+from lastgood_server.tools.cli.argument_types import LABEL, LVC_MAX, SPACE, Duration, Integer
+from lastgood_server.tools.cli.client import Client, client_options, retry_while_guarded
+from lastgood_server.tools.cli.output import Output, format_count, format_local_time, format_moment, shell_quote
 
 REASON_CHARS_MAX = 1_024
 SPACES_SHOWN_MAX = 3
@@ -56,7 +56,7 @@ def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: st
     names = None if prefix is not None else spaces
 
     async def open_update(store: lastgood.Store) -> lastgood.Update:
-        return await past_guards(
+        return await retry_while_guarded(
             store, lambda: store.updates.open(names, prefix=prefix, label=label, deadline_s=deadline_s)
         )
 
@@ -233,7 +233,7 @@ async def _updates_covering_new_space(
     return []
 
 
-async def tell_on_trial(
+async def warn_of_open_updates(
     store: lastgood.Store,
     spaces: Sequence[str],
     prefix: str | None = None,
@@ -272,10 +272,10 @@ def _outcome_text(update: lastgood.Update) -> str:
     if update.state == "confirmed":
         service = _release_service(update)
         command = f"rollback --update {update.id}" if service is None else f"route rollback {service} --spaces"
-        return f"was confirmed at {moment(update.ended)}: `lastgood {command}` rolls it back"
+        return f"was confirmed at {format_moment(update.ended)}: `lastgood {command}` rolls it back"
     undo_commands = _undo_commands(update)
     undo_hint = f": `{undo_commands[0]}` restores its writes" if len(undo_commands) == 1 else ""
-    return f"is {update.state}, its spaces rolled back at {moment(update.ended)}{undo_hint}"
+    return f"is {update.state}, its spaces rolled back at {format_moment(update.ended)}{undo_hint}"
 
 
 def _undo_commands(update: lastgood.Update) -> list[str]:
@@ -284,7 +284,7 @@ def _undo_commands(update: lastgood.Update) -> list[str]:
         return []
     if update.prefix is not UNSET:
         time_before_rollback = time_text(datetime.fromisoformat(update.ended) - timedelta(milliseconds=1))
-        return [f"lastgood rollback --prefix {shell_word(update.prefix)} {time_before_rollback}"]
+        return [f"lastgood rollback --prefix {shell_quote(update.prefix)} {time_before_rollback}"]
     return [f"lastgood rollback {part.space} {part.rollback.left_snapshot}" for part in update.spaces if part.rollback]
 
 
@@ -311,7 +311,7 @@ def _print_update(out: Output, update: lastgood.Update) -> None:
     out.show(update, "update=id label state opened deadline ended reason")
     if update.prefix is not UNSET:
         counts = [update.count or len(update.spaces), update.touched or 0, update.made or 0]
-        out.facts([("prefix", update.prefix), *zip(["spaces", "changed", "made since"], counts, strict=True)])
+        out.labelled_values([("prefix", update.prefix), *zip(["spaces", "changed", "made since"], counts, strict=True)])
     rows = []
     for part in update.spaces:
         rollback = part.rollback
@@ -327,10 +327,10 @@ def _print_update(out: Output, update: lastgood.Update) -> None:
 
 
 def _print_change(out: Output, update: lastgood.Update) -> None:
-    spaces = update.space or counted(update.count or len(update.spaces), "space")
+    spaces = update.space or format_count(update.count or len(update.spaces), "space")
     outcome = f"{update.state}; {spaces} rolled back"
     if update.state == "open":
-        outcome = f"opened for {spaces}; it rolls back unless it is confirmed by {rough_time(update.deadline)}"
+        outcome = f"opened for {spaces}; it rolls back unless it is confirmed by {format_local_time(update.deadline)}"
     elif update.state == "confirmed":
         outcome = f"confirmed for {spaces}"
     out.result(update, f"update {update.id} ({update.label}) {outcome}", lambda: _print_update(out, update))

@@ -10,17 +10,17 @@ from typing import Any, Final
 
 import click
 
-from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
-from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
 from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.checkpoint.verify import verify as verify_directory
 from lastgood_server.tools.cli.client import (
-    REFUSED,
+    EXIT_REFUSED,
     Failure,
+    as_usage_error,
     make_client,
     raw_client_options,
-    wrong_usage,
 )
 from lastgood_server.tools.cli.output import Output, json_text
 from lastgood_server.tools.cli.verify_running import (
@@ -74,12 +74,12 @@ def verify(
     if as_json:
         click.echo(json_text({"whole": is_intact, "nodes": documents}))
     if not is_intact:
-        raise SystemExit(REFUSED)
+        raise SystemExit(EXIT_REFUSED)
 
 
 def _find_data_directories(directory: Path) -> list[Path]:
     """Returns the data directories that DIR names. Raises UsageError."""
-    with wrong_usage(BadClusterFile):
+    with as_usage_error(BadClusterFile):
         cluster = read_cluster(directory)
     if cluster is not None:
         return [Path(node.data) for node in cluster.nodes]
@@ -96,7 +96,7 @@ def _verify_stopped_node(data_directory: Path) -> VerifyReport:
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first, or verify it while it runs with --endpoints") from None
     except OSError as error:
-        raise Failure(f"{data_directory} cannot be checked: {plain(error)}") from None
+        raise Failure(f"{data_directory} cannot be checked: {format_error_for_user(error)}") from None
     try:
         with _show_progress(data_directory) as progress:
             try:

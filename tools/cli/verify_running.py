@@ -16,11 +16,11 @@ import msgspec
 import lastgood
 from lastgood import requests
 from lastgood_server.tools.cli.client import (
-    REFUSED,
+    EXIT_REFUSED,
     Client,
-    failure,
+    to_failure,
 )
-from lastgood_server.tools.cli.output import Output, counted, json_text, size_text
+from lastgood_server.tools.cli.output import Output, format_count, json_text, size_text
 
 POLL_INTERVAL_S: Final = 0.2
 _decode: Final = msgspec.msgpack.Decoder(dict[str, Any]).decode
@@ -32,11 +32,11 @@ RUNNING_REPORT_FIELDS: Final = (
 
 def verify_running(client: Client) -> None:
     """Starts a verification on every endpoint and prints the results. Exits with 1 unless all data is intact."""
-    activity = f"checking all data stored on {counted(len(client.endpoints), 'node')}"
+    activity = f"checking all data stored on {format_count(len(client.endpoints), 'node')}"
     try:
-        reports = client.at_each(partial(_verify_node, client), doing=activity)
+        reports = client.query_each_endpoint(partial(_verify_node, client), doing=activity)
     except (lastgood.LastgoodError, OSError) as error:
-        raise failure(error) from None
+        raise to_failure(error) from None
     is_intact = all(report["whole"] for report in reports)
     if client.out.as_json:
         click.echo(json_text({"whole": is_intact, "nodes": reports}))
@@ -44,7 +44,7 @@ def verify_running(client: Client) -> None:
         for report in reports:
             _print_node_report(client, report)
     if not is_intact:
-        raise SystemExit(REFUSED)
+        raise SystemExit(EXIT_REFUSED)
 
 
 async def _verify_node(client: Client, endpoint: str) -> dict[str, Any]:
@@ -69,9 +69,9 @@ def verdict_text(out: Output, errors: Sequence[object], read_bytes: int, corrupt
         pages = f", {corrupt_pages} corrupt pages found" if corrupt_pages else ""
         return f"{verdict}; {size} read{pages}"
     if errors:
-        return f"CORRUPT: {counted(len(errors), 'error')} in {size}"
+        return f"CORRUPT: {format_count(len(errors), 'error')} in {size}"
     if corrupt_pages:
-        return f"{counted(corrupt_pages, 'corrupt page')} found in {size}; no corruption remains"
+        return f"{format_count(corrupt_pages, 'corrupt page')} found in {size}; no corruption remains"
     return f"no corruption in {size}"
 
 

@@ -9,13 +9,13 @@ from typing import NoReturn
 import click
 
 import lastgood
-from lastgood_server.tools.cli.client import Client, client_options, first
-from lastgood_server.tools.cli.edge import Job
+from lastgood_server.tools.cli.argument_types import INTERVAL_TYPE, NON_NEGATIVE, PROGRAM, SPACE, Integer
+from lastgood_server.tools.cli.client import Client, client_options, limit_items
 from lastgood_server.tools.cli.output import (
+    format_moment,
     json_text,
-    moment,
 )
-from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Integer
+from lastgood_server.tools.cli.watch_exec import WatchOptions
 
 
 @click.command(
@@ -26,11 +26,13 @@ from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Integ
 @click.option("--space", "space_option", type=SPACE, default=None, help="Only events of this space.")
 @click.option("--types", default=None, metavar="TYPE,…", help="Only events of these types.")
 @click.option(
-    "--after", type=NATURAL, default=None, help="Start after this event; 0 starts at the oldest retained event."
+    "--after", type=NON_NEGATIVE, default=None, help="Start after this event; 0 starts at the oldest retained event."
 )
 @click.option("--count", type=Integer(1), default=None, help="Exit after this many events.")
 @click.option("--exec", "argv", type=PROGRAM, metavar="CMD", help="Run CMD FILE with each new state of SPACE.")
-@click.option("--every", "every_s", type=EVERY, default=None, help="Polling interval for --exec.  [default: 2s]")
+@click.option(
+    "--every", "every_s", type=INTERVAL_TYPE, default=None, help="Polling interval for --exec.  [default: 2s]"
+)
 @click.option("--unconfirmed", is_flag=True, help="With --exec: include the writes of open updates.")
 @client_options
 def watch(
@@ -64,7 +66,7 @@ def watch(
 
     async def print_events(store: lastgood.Store) -> None:
         await store.fleet()  # Once the store has discovered its fleet, it returns the events of all clusters.
-        async for event in first(store.events(space=space, types=event_types, after=after), count):
+        async for event in limit_items(store.events(space=space, types=event_types, after=after), count):
             common_fields = {
                 "seq": event.seq,
                 "index": event.index,
@@ -82,7 +84,7 @@ def watch(
 
 def _exec_watcher(client: Client, space: str, argv: list[str], every_s: int, unconfirmed: bool) -> NoReturn:
     """Replaces this process with the watcher, which does not need the modules that the CLI has loaded."""
-    job = Job(
+    job = WatchOptions(
         space,
         argv,
         client.endpoints,
@@ -93,7 +95,7 @@ def _exec_watcher(client: Client, space: str, argv: list[str], every_s: int, unc
         client.out.as_json,
         unconfirmed,
     )
-    watcher_argv = [sys.executable, "-P", "-m", Job.__module__, json_text(job._asdict())]
+    watcher_argv = [sys.executable, "-P", "-m", WatchOptions.__module__, json_text(job._asdict())]
     os.execv(sys.executable, watcher_argv)
 
 
@@ -104,4 +106,6 @@ def _event_text(event: lastgood.Event) -> str:
         if value is not None
     )
     sequence_number = "-" if event.seq is None else str(event.seq)
-    return f"{moment(event.at) or '-'}  {sequence_number:>6}  {event.type:<19} {event.space or '-'}  {details}".rstrip()
+    return (
+        f"{format_moment(event.at) or '-'}  {sequence_number:>6}  {event.type:<19} {event.space or '-'}  {details}"
+    ).rstrip()

@@ -12,15 +12,15 @@ from lastgood_server.node.writes.catalogue import SPACE_BYTES_DEFAULT, SPACE_BYT
 from lastgood_server.tools.streams.format import (
     FRAME,
     PAGES_FRAME,
-    CutStream,
     DamagedStream,
     EndFrame,
     PageFrame,
     StreamDecoder,
     StreamHead,
+    TruncatedStream,
     decode_frame_head,
 )
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing, read_frames
+from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream, read_frames
 
 
 class Pages(NamedTuple):
@@ -49,13 +49,13 @@ class StreamSource(Protocol):
     @property
     def identity(self) -> bytes: ...
     @property
-    def frames_in_all(self) -> int: ...
+    def total_frames(self) -> int: ...
     @property
-    def bytes_in_all(self) -> int: ...
+    def total_bytes(self) -> int: ...
     @property
     def max_pages(self) -> int: ...
     @property
-    def moved(self) -> ByteCounter: ...
+    def byte_counter(self) -> ByteCounter: ...
     def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
         """Yields the frames up to the verified end, starting no later than `first` if it has them. Raises
         DamagedStream.
@@ -69,24 +69,24 @@ class SingleStreamSource:
     def __init__(self, head: StreamHead, identity: bytes) -> None:
         self.head = head
         self.identity = identity
-        self.frames_in_all = head.frames
-        self.bytes_in_all = head.bytes_in_all
+        self.total_frames = head.frames
+        self.total_bytes = head.total_bytes
         self.max_pages = fallback_max_pages(head.size, head.page_size)
-        self.moved = ByteCounter()
+        self.byte_counter = ByteCounter()
 
 
 class ClusterSource(SingleStreamSource):
     """Reads a stream directly from a cluster, without encoding or compressing it."""
 
-    def __init__(self, outgoing: Outgoing) -> None:
+    def __init__(self, outgoing: OutgoingStream) -> None:
         super().__init__(outgoing.head, outgoing.identity)
         self._outgoing = outgoing
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
         size = self.head.size
         async for pages in read_frames(self._outgoing, lambda frame: Pages(frame, size), first=first):
-            self.moved.nbytes += len(pages.frame.data)
-            self._outgoing.moved.nbytes += len(pages.frame.data)
+            self.byte_counter.nbytes += len(pages.frame.data)
+            self._outgoing.byte_counter.nbytes += len(pages.frame.data)
             yield pages
         yield StateEnd(size)
 
@@ -100,7 +100,7 @@ class ByteSource(SingleStreamSource):
         super().__init__(head, decoder.identity)
         self._decoder = decoder
         self._file = file
-        self.moved = byte_counter
+        self.byte_counter = byte_counter
 
     @classmethod
     async def open(cls, descriptor: int) -> ByteSource:
@@ -116,18 +116,18 @@ class ByteSource(SingleStreamSource):
             raise DamagedStream("the stream does not begin with a header")
         return cls(decoder, head, file, byte_counter)
 
-    async def following(self) -> ByteSource | None:
+    async def next_stream(self) -> ByteSource | None:
         """Returns the next stream in the file or pipe, or None at its end. Raises DamagedStream or OSError."""
         while await asyncio.to_thread(self._file.peek, 1):
             if self._decoder.ended:
                 return await self._open_stream(self._file)
             # Skips the rest of the current stream, which was not read because the cluster already had its state.
-            await asyncio.to_thread(_read_frame, self._decoder, self._file, self.moved, 0)
+            await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, 0)
         return None
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
         while True:
-            frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.moved, first)
+            frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, first)
             if isinstance(frame, EndFrame):
                 yield StateEnd(self.head.size)
                 return
@@ -142,7 +142,7 @@ def _read_frame(
     while True:
         raw = file.read(FRAME.size)
         if not raw:
-            raise CutStream("the stream is truncated: its end marker is missing")
+            raise TruncatedStream("the stream is truncated: its end marker is missing")
         frame = decode_frame_head(raw)
         byte_counter.nbytes += len(raw)
         if frame.kind == PAGES_FRAME and frame.number < first and file.seekable():

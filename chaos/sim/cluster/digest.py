@@ -147,11 +147,12 @@ def common_facts(machine: StateMachine) -> Facts:
         (name, stage.nbytes, len(stage.parts), stage.due_ms) for name, stage in registry.stages.stages.items()
     )
     return (
-        registry.needs, registry.now_ms, registry.counter, registry.book.meta, registry.purged_ms,
+        registry.required_build, registry.now_ms, registry.counter, registry.undo_book.meta, registry.purged_ms,
         registry.has_atomic_saves,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
         len(idempotency.keys), idempotency.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)),
         len(registry.by_name),
-        bulk.seq, len(bulk.operations), bulk.touched(bulk.taken), tuple(map(astuple, bulk.pending)), len(registry.gone),
+        bulk.seq, len(bulk.operations), bulk.materialized_count(bulk.taken), tuple(map(astuple, bulk.pending)),
+        len(registry.gone),
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
     )  # fmt: skip

@@ -61,7 +61,7 @@ def run_older_copy(seed: int) -> str:
         world.run(BOOT_S + 10.0)
         if world.violations:
             return str(world.violations[0])
-        if any(node.replica.lost_disk is not None for node in world.nodes.values()):
+        if any(node.replica.lost_disk_reason is not None for node in world.nodes.values()):
             return LOSS_REPORTED
         response = request_and_wait(world, lagging_node, "getData", space=SPACE, offset=0, length=1)
         stored_value = None if response is None or response.status != 200 else bytes(response.body.data)[0]

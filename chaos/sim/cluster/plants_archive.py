@@ -11,10 +11,10 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import KILLS, LAGGARDS, SHORT, planted
 from lastgood_server.chaos.sim.cluster.scenario import AMPLE_ARCHIVE_BYTES, FULL_ARCHIVE, SPANS_MS
 from lastgood_server.node.archive import run_copy, run_lookup
-from lastgood_server.node.archive.records import AUTHOR, Gatherer, Records
-from lastgood_server.node.archive.run_lookup import Between
-from lastgood_server.node.archive.runs import Recorded, Runs
-from lastgood_server.node.archive.shelves import Batch, Fate
+from lastgood_server.node.archive.records import AUTHOR, RecordCollector, Records
+from lastgood_server.node.archive.retention_tiers import SpaceLifecycle, ThinningBatch
+from lastgood_server.node.archive.run_lookup import VersionBounds
+from lastgood_server.node.archive.runs import ArchiveProgress, Runs
 from lastgood_server.wal.undo_log import UndoLog
 
 NO_FAULTS: Final = {"mend": 1.0}
@@ -27,12 +27,12 @@ def later_state(patches: Patches) -> None:
     """A time whose state is no longer retained resolves to the next retained state."""
     version_at = run_lookup.version_at
 
-    def next_retained_version(*args: Any, **kwargs: Any) -> Between:
+    def next_retained_version(*args: Any, **kwargs: Any) -> VersionBounds:
         bounds = version_at(*args, **kwargs)
         is_retained = bounds.low == bounds.high and bounds.is_stored
         if bounds.high is None or is_retained:
             return bounds
-        return Between(bounds.high + 1, bounds.high + 1)
+        return VersionBounds(bounds.high + 1, bounds.high + 1)
 
     patches.set(run_lookup, "version_at", next_retained_version)
 
@@ -42,9 +42,9 @@ def unknown_unchanged(patches: Patches) -> None:
     """A space counts as unchanged during a gap in the archive."""
     version_at = run_lookup.version_at
 
-    def last_known_version(*args: Any, **kwargs: Any) -> Between:
+    def last_known_version(*args: Any, **kwargs: Any) -> VersionBounds:
         bounds = version_at(*args, **kwargs)
-        return bounds if bounds.low == bounds.high else Between(bounds.low, bounds.low)
+        return bounds if bounds.low == bounds.high else VersionBounds(bounds.low, bounds.low)
 
     patches.set(run_lookup, "version_at", last_known_version)
 
@@ -52,28 +52,30 @@ def unknown_unchanged(patches: Patches) -> None:
 @planted("archive", NO_FAULTS, nodes=1, sizes=SHORT_HISTORY)
 def next_author(patches: Patches) -> None:
     """A change is attributed to the author of the next change."""
-    gather = Gatherer.of
+    gather = RecordCollector.of
 
-    def gather_with_shifted_authors(self: Gatherer, first_uid: int, last_uid: int) -> Records:
+    def gather_with_shifted_authors(self: RecordCollector, first_uid: int, last_uid: int) -> Records:
         records = gather(self, first_uid, last_uid)
         heads = records.heads.copy()
         heads[:, AUTHOR] = np.roll(heads[:, AUTHOR], -1)
         return records._replace(heads=heads)
 
-    patches.set(Gatherer, "of", gather_with_shifted_authors)
+    patches.set(RecordCollector, "of", gather_with_shifted_authors)
 
 
 @planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive retains the history of deleted spaces, and evicts that of existing ones."""
-    find_quiet_uids = Runs._quiet_ones
+    find_quiet_uids = Runs._select_quiet_spaces
     thin = Runs.thin
 
-    def thin_only_existing(self: Runs, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+    def thin_only_existing(self: Runs, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         with Patches() as temporary_patches:
-            deleted_uids = [uid for uid, fate in fates.items() if fate is Fate.DELETED]
-            temporary_patches.set(Runs, "_quiet_ones", lambda _, uids, rule: find_quiet_uids(self, deleted_uids, rule))
-            return thin(self, batch, dict.fromkeys(fates, Fate.LIVING), now_ms)
+            deleted_uids = [uid for uid, fate in fates.items() if fate is SpaceLifecycle.DELETED]
+            temporary_patches.set(
+                Runs, "_select_quiet_spaces", lambda _, uids, rule: find_quiet_uids(self, deleted_uids, rule)
+            )
+            return thin(self, batch, dict.fromkeys(fates, SpaceLifecycle.EXISTING), now_ms)
 
     patches.set(Runs, "thin", thin_only_existing)
 
@@ -83,7 +85,7 @@ def period_unsynced(patches: Patches) -> None:
     """The undo log drops segments before their changes are durable in the archive."""
     record = Runs.record
 
-    def record_without_commit(self: Runs, recorded: Recorded) -> None:
+    def record_without_commit(self: Runs, recorded: ArchiveProgress) -> None:
         with Patches() as temporary_patches:
             temporary_patches.set(Runs, "commit", lambda _: None)
             record(self, recorded)

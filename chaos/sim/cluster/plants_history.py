@@ -41,7 +41,7 @@ def stands_by_name(patches: Patches) -> None:
     def may_lead_by_id(self: Membership) -> bool:
         if self.lost_disk_reason is not None or self.non_member_reason is not None:
             return False
-        return self.founds if self.configuration is None else self._core.settings.node_id in self.voters
+        return self.is_bootstrapping if self.configuration is None else self._core.settings.node_id in self.voters
 
     patches.set(Membership, "may_lead", property(may_lead_by_id))
 

@@ -16,7 +16,7 @@ from lastgood_server.chaos.sim.cluster.planting import (
     SHORT,
     planted,
 )
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.cluster.transfer.store import TransferStore
@@ -56,13 +56,13 @@ def asked_twice(patches: Patches) -> None:
 @planted("transfer", {"lag": 2.0, "bad_page": 4.0}, sizes={**SHORT, "space_count": 1, "padding_bytes": 8192})
 def unverified_counted(patches: Patches) -> None:
     """Pages that fail verification count as progress."""
-    take_pages = TransferStore.take_pages
+    store_pages = TransferStore.store_pages
 
     def count_corrupt_pages(self: TransferStore, request: Any, *rest: Any) -> Any:
         try:
-            return take_pages(self, request, *rest)
-        except Damaged:
+            return store_pages(self, request, *rest)
+        except InvalidTransferData:
             self.done_bytes += request.nbytes
             raise
 
-    patches.set(TransferStore, "take_pages", count_corrupt_pages)
+    patches.set(TransferStore, "store_pages", count_corrupt_pages)

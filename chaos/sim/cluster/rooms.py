@@ -306,7 +306,7 @@ class RoomsWorkload(Workload):
         if node.runtime is None or node.runtime.archivist is None or node.rotten:
             return
         now_ms = self.past.wall_ms
-        each_change, _, each_minute = node.runtime.archivist.kept()
+        each_change, _, each_minute = node.runtime.archivist.retention_by_resolution()
         claimed_tiers = [(1, now_ms - each_change.seconds * 1_000), (MINUTE_MS, now_ms - each_minute.seconds * 1_000)]
         for space in self._all_rooms():
             if not self.past.is_small(space.uid) or space.away:

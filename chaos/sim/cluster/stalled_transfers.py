@@ -25,7 +25,7 @@ from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.chaos.verdict.model import encode, offset_of
 from lastgood_server.cluster.runtime import NodeRuntime
-from lastgood_server.cluster.transfer import kept_journal, pins
+from lastgood_server.cluster.transfer import journal_retention, pins
 from lastgood_server.node.pages.heap import HASHED
 
 RULE: Final = "7 copies"
@@ -46,7 +46,7 @@ def run_stalled_transfer(seed: int, fault: str, *, loud: bool = False) -> list[t
     with World(scenario, seed, checker, loud=loud) as world, Patches() as patches:
         checker.world = world
         patches.set(pins, "STALL_S", STALL_TIMEOUT_S)
-        patches.set(kept_journal, "PATIENCE_S", STALL_TIMEOUT_S)
+        patches.set(journal_retention, "FOLLOWER_STALL_S", STALL_TIMEOUT_S)
         checker.transfers.observe(patches)
         try:
             StalledTransferRun(world, checker, patches).run(fault)
@@ -194,11 +194,11 @@ class StalledTransferRun:
     def _require_nothing_pinned(self) -> None:
         def has_pins(node: SimNode) -> bool:
             transfers = _runtime(node).transfers
-            checkpoint = transfers._source._served.checkpoint()
+            checkpoint = transfers._source._last_checkpoint.checkpoint()
             return (
                 checkpoint is not None
                 or bool(node.storage.stored.undo.held_segments)
-                or transfers._kept_from is not None
+                or transfers._journal_retained_from is not None
             )
 
         self._wait_until(

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from lastgood_server.node.checkpoint.store import NoRoom, Writer
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull, Writer
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import Disk, File, is_disk_full
 
@@ -93,7 +93,10 @@ class SimCheckpointStore:
         return sum(file.size() for file in self._image_files) + PAGE_BYTES
 
     def write(self, writer: Writer) -> None:
-        """Commits the (table, rows) pairs from `writer` atomically and durably. Raises NoRoom or FailStop."""
+        """Commits the (table, rows) pairs from `writer` atomically and durably.
+
+        Raises CheckpointDiskFull or FailStop.
+        """
         tables = {name: dict(rows) for name, rows in self._tables.items()}
         for table, rows in writer():
             if rows is None:
@@ -110,7 +113,7 @@ class SimCheckpointStore:
             self._commit(tables)
         except OSError as error:
             if is_disk_full(error):
-                raise NoRoom(str(error)) from error
+                raise CheckpointDiskFull(str(error)) from error
             raise FailStop("the checkpoint cannot be committed", path=self.path, error=str(error)) from error
         self._tables = tables
         self._fault("committed")
@@ -151,8 +154,8 @@ class SimCheckpointStore:
                 batch_bytes += len(row_key) + len(value)
         return batch
 
-    def write_anew(self, writer: Writer) -> None:
-        """Replaces the entire content with the rows from `writer`. Raises NoRoom or FailStop."""
+    def rewrite_file(self, writer: Writer) -> None:
+        """Replaces the entire content with the rows from `writer`. Raises CheckpointDiskFull or FailStop."""
         self.write(lambda: [*((name, None) for name in self._tables), *writer()])
 
     def close(self) -> None:

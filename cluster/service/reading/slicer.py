@@ -13,7 +13,7 @@ from typing import Any, Final
 from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S, Barrier
-from lastgood_server.cluster.threads import drained
+from lastgood_server.cluster.threads import drain_slices
 
 RUNNING_MAX: Final = 2  # concurrent long reads, each of which pins a version of its space
 OPEN_MAX: Final = 64  # running and waiting long reads
@@ -57,7 +57,7 @@ class Slicer:
         """Avoids reference cycles, which would keep a result of megabytes alive until the next garbage collection."""
         try:
             async with self._running_slots:
-                outcome = await drained(
+                outcome = await drain_slices(
                     make_slices(), self._replica.now, self._wait_until_entry_applied, self._running_count
                 )
         except Exception as error:
@@ -71,7 +71,7 @@ class Slicer:
             self._barrier.guard(raise_once_then_retry, reply)
         else:
             if self._replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
-                reply(self._barrier.unreadable())
+                reply(self._barrier.unreadable_error())
             else:
                 self._barrier.guard(lambda: on_result(outcome, reply), reply)
 

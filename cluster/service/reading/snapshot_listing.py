@@ -17,7 +17,7 @@ from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.pace import ListingQueue
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import result_of
-from lastgood_server.cluster.service.responses import answer_of, with_roots
+from lastgood_server.cluster.service.responses import body_from_record, with_roots
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.machine import StateMachine
 
@@ -106,4 +106,4 @@ def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info:
 def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:
     """Converts the rows to response bodies. `hashed` has the bodies of the rows without a root, in the same order."""
     remaining = iter(hashed)
-    return [answer_of(Snapshot, row.info, root=row.root.hex()) if row.root else next(remaining) for row in rows]
+    return [body_from_record(Snapshot, row.info, root=row.root.hex()) if row.root else next(remaining) for row in rows]

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Answered, Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, StateRefusal
 from lastgood_server.cluster.sandbox.states import Many, Task
 
 SHORT_TASK_BYTES_MAX: Final = 256 << 10  # a task is short if its states total at most this size
@@ -24,14 +24,14 @@ WAITING_MAX: Final = 1_024  # requests that may wait for each share
 WAIT_S_MAX: Final = 20.0
 BATCH_BYTES_MAX: Final = 512 << 10
 
-_decode_results: Final = msgspec.msgpack.Decoder(list[Answered]).decode
+_decode_results: Final = msgspec.msgpack.Decoder(list[SandboxResponse]).decode
 
 
-class Share:
+class ByteSemaphore:
     """A semaphore that counts bytes and admits requests in order. A request that exceeds the limit runs alone."""
 
     def __init__(self, bytes_max: int, wait_s_max: float | None = None) -> None:
-        self.held = 0
+        self.reserved_bytes = 0
         self._bytes_max = bytes_max
         self._wait_s_max = wait_s_max
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
@@ -42,15 +42,15 @@ class Share:
 
         Raises ProblemError (rate_limited) if too many requests are waiting, or if the wait times out.
         """
-        await self.take(nbytes)
+        await self.acquire_bytes(nbytes)
         try:
             yield
         finally:
-            self.give_back(nbytes)
+            self.release_bytes(nbytes)
 
-    async def take(self, nbytes: int) -> None:
+    async def acquire_bytes(self, nbytes: int) -> None:
         if not self._waiting and self._fits(nbytes):
-            self.held += nbytes
+            self.reserved_bytes += nbytes
             return
         if len(self._waiting) >= WAITING_MAX:
             raise ProblemError("rate_limited", f"too many requests are waiting for memory (the limit is {WAITING_MAX})")
@@ -64,29 +64,29 @@ class Share:
         except BaseException:
             if not admitted.done():
                 self._waiting.remove((nbytes, admitted))
-            self.give_back(nbytes if admitted.done() else 0)
+            self.release_bytes(nbytes if admitted.done() else 0)
             raise
 
-    def give_back(self, nbytes: int) -> None:
-        self.held -= nbytes
+    def release_bytes(self, nbytes: int) -> None:
+        self.reserved_bytes -= nbytes
         while self._waiting:
             requested_bytes, admitted = self._waiting[0]
             if not self._fits(requested_bytes):
                 break
             self._waiting.popleft()
-            self.held += requested_bytes
+            self.reserved_bytes += requested_bytes
             admitted.set_result(None)
 
     def _fits(self, nbytes: int) -> bool:
-        return not self.held or self.held + nbytes <= self._bytes_max
+        return not self.reserved_bytes or self.reserved_bytes + nbytes <= self._bytes_max
 
 
 class MemoryBudget:
     """Limits the memory for the states that requests decode, with separate shares for short and long tasks."""
 
     def __init__(self, *, wait_s_max: float = WAIT_S_MAX) -> None:
-        self._short_share = Share(SHORT_SHARE_BYTES, wait_s_max)
-        self._long_share = Share(LONG_SHARE_BYTES, wait_s_max)
+        self._short_share = ByteSemaphore(SHORT_SHARE_BYTES, wait_s_max)
+        self._long_share = ByteSemaphore(LONG_SHARE_BYTES, wait_s_max)
 
     def hold(self, nbytes: int) -> AbstractAsyncContextManager[None]:
         """Reserves `nbytes` during an `async with` block, which must not be nested. Raises ProblemError."""
@@ -105,7 +105,7 @@ class Decoders:
         self._long_task_process = Sandbox()
         self._short_task_processes = Sandbox(), Sandbox()
         self._sender_tasks: dict[Sandbox, asyncio.Task[None]] = {}
-        self._waiting: deque[tuple[Task, int, asyncio.Future[Answered]]] = deque()
+        self._waiting: deque[tuple[Task, int, asyncio.Future[SandboxResponse]]] = deque()
         self._waiting_bytes = 0
 
     def close(self) -> None:
@@ -118,7 +118,7 @@ class Decoders:
         """Executes a task whose states total `nbytes`. Raises StateRefusal."""
         if nbytes > SHORT_TASK_BYTES_MAX:
             return await self._long_task_process.do(task)
-        future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[SandboxResponse] = asyncio.get_running_loop().create_future()
         self._waiting.append((task, nbytes, future))
         self._waiting_bytes += nbytes
         processes_needed = 1 + self._waiting_bytes // BATCH_BYTES_MAX
@@ -143,11 +143,11 @@ class Decoders:
                     future.set_result(task_result)
 
 
-async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[Answered]:
+async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[SandboxResponse]:
     try:
         return _decode_results(await process.do(Many(tasks)))
     except StateRefusal as refusal:
         if len(tasks) == 1 or refusal.code == UNAVAILABLE:
-            return [Answered(refusal.code, str(refusal).encode())] * len(tasks)
+            return [SandboxResponse(refusal.code, str(refusal).encode())] * len(tasks)
     # One task terminated the process. Each is retried alone, so that the others do not fail with it.
     return [(await _send_batch(process, [task]))[0] for task in tasks]

@@ -45,4 +45,4 @@ class Runner:
         self._reply(response)
 
     def fail(self, response: Answer) -> None:
-        self.resume(None, ProblemError.of(response))
+        self.resume(None, ProblemError.from_response(response))

@@ -69,7 +69,9 @@ class EventFeed:
         self.local_event_count = 0  # since startup, so this is also the number of the newest local event
         self.closed = False
 
-    def add_own(self, event_type: str, space: str | None = None, index: int | None = None, **fields: Any) -> None:
+    def add_local_event(
+        self, event_type: str, space: str | None = None, index: int | None = None, **fields: Any
+    ) -> None:
         """Records a local event, which is not replicated. `index` identifies the log entry that it concerns."""
         self.local_event_count += 1
         event = {

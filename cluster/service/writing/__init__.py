@@ -1,8 +1,8 @@
 """The write path on the leader, from a request to a Raft log entry.
 
-`Writes` turns a request into an operation, `Batcher` groups concurrent operations, and `WritePipeline` proposes each
-batch as one entry. `StageQueue` submits a large transaction in parts, which one final entry makes visible. `Gate` keeps
-a new leader from planning on outdated state. Success is reported only after the entry is committed and applied.
-`WriteLeases` and `Holders` are kept outside the log, so only the conditions that apply checks decide whether a write is
-valid.
+`WriteHandlers` turns a request into an operation, `Batcher` groups concurrent operations, and `WritePipeline` proposes
+each batch as one entry. `StageQueue` submits a large transaction in parts, which one final entry makes visible.
+`NewLeaderGate` keeps a new leader from planning on outdated state. Success is reported only after the entry is
+committed and applied. `WriteLeases` and `HolderMonitor` are kept outside the log, so only the conditions that apply
+checks decide whether a write is valid.
 """

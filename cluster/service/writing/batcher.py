@@ -24,7 +24,7 @@ from lastgood_server.node.log.commands import (
     LogOperation,
     StagePart,
     TakeSnapshotsOp,
-    takes_room,
+    needs_disk_space,
 )
 
 Reply = Callable[[Any], None]
@@ -155,7 +155,7 @@ class Batcher:
         limits = self.limits
         may_be_overloaded = self._is_overdue or self._queued_batches_max < inf
         # Rollbacks, deletes and unpins are still accepted, because an overloaded service may need them.
-        if may_be_overloaded and not was_deferred and takes_room(operation) and self.check_overload():
+        if may_be_overloaded and not was_deferred and needs_disk_space(operation) and self.check_overload():
             raise Overloaded(len(self._queue), self.queued_bytes, f"{limits.queue_age_ms_max} ms in the queue")
         if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size_bytes > limits.queue_bytes_max:
             raise Overloaded(
@@ -248,27 +248,27 @@ class Batcher:
         return replies
 
 
-class Stamper:
+class EntryTimestamper:
     """Provides the timestamps of log entries: the newest one in the log, plus the monotonic time that has passed since.
 
     This clock advances while nothing is written and while other nodes lead, so that a leader change does not extend
-    deadlines. It is paused (`stands`) on a node that has not seen the cluster running since it started. If such a node
-    becomes the leader, its first entry records how long the cluster was down (`RESUMED`), and that time must not count
-    twice.
+    deadlines. It is paused (`is_paused`) on a node that has not seen the cluster running since it started. If such a
+    node becomes the leader, its first entry records how long the cluster was down (`RESUMED`), and that time must not
+    count twice.
     """
 
     def __init__(self, monotonic_ms: Callable[[], float], *, stands: bool = False) -> None:
         self._monotonic_ms = monotonic_ms
-        self.stands = stands
+        self.is_paused = stands
         self._log_ms = 0  # the newest timestamp seen in the applied log
         self._base_ms = 0  # the time of this clock at `_base_monotonic_ms`
         self._base_monotonic_ms = monotonic_ms()
         self.last_ms = 0  # the newest timestamp issued by this node
 
-    def run(self) -> None:
+    def unpause(self) -> None:
         """Starts a paused clock, because the cluster is known to be running."""
-        if self.stands:
-            self.stands = False
+        if self.is_paused:
+            self.is_paused = False
             self._base_monotonic_ms = self._monotonic_ms()
 
     def follow(self, log_ms: int) -> None:
@@ -286,6 +286,6 @@ class Stamper:
 
     def stamp(self) -> int:
         """Returns the timestamp for a new entry. It never decreases."""
-        elapsed_ms = 0 if self.stands else int(self._monotonic_ms() - self._base_monotonic_ms)
+        elapsed_ms = 0 if self.is_paused else int(self._monotonic_ms() - self._base_monotonic_ms)
         self.last_ms = max(self.last_ms, self._base_ms + elapsed_ms)
         return self.last_ms

@@ -25,7 +25,7 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.service.writing.staging import PART_BYTES, send_parts, split_into_parts, staging_error
-from lastgood_server.cluster.threads import called_back
+from lastgood_server.cluster.threads import await_callback
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import StagePart, drop_stage
 from lastgood_server.node.log.results import Outcome, Refusal
@@ -82,12 +82,12 @@ class StageQueue:
         commit(msgspec.structs.replace(tx, writes=[], stage=stage, stage_parts=len(parts)), reply)
 
     @contextmanager
-    def reserved(self) -> Iterator[str]:
+    def reserve_stage(self) -> Iterator[str]:
         """Yields the name of a stage that neither waits for other transactions nor expires.
 
         It is meant for the one rollback that is deferring writes, because those transactions may be waiting for it.
         """
-        stage = self._new_name(ops.RESTORED)
+        stage = self._new_name(ops.ROLLBACK_STAGING_PREFIX)
         self._running[stage] = _StagedTransaction(_now_s(), in_flight=1, has_slot=False)
         try:
             yield stage
@@ -99,7 +99,7 @@ class StageQueue:
         # Small parts let the writes to other spaces pass between them.
         parts = split_into_parts([(0, memoryview(content))], min(PART_BYTES, self._config.batch_bytes_max))
         if (part_refusal := await send_parts(parts, partial(self._send_part, stage))) is not None:
-            raise ProblemError.of(staging_error(part_refusal))
+            raise ProblemError.from_response(staging_error(part_refusal))
         return len(parts)
 
     def _new_name(self, prefix: str) -> str:
@@ -114,14 +114,14 @@ class StageQueue:
         deferred_bytes = sum(
             other.staged_bytes
             for name, other in self._running.items()
-            if not other.has_slot and not name.startswith(ops.RESTORED)
+            if not other.has_slot and not name.startswith(ops.ROLLBACK_STAGING_PREFIX)
         )
         if deferred_bytes + transaction.staged_bytes <= DEFERRED_BYTES_MAX:
             transaction.has_slot = False
             self._start_next()
 
     async def _send_part(self, stage: str, part_number: int, writes: list[tuple[int, memoryview]]) -> Outcome:
-        return await called_back(partial(self.add_part, ops.StagePart(stage, part_number, writes)))
+        return await await_callback(partial(self.add_part, ops.StagePart(stage, part_number, writes)))
 
     def add_part(self, part: StagePart, reply: OutcomeReply) -> None:
         """Submits a part as soon as its transaction may proceed."""

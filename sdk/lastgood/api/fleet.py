@@ -9,7 +9,7 @@ import msgspec
 SHARES: Final = 1024  # the number of hash ranges of space names that a fleet's map assigns to its clusters
 FLEET_NAME: Final = "fleet/name"
 """The key that stores this cluster's name in the fleet's map. Fleets created by release 0.4.0 do not have it."""
-MISSING: Final = "Lastgood-Missing-Clusters"
+MISSING_CLUSTERS_HEADER: Final = "Lastgood-Missing-Clusters"
 """The response header that names the clusters whose spaces are missing from a listing, as `b=URL, c=URL`."""
 
 
@@ -21,7 +21,7 @@ class _MapOutline(msgspec.Struct):
     shares: str  # for each share, the one-letter name of its cluster
 
 
-def is_map(value: bytes | None) -> bool:
+def is_fleet_map(value: bytes | None) -> bool:
     """Returns whether a value of the key `FLEET_MAP` is a fleet's map, from any release, rather than user data.
 
     Apply depends on the result, so any change to this function needs a feature level.

@@ -101,7 +101,7 @@ REQUEST_DESCRIPTIONS: Final = {
 _FIELD_LINE: Final = re.compile(r"^(\w+): (.+(?:\n {4}.+)*)", re.MULTILINE)
 
 
-def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
+def field_descriptions(struct: type[msgspec.Struct]) -> dict[str, str]:
     """Returns the description of each field that has one, keyed by the field's name in JSON."""
     descriptions = COMMON_DESCRIPTIONS | (REQUEST_DESCRIPTIONS if issubclass(struct, Request) else {})
     for base_class in reversed(struct.__mro__):
@@ -110,7 +110,7 @@ def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
     return {name: descriptions[name] for name in struct.__struct_encode_fields__ if name in descriptions}
 
 
-def about(struct: type[msgspec.Struct]) -> str:
+def long_description(struct: type[msgspec.Struct]) -> str:
     """Returns a struct's docstring without its first line, its field descriptions and its examples."""
     _, _, details = _docstring_without_examples(struct).partition("\n")
     paragraphs = [text for text in details.split("\n\n") if text and not _FIELD_LINE.match(text.strip())]

@@ -217,27 +217,27 @@ class Operation:
     reach: Reaches | None
 
     @cached_property
-    def members(self) -> tuple[str, ...]:
+    def http_fields(self) -> tuple[str, ...]:
         """The names of the request fields that HTTP clients can set."""
         return tuple(name for name in self.args.__struct_encode_fields__ if name not in HIDDEN)
 
     @cached_property
     def headers(self) -> dict[str, str]:
         """Maps each field that is sent as a header to the name of that header."""
-        return {name: HEADERS[name] for name in self.members if name in HEADERS}
+        return {name: HEADERS[name] for name in self.http_fields if name in HEADERS}
 
     @cached_property
     def query(self) -> tuple[str, ...]:
         """The fields that are sent as query parameters. If the body carries the fields, only `epoch` is one."""
         path_fields = re.findall(r"{(\w+)}", self.path)
-        fields_sent_elsewhere = {*path_fields, *self.headers, *self.families}
-        remaining_fields = [name for name in self.members if name not in fields_sent_elsewhere]
+        fields_sent_elsewhere = {*path_fields, *self.headers, *self.dictionary_fields}
+        remaining_fields = [name for name in self.http_fields if name not in fields_sent_elsewhere]
         if self.body in ("json", "tx"):
             return ("epoch",) if "epoch" in remaining_fields else ()
         return tuple(name for name in remaining_fields if name != "data")
 
     @cached_property
-    def families(self) -> frozenset[str]:
+    def dictionary_fields(self) -> frozenset[str]:
         """The dictionary fields, which collect several query parameters. For example, `attr` collects `attr.*`."""
         return frozenset(
             field.encode_name for field in msgspec.structs.fields(self.args) if field.type == dict[str, str]
@@ -248,18 +248,18 @@ class Operation:
         """The error codes that this operation can return, in addition to those that every operation can."""
         is_implied = {
             "not_found": "{space}" in self.path,
-            "idempotency_conflict": "idempotency_key" in self.members and not self.changing,
-            "stale_epoch": "epoch" in self.members,
-            "precondition_failed": "if_match" in self.members,
-            "precondition_required": "if_match" in self.members and self.changing and self.body != "none",
-            "range_not_satisfiable": "range" in self.members,
+            "idempotency_conflict": "idempotency_key" in self.http_fields and not self.changing,
+            "stale_epoch": "epoch" in self.http_fields,
+            "precondition_failed": "if_match" in self.http_fields,
+            "precondition_required": "if_match" in self.http_fields and self.changing and self.body != "none",
+            "range_not_satisfiable": "range" in self.http_fields,
             "unsupported_media_type": self.body != "none",
         }
         codes = [code for code, applies in is_implied.items() if applies]
         codes += self.own_errors
         if self.changing:
             codes += CHANGE
-        elif "consistency" in self.members:
+        elif "consistency" in self.http_fields:
             codes += READ
         return tuple(dict.fromkeys(codes))
 
@@ -269,17 +269,17 @@ class Operation:
         return issubclass(self.args, Seated)
 
     @property
-    def accountable(self) -> bool:
+    def is_logged(self) -> bool:
         """True if nodes log the operation with its author."""
         return self.role is Role.ADMIN or issubclass(self.args, Accountable)
 
     @property
-    def authored(self) -> bool:
+    def records_author(self) -> bool:
         """True if nodes record the author of the operation."""
-        return self.accountable or self.changing
+        return self.is_logged or self.changing
 
     @property
-    def as_it_came(self) -> bool:
+    def has_unparsed_body(self) -> bool:
         """True if the HTTP body is passed on unparsed, as the field `data`."""
         return self.body in ("raw", "value")
 
@@ -290,16 +290,16 @@ class Operation:
         return self.path.startswith("/v1/") and not is_http_only
 
     @property
-    def paged(self) -> bool:
+    def is_paginated(self) -> bool:
         """True if a response can have a `Link` header that points to the next page."""
-        return get_origin(self.answer) is list and "limit" in self.members
+        return get_origin(self.answer) is list and "limit" in self.http_fields
 
     @property
     def summary(self) -> str:
         return (self.args.__doc__ or "").partition("\n")[0]
 
     @cached_property
-    def answers(self) -> tuple[Any, ...]:
+    def response_types(self) -> tuple[Any, ...]:
         """The possible types of the response body."""
         if self.answer is None:
             return ()
@@ -307,8 +307,8 @@ class Operation:
 
     @cached_property
     def decode(self) -> Callable[[Any], Any]:
-        """The function that decodes a MessagePack response from the stream as the first type in `answers`."""
-        return msgspec.msgpack.Decoder(self.answers[0]).decode if self.answers else _decode_empty_body
+        """The function that decodes a MessagePack response from the stream as the first type in `response_types`."""
+        return msgspec.msgpack.Decoder(self.response_types[0]).decode if self.response_types else _decode_empty_body
 
 
 def _decode_empty_body(_body: Any) -> None:

@@ -22,7 +22,7 @@ from lastgood.arena.leases import LeaseServer
 from lastgood.arena.local import LocalArena
 from lastgood.arena.settings import Settings
 from lastgood.arena.wire import SOCKET, Checksums, page_checksums
-from lastgood.process.forks import opening
+from lastgood.process.forks import fork_lock
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class LinkedArena(LocalArena):
             if path is None and self._settings.path is None:
                 raise ValueError("an arena that is only in memory needs a path for its socket")
             socket_path = path or os.path.join(self._settings.path or "", SOCKET)
-            with opening:
+            with fork_lock:
                 self._lease_server = LeaseServer(self, socket_path, self._settings.leases_max)
         return self._lease_server
 

@@ -108,7 +108,7 @@ class Rebuilder:
         if self.encoding is Kind.JSON:
             is_exact = exact.text_of(fields) is not None
         else:
-            fields = exact.with_numbers(fields, lambda number: _as_float(number, origin.path))
+            fields = exact.convert_numbers(fields, lambda number: _as_float(number, origin.path))
             is_exact = self.encoding is Kind.PLAIN or pack_plain(fields, "fields", exact=True).kind is Kind.STRUCT
         if not is_exact:
             location = path_text(origin.path)
@@ -119,7 +119,7 @@ class Rebuilder:
 
 
 def _as_float(number: float, path: Path) -> float:
-    if exact.is_long(number):
+    if exact.exceeds_float_precision(number):
         location = path_text(path)
         raise Unsavable(
             f"{number!r:.80} in {location} would be rounded: the state cannot be saved as JSON", path=location

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from typing import Final, NamedTuple, TypeAlias
 
 from lastgood.answers import Read
-from lastgood.memento.placing import HEAD, Placed
+from lastgood.memento.placing import HEAD, StateLayout
 
 CACHE_BYTES_MAX: Final = 32 << 20
 STATE_BYTES_MIN: Final = 32 << 10  # reading a smaller state costs hardly more than confirming it
@@ -20,7 +20,7 @@ Version: TypeAlias = tuple[int | None, int | None, int | None]  # uid, epoch, LV
 
 class _Entry(NamedTuple):
     version: Version
-    placed: Placed | None
+    placed: StateLayout | None
     size_bytes: int
 
 
@@ -35,7 +35,7 @@ class RecentStates:
     def __contains__(self, name: str) -> bool:
         return name in self._entries and self._entries[name].placed is not None
 
-    def confirm(self, name: str, read: Read) -> Placed | None:
+    def confirm(self, name: str, read: Read) -> StateLayout | None:
         """Returns the cached state if a read of at least CONFIRMATION_BYTES shows that it is current."""
         entry = self._entries.get(name)
         if entry is None or entry.placed is None:
@@ -47,7 +47,7 @@ class RecentStates:
         self._insert(name, _Entry(entry.version, None, ENTRY_BYTES))
         return None
 
-    def remember(self, name: str, loaded_version: Version, saved_version: Version, placed: Placed | None) -> None:
+    def remember(self, name: str, loaded_version: Version, saved_version: Version, placed: StateLayout | None) -> None:
         """Records a save. A miss costs an extra request, so only the version is kept while other clients write too."""
         if placed is None or len(placed.memento) < STATE_BYTES_MIN:
             self._remove(name)

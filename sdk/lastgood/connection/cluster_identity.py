@@ -13,7 +13,7 @@ class OtherCluster(aiohttp.ClientError):
     """The node at this endpoint belongs to another cluster."""
 
 
-class Allegiance:
+class ClusterIdentityCheck:
     """Keeps a client with its original cluster, even if another cluster later runs at the same endpoints.
 
     The client sends the identity that it knows with every request. A node rejects the request unless it belongs to that

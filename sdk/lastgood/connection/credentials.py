@@ -34,10 +34,10 @@ class Credentials:
             self._token = token if token is None or callable(token) else _clean_token(token)
         self._origins = frozenset(origin_of(url) for url in endpoints)
 
-    def beside(self, endpoints: Sequence[str]) -> Credentials:
+    def for_endpoints(self, endpoints: Sequence[str]) -> Credentials:
         """Returns credentials with the same token for other endpoints, which were read from a cluster's keys."""
         known_hosts = {host for _, host, _ in self._origins}
-        trusted_urls = [url for url in endpoints if may_get_token(url, known_hosts)]
+        trusted_urls = [url for url in endpoints if may_receive_token(url, known_hosts)]
         credentials = Credentials(None, trusted_urls)
         credentials._token = self._token
         return credentials
@@ -73,7 +73,7 @@ class Credentials:
             raise NoToken(f"no token: {error or type(error).__name__}") from error
 
 
-def may_get_token(url: str, known_hosts: Container[str | None]) -> bool:
+def may_receive_token(url: str, known_hosts: Container[str | None]) -> bool:
     """Returns whether a token may be sent to an address that was read from a cluster's keys.
 
     Without TLS, it is sent only to known hosts. Otherwise, any client that may write keys could redirect it.

@@ -13,7 +13,7 @@ _SYSTEM_AUTHORITIES: Final = True
 """The `ssl` argument that makes aiohttp trust the system's certificate authorities."""
 
 
-class Trust:
+class TrustStore:
     """The certificate authorities against which nodes are verified: those of the system, or those in a PEM file.
 
     The file is reloaded when it changes, so that a new authority reaches clients that run for months. If the new file
@@ -41,7 +41,7 @@ class Trust:
         except OSError as error:
             raise type(error)(error.errno, error.strerror, self.cafile) from None
 
-    def now(self) -> ssl.SSLContext | bool:
+    def current_ssl(self) -> ssl.SSLContext | bool:
         """Returns the `ssl` argument for a request. Call it each time, so that new connections use the current file."""
         if self.cafile is None or self._context is None:
             return _SYSTEM_AUTHORITIES

@@ -15,7 +15,7 @@ COMPLETE_BINARY: Final = 0x82  # the first byte of a frame that holds an entire 
 NOT_MESSAGE_STARTS: Final = frozenset({0x89, 0x8A, 0x00, 0x80})
 
 
-def head_of(size: int) -> bytes:
+def binary_frame_header(size: int) -> bytes:
     """Returns the frame header of an unfragmented binary message from a server, which is not masked."""
     if size < 126:
         return bytes((COMPLETE_BINARY, size))
@@ -25,26 +25,26 @@ def head_of(size: int) -> bytes:
 
 
 class Frames:
-    """Splits received bytes into messages for the callback `take` and bytes for aiohttp.
+    """Splits received bytes into messages for the callback `on_message` and bytes for aiohttp.
 
-    `take` returns whether it accepted the message. To preserve the order, once a message has gone to aiohttp, all later
-    messages go there too until `caught_up` has been called for each of them.
+    `on_message` returns whether it accepted the message. To preserve the order, once a message has gone to aiohttp, all
+    later messages go there too until `on_aiohttp_delivery` has been called for each of them.
     """
 
-    __slots__ = ("_feed_aiohttp", "_messages_in_aiohttp", "_missing_bytes", "_partial_header", "_unmask", "take")
+    __slots__ = ("_feed_aiohttp", "_messages_in_aiohttp", "_missing_bytes", "_partial_header", "_unmask", "on_message")
 
     def __init__(
         self, feed_aiohttp: Callable[[bytes], None], unmask: Callable[[bytes, bytearray], Any] | None = None
     ) -> None:
         """A server must pass `unmask(mask, message)`, because clients mask their messages."""
-        self.take: Callable[[bytes | bytearray], bool] = lambda message: False
+        self.on_message: Callable[[bytes | bytearray], bool] = lambda message: False
         self._feed_aiohttp = feed_aiohttp
         self._unmask = unmask
         self._messages_in_aiohttp = 0
         self._partial_header = b""  # the start of a frame whose length has not fully arrived
         self._missing_bytes = 0  # the bytes of the last frame that have yet to arrive
 
-    def caught_up(self) -> None:
+    def on_aiohttp_delivery(self) -> None:
         """Records that aiohttp has delivered a message."""
         self._messages_in_aiohttp -= 1
 
@@ -53,7 +53,7 @@ class Frames:
         if self._partial_header:
             data = self._partial_header + data
             self._partial_header = b""
-        delivered_end = 0  # The bytes before this offset have gone to `take` or to aiohttp.
+        delivered_end = 0  # The bytes before this offset have gone to `on_message` or to aiohttp.
         frame_start = self._missing_bytes
         data_end = len(data)
         while data_end - frame_start > 1:
@@ -89,11 +89,14 @@ class Frames:
             self._feed_aiohttp(data[delivered_end:])
 
     def _try_deliver(self, data: bytes, mask_start: int, payload_start: int, frame_end: int) -> bool:
-        """Offers a message to `take`. Returns False if it is declined, or if its masking is wrong for this peer."""
+        """Offers a message to `on_message`.
+
+        Returns False if it is declined, or if its masking is wrong for this peer.
+        """
         if mask_start == payload_start:
-            return self._unmask is None and self.take(data[payload_start:frame_end])
+            return self._unmask is None and self.on_message(data[payload_start:frame_end])
         if self._unmask is None:
             return False
         message = bytearray(data[payload_start:frame_end])
         self._unmask(data[mask_start:payload_start], message)
-        return self.take(message)
+        return self.on_message(message)

@@ -30,7 +30,7 @@ def write_through(fd: int, content: bytes, offset: int) -> None:
     linux.start_write_back(fd, offset, len(content))
 
 
-def sync_folder(path: str | os.PathLike[str]) -> None:
+def fsync_directory(path: str | os.PathLike[str]) -> None:
     """Syncs a directory, so that its entries survive a power failure."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

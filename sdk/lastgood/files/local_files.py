@@ -98,7 +98,7 @@ def copy_database(path: str) -> BinaryIO:
         return open(copy, "rb")
 
 
-def clear(path: str | os.PathLike[str], head: bytes = b"") -> None:
+def prepare_for_replacement(path: str | os.PathLike[str], head: bytes = b"") -> None:
     """Prepares the file at `path` to be replaced. If it is a database, merges SQLite's log and journal into it.
 
     `head` is the beginning of the new content, if that may be a database. Raises OSError if a program has the database

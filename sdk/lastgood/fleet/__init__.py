@@ -8,5 +8,5 @@ space's cluster directly, so a fleet adds no cost to its calls.
 """
 
 from lastgood.fleet.clusters import Fleet as Fleet
-from lastgood.fleet.map import Map as Map
+from lastgood.fleet.map import FleetMap as FleetMap
 from lastgood.fleet.map import new_map as new_map

@@ -13,10 +13,10 @@ from lastgood import requests
 from lastgood.answers import Happening, KeyEntry, Update
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
-from lastgood.connection.calls import PAGE, listed
+from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing
 from lastgood.connection.stream import Stream
 from lastgood.fleet.aside import set_aside_records
-from lastgood.fleet.ids import UNDO, undo_in
+from lastgood.fleet.ids import UNDO_LABEL_PATTERN, to_fleet_label
 
 _decode_events: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
 
@@ -42,10 +42,10 @@ async def read_cluster_history(
     updates = {update.id: with_fleet_id(update) for update in await stream.ask(updates_request)}
     # A row loses its undo label once that label has been used, but the event keeps it.
     fetch_events = partial(stream.call, "getEvents", decode=_decode_events, changing=False)
-    events_request = requests.GetEvents(types="spaces.rolled_back", limit=PAGE)
+    events_request = requests.GetEvents(types="spaces.rolled_back", limit=LISTING_LIMIT_MAX)
     rollback_events = {
         event["at"]: event
-        async for event in listed(fetch_events, events_request, "index", lambda last_event: last_event["seq"])
+        async for event in iterate_listing(fetch_events, events_request, "index", lambda last_event: last_event["seq"])
     }
 
     def identify_step(row: Happening) -> ClusterRow:
@@ -53,7 +53,7 @@ async def read_cluster_history(
             return ClusterRow(replace(row, update=update.id), update.id, {"notice": update.notice})
         details = rollback_events.get(row.at)
         if details and row.what.endswith(rollback_text(details, row.named)):
-            is_local_rollback = UNDO.fullmatch(f"@{details['undo']}")
+            is_local_rollback = UNDO_LABEL_PATTERN.fullmatch(f"@{details['undo']}")
             if not is_local_rollback:
                 return ClusterRow(row, details["undo"], details)
         return ClusterRow(row, None, {})
@@ -78,7 +78,7 @@ def problem_rows(
 
 
 def merge_histories(histories: dict[str, list[ClusterRow]], last_copied_id: int) -> list[Happening]:
-    """Returns the rows of all clusters, newest first. `last_copied_id` is `Map.copied`."""
+    """Returns the rows of all clusters, newest first. `last_copied_id` is `FleetMap.copied`."""
     groups: dict[object, dict[str, ClusterRow]] = {}
     for name in sorted(histories):  # the first cluster's part comes first, and represents the whole step
         for position, part in enumerate(histories[name]):
@@ -98,7 +98,7 @@ def _merge_parts(parts: dict[str, ClusterRow], last_copied_id: int) -> Happening
     name = next(iter(parts))
     row, step_id, details = parts[name]
     if step_id is None and len(parts) == 1 and row.kind not in ("route", "keys"):
-        return replace(row, what=f"{name}: {row.what}", undo=undo_in(name, row.undo))
+        return replace(row, what=f"{name}: {row.what}", undo=to_fleet_label(name, row.undo))
     if step_id is None or (row.update is not None and row.update <= last_copied_id):
         return row
     rows = [part.row for part in parts.values()]

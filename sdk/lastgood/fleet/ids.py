@@ -8,57 +8,57 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from lastgood.fleet.map import Map
+from lastgood.fleet.map import FleetMap
 
 IDS_PER_CLUSTER: Final = 10**9  # the updates of cluster `b` start at 2,000,000,001; the first cluster keeps its IDs
 RECOVERY_ID_JUMP: Final = 1 << 40  # each `lastgood recover` adds this to the IDs of a cluster
-UPDATES: Final = "fleet/update/"
+UPDATE_KEYS_PREFIX: Final = "fleet/update/"
 """Prefix of the keys that record updates over several clusters, and of those that mark their parts."""
 UPDATE_MOMENT: Final = "update:"
-UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
+UNDO_LABEL_PATTERN: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
 """Matches the undo label of a rollback in one cluster: its prefix, the optional cluster name, and its number."""
 
 
-def update_in(fleet_map: Map, cluster: str, local_id: int, keys: str | None = None) -> int:
+def to_fleet_update_id(fleet_map: FleetMap, cluster: str, local_id: int, keys: str | None = None) -> int:
     """Returns the fleet-wide ID of a cluster's update.
 
     A part of a fleet update, which is recognized by its `keys`, gets the ID of the whole update.
     """
     keeps_id = cluster == fleet_map.first or local_id <= fleet_map.copied
     cluster_number = 0 if keeps_id else ord(cluster) - ord("a") + 1
-    return whole_of(keys) or cluster_number * IDS_PER_CLUSTER + local_id
+    return parent_update_id(keys) or cluster_number * IDS_PER_CLUSTER + local_id
 
 
-def place_of(fleet_map: Map, fleet_id: int) -> tuple[str, int]:
+def split_fleet_update_id(fleet_map: FleetMap, fleet_id: int) -> tuple[str, int]:
     """Splits a fleet-wide update ID into the name of a cluster, which need not exist, and the local ID."""
     cluster_number = fleet_id % RECOVERY_ID_JUMP // IDS_PER_CLUSTER
     cluster = chr(ord("a") + cluster_number - 1) if cluster_number else fleet_map.first
     return cluster, fleet_id - cluster_number * IDS_PER_CLUSTER
 
 
-def whole_of(keys: str | None) -> int | None:
+def parent_update_id(keys: str | None) -> int | None:
     """Returns the ID of the fleet update to which a part with this key prefix belongs, or None if it is not a part."""
-    match = re.fullmatch(f"{UPDATES}([0-9]+)/", keys or "")
+    match = re.fullmatch(f"{UPDATE_KEYS_PREFIX}([0-9]+)/", keys or "")
     return None if match is None else int(match[1])
 
 
-def with_update(detail: str, local_id: int, fleet_id: int) -> str:
+def replace_update_id(detail: str, local_id: int, fleet_id: int) -> str:
     """Replaces the local ID of an update in an error message with its fleet-wide ID."""
     return re.sub(rf"\bupdate {local_id}\b", f"update {fleet_id}", detail)
 
 
-def undo_in(cluster: str, label: str | None) -> str | None:
+def to_fleet_label(cluster: str, label: str | None) -> str | None:
     """Adds the cluster's name to an undo label. Other labels are returned unchanged."""
-    match = UNDO.fullmatch(label or "")
+    match = UNDO_LABEL_PATTERN.fullmatch(label or "")
     if match is None:
         return label
     prefix, _, number = match.groups()
     return prefix + cluster + number
 
 
-def own_label(cluster: str, label: str) -> str:
+def to_local_label(cluster: str, label: str) -> str:
     """Removes this cluster's name from an undo label. Other labels are returned unchanged."""
-    match = UNDO.fullmatch(label)
+    match = UNDO_LABEL_PATTERN.fullmatch(label)
     if match is None:
         return label
     prefix, label_cluster, number = match.groups()

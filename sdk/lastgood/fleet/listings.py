@@ -15,7 +15,7 @@ from lastgood import requests
 from lastgood.answers import ChangedBy, Changes, Happening, SnapshotPage, SpacesFound, Update
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.api.snapshots import cursor_position
-from lastgood.connection.calls import if_there, listed
+from lastgood.connection.calls import iterate_listing, none_if_not_found
 from lastgood.fleet import history
 from lastgood.fleet.steps import describe_pending_steps, merge_update_parts
 
@@ -27,7 +27,7 @@ ROWS_MAX: Final = 1_000  # in one list of a response
 
 async def list_snapshots(fleet: Fleet, request: requests.ListAllSnapshots) -> SnapshotPage:
     """Merges one page of each cluster, up to the last position that all of them have reached."""
-    pages = (await fleet.all(lambda member: member.stream.ask(replace(request)))).values()
+    pages = (await fleet.query_all(lambda member: member.stream.ask(replace(request)))).values()
     end = min((page.next for page in pages if page.next is not None), key=cursor_position, default=None)
     snapshots = [snapshot for page in pages for snapshot in page.snapshots]
     if end is not None:
@@ -36,7 +36,7 @@ async def list_snapshots(fleet: Fleet, request: requests.ListAllSnapshots) -> Sn
 
 
 async def list_spaces(fleet: Fleet, request: requests.ListSpaces) -> list[Any]:
-    pages = await fleet.all(lambda member: member.stream.ask(replace(request)))
+    pages = await fleet.query_all(lambda member: member.stream.ask(replace(request)))
     spaces = [space for page in pages.values() for space in page]
     spaces.sort(key=lambda space: space.name)
     return spaces[: request.limit]
@@ -44,7 +44,7 @@ async def list_spaces(fleet: Fleet, request: requests.ListSpaces) -> list[Any]:
 
 async def list_deleted_spaces(fleet: Fleet, request: requests.ListDeletedSpaces) -> list[Any]:
     end = request.from_ + request.limit
-    pages = await fleet.all(lambda member: take_first(member.deleted_spaces(request.prefix), end))
+    pages = await fleet.query_all(lambda member: take_first(member.deleted_spaces(request.prefix), end))
     spaces = [space for page in pages.values() for space in page]
     spaces.sort(key=lambda space: space.deleted, reverse=True)
     return spaces[request.from_ : end]
@@ -62,7 +62,7 @@ async def browse_spaces(fleet: Fleet, request: requests.BrowseSpaces) -> SpacesF
             page.spaces.extend(next_page.spaces)
         return page
 
-    pages = (await fleet.all(fetch_leading_rows)).values()
+    pages = (await fleet.query_all(fetch_leading_rows)).values()
     spaces = [space for page in pages for space in page.spaces]
     spaces.sort(key=lambda space: space.name)
     if request.sort == "size":
@@ -73,7 +73,9 @@ async def browse_spaces(fleet: Fleet, request: requests.BrowseSpaces) -> SpacesF
 
 
 async def list_changes(fleet: Fleet, request: requests.GetChanges) -> Changes:
-    responses = await fleet.all(lambda member: if_there(member.stream.ask(replace(request), timeout_s=1_800.0)))
+    responses = await fleet.query_all(
+        lambda member: none_if_not_found(member.stream.ask(replace(request), timeout_s=1_800.0))
+    )
     reports = [report for report in responses.values() if report is not None]
     if not reports:
         raise fleet.not_found(f"no space begins with {request.prefix!r}")
@@ -111,7 +113,7 @@ def _merge_authors(authors: Iterable[ChangedBy]) -> list[ChangedBy]:
 
 
 async def list_history(fleet: Fleet, request: requests.ListHistory) -> list[Happening]:
-    histories = await fleet.all(
+    histories = await fleet.query_all(
         lambda member: history.read_cluster_history(member.stream, request, partial(fleet.with_fleet_id, member))
     )
     fleet_keys = []
@@ -134,12 +136,14 @@ async def list_updates(fleet: Fleet, request: requests.ListUpdates) -> list[Upda
         cursor = (cursor_update.opened, request.before)
 
     async def older_updates(member: Member) -> AsyncIterator[Update]:
-        async for local_update in listed(member.stream.ask, replace(request, before=None), "before", attrgetter("id")):
+        async for local_update in iterate_listing(
+            member.stream.ask, replace(request, before=None), "before", attrgetter("id")
+        ):
             update = fleet.with_fleet_id(member, local_update)
             if cursor is None or (update.opened, update.id) < cursor:
                 yield update
 
-    pages = await fleet.all(lambda member: take_first(older_updates(member), request.limit))
+    pages = await fleet.query_all(lambda member: take_first(older_updates(member), request.limit))
     parts_by_id: dict[int, list[Update]] = {}
     for name in sorted(pages):  # the first cluster's part comes first, and represents the whole update
         for part in pages[name]:

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from lastgood.api.fleet import SHARES, is_map
+from lastgood.api.fleet import SHARES, is_fleet_map
 from lastgood.api.shares import hash_of
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
@@ -17,7 +17,7 @@ from lastgood.errors import BadRequest
 _HASH_SHIFT: Final = 32 - SHARES.bit_length() + 1  # the top bits of a name's 32-bit hash select its share
 
 
-class Map(Struct, frozen=True, forbid_unknown_fields=True):
+class FleetMap(Struct, frozen=True, forbid_unknown_fields=True):
     """Assigns each space to its *home* cluster.
 
     clusters: The node addresses of each cluster, by its name, which is one letter.
@@ -48,7 +48,7 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
         return self.shares[hash_of(space) >> _HASH_SHIFT]
 
 
-def new_map(clusters: Mapping[str, str]) -> Map:
+def new_map(clusters: Mapping[str, str]) -> FleetMap:
     """Spreads all names evenly. Raises ValueError for a cluster name that is not a letter, or an invalid address."""
     for name in clusters:
         if len(name) != 1 or name not in string.ascii_lowercase:
@@ -60,15 +60,15 @@ def new_map(clusters: Mapping[str, str]) -> Map:
     all_urls = [url for urls in addresses.values() for url in urls.split(",")]
     if duplicate_url := next((url for url in all_urls if all_urls.count(url) > 1), None):
         raise ValueError(f"{duplicate_url} is listed for two clusters")
-    return Map(1, addresses, "".join(names[share % len(names)] for share in range(SHARES)))
+    return FleetMap(1, addresses, "".join(names[share % len(names)] for share in range(SHARES)))
 
 
-def read_map(value: bytes | None) -> Map | None:
+def read_map(value: bytes | None) -> FleetMap | None:
     """Decodes the value of the key FLEET_MAP. Returns None if an application uses that key for its own data.
 
     Raises BadRequest for a map that a later release has written.
     """
     try:
-        return msgspec.json.decode(value or b"", type=Map) if is_map(value) else None
+        return msgspec.json.decode(value or b"", type=FleetMap) if is_fleet_map(value) else None
     except msgspec.ValidationError as error:
         raise BadRequest(f"this release can't read the fleet's map, the key fleet/map: {error}") from None

@@ -144,7 +144,7 @@ class BaseHost(ABC, Generic[G]):
         if arena is not None:
             self._state_sync = MemorySync(self, arena, arena._link, save_every_s)
         elif room is not None:
-            self._state_sync = StateSync(self, getattr(room, "_twin", room), save_every_s)
+            self._state_sync = StateSync(self, getattr(room, "_wrapped", room), save_every_s)
         self._clock = clock
         self._timings = TickTimings()
         self._has_ticked = False

@@ -22,11 +22,11 @@ from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, 
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
-from lastgood.memento.structs import Codec, Later, StructCodec, encoded
+from lastgood.memento.structs import Codec, DeferredChecks, StructCodec, encode_payload
 
 VALUE_SCHEMA: Final = "value"
 ARRAY_SCHEMA: Final = "ndarray"
-READABLE: Final[dict[Kind, Callable[..., Any]]] = {
+GENERIC_DECODERS: Final[dict[Kind, Callable[..., Any]]] = {
     Kind.STRUCT: msgspec.msgpack.decode,
     Kind.JSON: msgspec.json.decode,
     Kind.PLAIN: unpack_plain,
@@ -42,7 +42,7 @@ class _Array(msgspec.Struct):
     data: bytes
 
 
-def pack_anything(value: Any, deferred_checks: Later | None = None) -> Memento:
+def pack_anything(value: Any, deferred_checks: DeferredChecks | None = None) -> Memento:
     """Packs any value that `Space.save` accepts. See `pack_plain` for `deferred_checks`.
 
     Raises Unsavable with the path of a part that cannot be encoded.
@@ -61,7 +61,7 @@ def pack_anything(value: Any, deferred_checks: Later | None = None) -> Memento:
             )
         dtype_description = value.dtype.descr if value.dtype.names else value.dtype.str
         array = _Array(dtype_description, value.shape, value.tobytes())
-        payload = encoded(msgspec.msgpack, array, ARRAY_SCHEMA)
+        payload = encode_payload(msgspec.msgpack, array, ARRAY_SCHEMA)
         return Memento(kind=Kind.STRUCT, schema=ARRAY_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=payload)
     return pack_plain(value, VALUE_SCHEMA, deferred_checks=deferred_checks)
 
@@ -83,7 +83,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
                 f"load({memento.schema.title()})"
             )
         return ProtobufCodec(kind, name=memento.schema, version=memento.version).unpack(memento)
-    if memento.kind not in READABLE:
+    if memento.kind not in GENERIC_DECODERS:
         raise Incompatible(
             f"the state is a memento of {memento.schema!r} ({memento.kind.name.lower()}); pass the codec that created "
             "it"
@@ -92,8 +92,8 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         if memento.schema == ARRAY_SCHEMA and memento.kind is Kind.STRUCT:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
-            return READABLE[memento.kind](memento.payload)
-        value = READABLE[memento.kind](memento.payload, type=kind)
+            return GENERIC_DECODERS[memento.kind](memento.payload)
+        value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind)
         _defaults_of(kind).fill(value)  # no codec does this when an object in a dict or list is saved again
         return value
     except msgspec.ValidationError as error:
@@ -103,8 +103,10 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
 
 
 def exact_state(memento: Memento) -> Any:
-    """Decodes a memento of a READABLE kind as plain data, in which each number has its exact value."""
-    return exact.decode(memento.payload) if memento.kind is Kind.JSON else READABLE[memento.kind](memento.payload)
+    """Decodes a memento of a GENERIC_DECODERS kind as plain data, in which each number has its exact value."""
+    return (
+        exact.decode(memento.payload) if memento.kind is Kind.JSON else GENERIC_DECODERS[memento.kind](memento.payload)
+    )
 
 
 def pack_text(json: bytes) -> Memento:
@@ -112,7 +114,7 @@ def pack_text(json: bytes) -> Memento:
     return Memento(kind=Kind.JSON, schema=VALUE_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=json)
 
 
-def is_value(memento: Memento) -> bool:
+def is_plain_value(memento: Memento) -> bool:
     """Returns whether a state is a plain value that was saved neither with a schema nor by a hot-update host."""
     return memento.schema == VALUE_SCHEMA and memento.fingerprint == NO_SCHEMA
 
@@ -122,9 +124,9 @@ def with_state(memento: Memento, state: Any) -> Memento:
 
     `state` has the form that `exact_state` returns. Raises Unsavable.
     """
-    depth, numbers = exact.survey(state)
-    if is_value(memento) and depth <= DEPTH_MAX:
-        long_number = next(filter(exact.is_long, numbers), None)
+    depth, numbers = exact.depth_and_numbers(state)
+    if is_plain_value(memento) and depth <= DEPTH_MAX:
+        long_number = next(filter(exact.exceeds_float_precision, numbers), None)
         prefers_json = memento.kind is Kind.JSON or long_number is not None
         if prefers_json and (text := exact.text_of(state)) is not None:
             return pack_text(text)
@@ -133,10 +135,10 @@ def with_state(memento: Memento, state: Any) -> Memento:
     has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY_SCHEMA
     format_module = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
     if numbers:
-        state = exact.with_numbers(state, exact.as_raw if format_module is msgspec.json else float)
+        state = exact.convert_numbers(state, exact.as_raw if format_module is msgspec.json else float)
     if not has_schema:
         return pack_plain(state, memento.schema, exact=True)
-    return msgspec.structs.replace(memento, payload=encoded(format_module, state, memento.schema))
+    return msgspec.structs.replace(memento, payload=encode_payload(format_module, state, memento.schema))
 
 
 @lru_cache(maxsize=256)

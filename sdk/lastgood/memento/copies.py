@@ -27,7 +27,7 @@ def excluded_by(codec: Codec[Any]) -> Collection[str]:
     return getattr(codec, "_excluded", ())
 
 
-def shared_in(state: Any, *, is_simple: bool = False) -> set[int]:
+def shared_object_ids(state: Any, *, is_simple: bool = False) -> set[int]:
     """Returns the IDs of the mutable objects that a state refers to more than once.
 
     `is_simple` promises that the state has only dicts, lists and scalars. A dict that the garbage collector does not
@@ -86,7 +86,7 @@ class Copier:
         self._fields: dict[type, dict[str, Any]] = {}
         self._excluded_fields: list[tuple[str, Any, Any]] = []  # "Class.field", original value, owner in the copy
         self._carried_values: list[tuple[str, Any]] = []
-        self.reset: set[str] = set()
+        self.reset_fields: set[str] = set()
         """Excluded fields that are not carried, because their objects belong to the old code and the old state."""
 
     def _fields_by_name(self, cls: type) -> dict[str, Any]:
@@ -101,7 +101,7 @@ class Copier:
         `replaced_module` names the module of the old code. If it is None, excluded fields are not carried over.
         """
         carries_fields = replaced_module is not None and bool(self._excluded)
-        shared_ids = set() if carries_fields else shared_in(old, is_simple=is_simple)
+        shared_ids = set() if carries_fields else shared_object_ids(old, is_simple=is_simple)
         self._shared_ids = shared_ids if is_simple else None
         if carries_fields or shared_ids:
             new = self.restore_sharing(old, new)
@@ -176,7 +176,7 @@ class Copier:
                 if has_content and own_value is not self._fields_by_name(type(owner))[name].default:
                     continue
             if is_from_old_code and id(value) not in old_ids and _refers_to_any(value, old_ids):
-                self.reset.add(qualified_name)
+                self.reset_fields.add(qualified_name)
                 continue
             value = self._redirect_to_copies(value, REFERENCE_DEPTH_MAX)
             set_field(owner, name, value)
@@ -222,7 +222,7 @@ def _refers_to_any(value: Any, ids: set[int]) -> bool:
     return False
 
 
-def cloned(state: Any, codec: Codec[Any]) -> Any:
+def clone_state(state: Any, codec: Codec[Any]) -> Any:
     """Copies a state that can't be packed. Excluded fields, and values that can't be copied, are shared."""
     excluded_names = excluded_by(codec)
     memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself

@@ -46,7 +46,7 @@ class Number(float):
     __hash__ = float.__hash__
 
 
-NUMBERS: Final = (int, float, Number)  # the types of numbers, without `bool`
+NUMBER_TYPES: Final = (int, float, Number)  # the types of numbers, without `bool`
 _CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 
@@ -60,7 +60,7 @@ def number_of(text: str) -> float:
     return number
 
 
-def is_long(value: Any) -> bool:
+def exceeds_float_precision(value: Any) -> bool:
     """Returns whether a value is a number that a float would round."""
     return type(value) is Number and value != float(value)
 
@@ -97,7 +97,7 @@ def text_of(value: Any) -> bytes | None:
         return None
 
 
-def survey(state: Any) -> tuple[int, list[Number]]:
+def depth_and_numbers(state: Any) -> tuple[int, list[Number]]:
     """Returns the nesting depth of decoded data, and every Number in it."""
     depth = 0
     layer = [state]
@@ -110,10 +110,10 @@ def survey(state: Any) -> tuple[int, list[Number]]:
     return depth, numbers
 
 
-def with_numbers(value: Any, convert: Callable[[Number], Any]) -> Any:
+def convert_numbers(value: Any, convert: Callable[[Number], Any]) -> Any:
     """Returns a copy of decoded data, in which each Number is converted."""
     cls = type(value)
     if cls not in _CONTAINER_TYPES:
         return convert(value) if cls is Number else value
-    converted_items = map(with_numbers, value.values() if cls is dict else value, repeat(convert))
+    converted_items = map(convert_numbers, value.values() if cls is dict else value, repeat(convert))
     return dict(zip(value, converted_items, strict=True)) if cls is dict else cls(converted_items)

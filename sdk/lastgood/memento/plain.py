@@ -19,11 +19,11 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from lastgood.memento.comparison import DEPTH_MAX
+from lastgood.memento.diagnostics import INT_MAX, INT_MIN
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields
-from lastgood.memento.offenders import INT_MAX, INT_MIN
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
-from lastgood.memento.structs import LARGE_BYTES, Later, explain_encoding_errors
+from lastgood.memento.structs import LARGE_BYTES, DeferredChecks, explain_encoding_errors
 
 EXTENSION_CODE: Final = 1
 LOSSLESS_TYPES: Final = {NoneType, bool, float, str, bytes}
@@ -32,7 +32,7 @@ NO_SCHEMA: Final = bytes(FINGERPRINT_BYTES)
 Converter = Callable[[Any], Any]
 
 
-def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: Later | None = None) -> Memento:
+def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: DeferredChecks | None = None) -> Memento:
     """Packs a plain value. Raises Unsavable with the path of a part that would be loaded differently.
 
     With `exact`, tuples are loaded as tuples instead of lists, and objects, which would be loaded as dicts, are

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from lastgood.memento import offenders
+from lastgood.memento import diagnostics
 from lastgood.memento.comparison import are_identical
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import (
@@ -23,10 +23,10 @@ from lastgood.memento.frame import (
 from lastgood.memento.mirrors import MirrorBuilder, has_fields
 from lastgood.memento.proving import Proof, proof_of, prove
 from lastgood.memento.schema import FieldRenamer, describe_type, fingerprint, reject_bytes_fields
-from lastgood.names import several
+from lastgood.names import ensure_list
 
 S = TypeVar("S")
-Later: TypeAlias = list[Iterator[bool | None]]
+DeferredChecks: TypeAlias = list[Iterator[bool | None]]
 """Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
 LARGE_BYTES: Final = 256 << 10  # checking a payload of this size takes milliseconds
 
@@ -115,17 +115,17 @@ def explain_encoding_errors(value: Any, name: str) -> Iterator[Callable[[Any], A
     try:
         yield reject
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
-        message, path = offenders.explain_error(value, name, error, rejected_values)
+        message, path = diagnostics.explain_error(value, name, error, rejected_values)
         raise Unsavable(message, path=path) from error
 
 
-def encoded(format_module: Any, value: Any, name: str) -> bytes:
+def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
     """Encodes a value with `msgspec.msgpack` or `msgspec.json`. Raises Unsavable with the path of a value that can't
     be encoded."""
     with explain_encoding_errors(value, name) as reject:
         payload: bytes = format_module.encode(value, enc_hook=reject)
     if format_module is msgspec.json and b"null" in payload:
-        path = offenders.find_not_finite(value, name)
+        path = diagnostics.find_not_finite(value, name)
         if path is not None:
             raise Unsavable(f"{path} is not a finite number, so JSON cannot represent it", path=path)
     return payload
@@ -167,7 +167,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         super().__init__(name, version, reads_from, readable_from)
         self.kind = kind
         self._checked = checked
-        self._excluded = frozenset(several(exclude))
+        self._excluded = frozenset(ensure_list(exclude))
         self._mirrors = MirrorBuilder(self._excluded)
         self._mirror = self._mirrors.mirror_of(kind)
         self._root = root = describe_type(self._mirror.saved_type, self.name)
@@ -189,7 +189,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         """
         return self.pack_soon(state, None)
 
-    def pack_soon(self, state: S, later: Later | None) -> Memento:
+    def pack_soon(self, state: S, later: DeferredChecks | None) -> Memento:
         """Like `pack`, but appends the slow check of a large state to `later` instead of running it.
 
         The memento is then valid only if that check yields True.
@@ -202,9 +202,9 @@ class _TypedCodec(VersionedCodec, Generic[S]):
                 saved_state = self._mirror.to_mirror(state)
             except (TypeError, AttributeError) as error:
                 raise Unsavable(f"{self.name} is not of the declared types: {error}") from error
-        payload = encoded(self._format, saved_state, self.name)
+        payload = encode_payload(self._format, saved_state, self.name)
         if self._defaults.fill(saved_state):
-            payload = encoded(self._format, saved_state, self.name)
+            payload = encode_payload(self._format, saved_state, self.name)
         if self._checked and self._proof is not None:
             proof_steps = prove(saved_state, self._proof)
             if later is not None and len(payload) >= LARGE_BYTES:
@@ -230,7 +230,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         with explain_encoding_errors(saved_state, self.name):
             if are_identical(saved_state, loaded_state):
                 return
-        difference = offenders.find_difference(saved_state, loaded_state, self.name)
+        difference = diagnostics.find_difference(saved_state, loaded_state, self.name)
         if difference is not None:
             path, message = difference
             raise Unsavable(f"{path}: {message}", path=path)
@@ -267,7 +267,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         return str(error).replace("`$", f"`{self.name}")
 
 
-def unchecked(codec: Codec[S]) -> Codec[S]:
+def without_round_trip_check(codec: Codec[S]) -> Codec[S]:
     """Returns a copy of a typed codec that skips the slow round-trip check. Other codecs are returned unchanged."""
     if not isinstance(codec, _TypedCodec):
         return codec

@@ -23,12 +23,12 @@ class ForkAware(Protocol):
         ...
 
 
-opening: Final = threading.RLock()
+fork_lock: Final = threading.RLock()
 """Held from before an object is opened until it is registered, so that the process does not fork in between."""
 _resources: Final[WeakSet[ForkAware]] = WeakSet()
 
 
-def own(resource: ForkAware) -> None:
+def release_on_fork(resource: ForkAware) -> None:
     """Registers an object, so that `_forked` is called on it in each child of this process."""
     _resources.add(resource)
 
@@ -52,9 +52,9 @@ class CloseOnForkSocket(socket.socket):
 
 def open_socket(address: tuple[Any, ...]) -> CloseOnForkSocket:
     """Opens a socket for an address as `socket.getaddrinfo` returns it."""
-    with opening:
+    with fork_lock:
         client_socket = CloseOnForkSocket(*address[:3])
-        own(client_socket)
+        release_on_fork(client_socket)
     return client_socket
 
 
@@ -63,8 +63,8 @@ def _release_in_child() -> None:
         for resource in list(_resources):
             resource._forked()
     finally:
-        opening.release()
+        fork_lock.release()
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork
-    os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_release_in_child)
+    os.register_at_fork(before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=_release_in_child)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from lastgood.answers import RepairedSpace as RepairedSpace
 from lastgood.errors import LastgoodError
 
-Progress: TypeAlias = Callable[[str, int, int], object]
+RepairProgressCallback: TypeAlias = Callable[[str, int, int], object]
 """A callback that receives the phase (`checked` or `saved`), the number of spaces that completed it, and the total."""
 
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
-from lastgood.states.fields import is_same, text_of
+from lastgood.states.fields import is_same, key_as_text
 
 Path: TypeAlias = tuple[str, ...]
 Columns: TypeAlias = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
@@ -64,7 +64,7 @@ def _columns(items: Sequence[Any]) -> Columns:
 def _scalars(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
     if isinstance(value, dict | list | tuple):
         for key, member in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _scalars(member, (*path, text_of(key)))
+            yield from _scalars(member, (*path, key_as_text(key)))
     else:
         yield path, value
 

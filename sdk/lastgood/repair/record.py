@@ -19,7 +19,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from lastgood.api.events import NAMED
-from lastgood.connection.calls import if_there
+from lastgood.connection.calls import none_if_not_found
 from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
 from lastgood.names import is_simple_name
@@ -101,7 +101,7 @@ def with_runs(encoded_line: bytes, runs: list[RunSummary]) -> bytes:
     )
 
 
-def runs_in(tail: bytes) -> list[RunSummary]:
+def decode_run_summaries(tail: bytes) -> list[RunSummary]:
     """Returns the runs that the end of a line or a record lists, if any."""
     _, member_name, remainder = tail[-RUNS_BYTES_MAX:].rpartition(_RUNS_MEMBER)
     if not member_name:
@@ -194,10 +194,10 @@ class Record:
         home_cluster = await self._store.home(self._space_name)
         now = datetime.fromisoformat(await home_cluster.moment_text(timedelta()))
         self._clock_offset_s = now.timestamp() - asyncio.get_running_loop().time()
-        info = await if_there(self._store.space_info(self._space_name))
+        info = await none_if_not_found(self._store.space_info(self._space_name))
         if info is None:
             return
-        self._space = await self._store._plain_handle(info)
+        self._space = await self._store._unguarded_handle(info)
         self._lvc = info.lvc
         if info.size and await self._space.read(0, len(HEADER)) != HEADER:
             raise RepairFailed(f"space {self._space_name} is not a repair record that this release can read")
@@ -205,7 +205,7 @@ class Record:
         async for encoded_line in _read_lines(self._space, self._size, info.size):
             try:
                 self._index_line(decode_line(encoded_line), len(encoded_line) + 1)
-                self._earlier_runs = runs_in(encoded_line) or self._earlier_runs
+                self._earlier_runs = decode_run_summaries(encoded_line) or self._earlier_runs
             except msgspec.MsgspecError as error:
                 raise RepairFailed(
                     f"space {self._space_name} has an invalid repair record at offset {self._size}: {error}"
@@ -232,7 +232,7 @@ class Record:
     async def _open_space(self) -> RepairHandle:
         if self._space is None:
             info = await self._store.ask(PutSpace(space=self._space_name))
-            self._space = await self._store._plain_handle(info)
+            self._space = await self._store._unguarded_handle(info)
         return self._space
 
     async def add(self, line: Line) -> None:

@@ -128,7 +128,7 @@ def _is_near_old(old_json: Any, new_json: Any, now_json: Any) -> bool:
     """Returns whether a repaired number has almost returned to its old value; see REVERTED_FRACTION."""
     numbers = [None if json is ABSENT else exact.decode(json) for json in (old_json, new_json, now_json)]
     old, new, now = numbers
-    if old is None or new is None or now is None or not all(type(number) in exact.NUMBERS for number in numbers):
+    if old is None or new is None or now is None or not all(type(number) in exact.NUMBER_TYPES for number in numbers):
         return False
     with suppress(OverflowError):
         return bool(abs(now - old) <= abs(new - old) * (1 - REVERTED_FRACTION))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from lastgood.answers import Version
-from lastgood.connection.calls import PAGE
+from lastgood.connection.calls import LISTING_LIMIT_MAX
 from lastgood.errors import OutsideWindow
 from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import GetData, ListVersions
@@ -47,7 +47,9 @@ class ThinningCheck:
 
     async def _find_version(self, lvc: int) -> Version | None:
         if lvc not in self._cached_versions:
-            request = ListVersions(space=self._space.name, before=lvc + 1, limit=min(PAGE, lvc - self._first_lvc))
+            request = ListVersions(
+                space=self._space.name, before=lvc + 1, limit=min(LISTING_LIMIT_MAX, lvc - self._first_lvc)
+            )
             with suppress(OutsideWindow):
                 self._cached_versions = {version.lvc: version for version in await self._space.store.ask(request)}
         return self._cached_versions.get(lvc)

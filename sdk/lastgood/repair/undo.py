@@ -11,14 +11,14 @@ from decimal import Context, Decimal, Inexact
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from lastgood.memento.exact import NUMBERS, decimal_of, number_of
+from lastgood.memento.exact import NUMBER_TYPES, decimal_of, number_of
 from lastgood.memento.frame import Memento
 from lastgood.repair import positions
 from lastgood.repair.outcome import Leave
 from lastgood.repair.positions import Path as Path
 from lastgood.repair.saved import SavedState
-from lastgood.states.fields import ABSENT, is_same, text_of
-from lastgood.states.items import Places, match
+from lastgood.states.fields import ABSENT, is_same, key_as_text
+from lastgood.states.items import OldIndexes, match
 
 _EXACT_ARITHMETIC: Final = Context(prec=10_000, traps=[Inexact])
 
@@ -65,7 +65,11 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
         keys = old | now | new if old.keys() - new.keys() else now | new
         members = {
             key: undo_change(
-                old.get(key, ABSENT), new.get(key, ABSENT), now.get(key, ABSENT), counter_paths, (*path, text_of(key))
+                old.get(key, ABSENT),
+                new.get(key, ABSENT),
+                now.get(key, ABSENT),
+                counter_paths,
+                (*path, key_as_text(key)),
             )
             for key in keys
         }
@@ -77,7 +81,7 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
         removed_items = old - new
         if added_items <= now and not removed_items & now:
             return (now - added_items) | removed_items
-    if common_type is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
+    if common_type is Decimal or {type(old), type(new), type(now)} <= {*NUMBER_TYPES}:
         if _is_counter(path, counter_paths):
             return _undo_counter(old, new, now, path)
         raise FieldChanged(path, " (if it is a counter, specify it with --add)")
@@ -148,7 +152,7 @@ def _reinsert_removed(items: list[_Item], old: Sequence[Any], removed_indexes: l
     """Inserts each item that the repair has removed after the items that preceded it in `old`."""
     newer_values = [item.value for item in items if item.old_index is None]
     matching = match([old[index] for index in removed_indexes], newer_values)
-    if matching is not None and matching.is_by_id and any(index is not None for index in matching.places):
+    if matching is not None and matching.is_by_id and any(index is not None for index in matching.old_indexes):
         raise FieldChanged(path, ": an item that it removed is back")
     for old_index in removed_indexes:
         preceding_indexes = (
@@ -174,13 +178,13 @@ def _undo_by_position(
     raise FieldChanged(path, ": its items have no IDs and may be in another order")
 
 
-def _find_indexes(new: Sequence[Any], other: Sequence[Any]) -> Places:
+def _find_indexes(new: Sequence[Any], other: Sequence[Any]) -> OldIndexes:
     """Returns the index of each item in another version of the list, or None if it is missing there.
 
     If no field identifies the items, only equal ones are found.
     """
     if (matching := match(new, other)) is not None:
-        return matching.places
+        return matching.old_indexes
     unmatched_indexes: dict[str, list[int]] = {}
     for index in reversed(range(len(other))):
         unmatched_indexes.setdefault(repr(other[index]), []).append(index)

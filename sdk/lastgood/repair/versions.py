@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Final
 
 from lastgood import answers
-from lastgood.connection.calls import PAGE
+from lastgood.connection.calls import LISTING_LIMIT_MAX
 from lastgood.repair.history import states_between
 from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
@@ -73,7 +73,7 @@ async def _list_versions(space: RepairHandle, after_lvc: int, last_lvc: int) -> 
     if last_lvc <= after_lvc:
         return []
     page = await space.store.ask(
-        ListVersions(space=space.name, before=last_lvc + 1, limit=min(PAGE, last_lvc - after_lvc))
+        ListVersions(space=space.name, before=last_lvc + 1, limit=min(LISTING_LIMIT_MAX, last_lvc - after_lvc))
     )
     return [version for version in page if version.lvc > after_lvc]
 

@@ -18,11 +18,11 @@ from lastgood.requests import KeyStep, PostRollbacks
 from lastgood.routes.key_layout import service_prefix
 from lastgood.routes.protocols import ReleaseClient
 from lastgood.routes.state import (
-    Draft,
     ReleaseState,
-    decisive,
+    RouteDraft,
+    without_urls,
 )
-from lastgood.updates import Window, opening
+from lastgood.updates import Window, prepare_open_request
 
 GRACE_S: Final = 60.0  # the cluster rolls a release back if its next step is overdue by this long
 BUSY_TIMEOUT_S: Final = 30.0  # how long to wait for spaces that are in another update
@@ -57,7 +57,9 @@ async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Wind
     """Opens an update of the route alone: if this process dies, or the block raises, the route is rolled back."""
     label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
 
-    prepare = partial(opening, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service))
+    prepare = partial(
+        prepare_open_request, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service)
+    )
     open_update = Window(store, (), prepare, GRACE_S)
     await open_update.open()
     try:
@@ -81,11 +83,11 @@ async def _retry_while_in_update(send: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(BUSY_RETRY_S)
 
 
-async def move(store: ReleaseClient, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
+async def apply_route_change(store: ReleaseClient, draft: RouteDraft, steps: Sequence[KeyStep], reason: str) -> None:
     """Changes a route. Any spaces that move with it get new epochs, so that two versions never write to one space."""
     before = draft.state
     after = draft.state_after(steps)
-    moves_users = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
+    moves_users = before.rules and after.rules and without_urls(before.rules) != without_urls(after.rules)
     if not moves_users or before.spaces is None or not await supports_bulk_updates(store):
         await store.kv.txn(steps, reason)
         return
@@ -125,7 +127,7 @@ async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBac
         )
     steps = draft.steps(version, rules, release=previous_release)
     if not update.spaces and not update.count:
-        await move(store, draft, steps, reason)
+        await apply_route_change(store, draft, steps, reason)
         return TakenBack(service, version)
     # The route and the spaces are rolled back in one log entry. Otherwise the old version's writes could be undone a
     # moment later, or the new version's writes could survive.

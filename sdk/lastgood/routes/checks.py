@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 
 from lastgood.errors import LastgoodError
-from lastgood.verdicts import is_false
+from lastgood.verdicts import is_failed_check
 
 Check = Callable[[], object]
 """Checks a version. Its result may be awaitable."""
@@ -94,7 +94,7 @@ async def run_check(check: Check) -> Any:
     verdict = check()
     while isawaitable(verdict):  # a function may return an awaitable
         verdict = await verdict
-    if is_false(verdict):
+    if is_failed_check(verdict):
         raise CheckFailed("the check returned False")
 
 

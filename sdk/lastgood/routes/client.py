@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from lastgood.answers import Found, RouteChoice
 from lastgood.errors import Conflict, Forbidden, LastgoodError, NotFound, UpdateInProgress
 from lastgood.process.blocking import Blocking, Worker, attribute, blocking
-from lastgood.process.forks import FORKED, own
+from lastgood.process.forks import FORKED, release_on_fork
 from lastgood.requests import GetEvents, GetRoute, KeyStep
-from lastgood.routes.changes import TakenBack, move, take_back
+from lastgood.routes.changes import TakenBack, apply_route_change, take_back
 from lastgood.routes.key_layout import ROUTES, service_prefix
 from lastgood.routes.rules import BadRules, Choice, Name, Router, Rules
-from lastgood.routes.state import Draft, RouteState, check_share, check_version, route_states
+from lastgood.routes.state import RouteDraft, RouteState, check_share, check_version, route_states
 from lastgood.space import Space, SyncSpace
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Routes:
         check_version(version)
         check_share(percent)
 
-        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
+        def plan_steps(draft: RouteDraft) -> Sequence[KeyStep]:
             if draft.is_running(version, percent):
                 return draft.change_url_steps(version, url)
             if draft.state.rules is None:
@@ -131,7 +131,7 @@ class Routes:
         return await self._set_paused(service, None, "goes on")
 
     async def _set_paused(self, service: str, pause_reason: str | None, reason: str) -> RouteState:
-        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
+        def plan_steps(draft: RouteDraft) -> Sequence[KeyStep]:
             release = draft.active_release
             return (
                 () if pause_reason == release.paused else [draft.progress_step(replace(release, paused=pause_reason))]
@@ -146,18 +146,20 @@ class Routes:
     async def delete(self, service: str) -> None:
         """Deletes a route. Raises NotFound, and UpdateInProgress during a release."""
 
-        def plan_steps(draft: Draft) -> Sequence[KeyStep]:
+        def plan_steps(draft: RouteDraft) -> Sequence[KeyStep]:
             if draft.state.version is None:
                 raise NotFound(f"there is no route {service!r}")
             return [KeyStep("delete-tree", service_prefix(service))]
 
         await self._change(service, plan_steps, "deleted")
 
-    async def draft(self, service: str) -> Draft:
+    async def draft(self, service: str) -> RouteDraft:
         """Reads a route's keys in preparation for a compare-and-swap update."""
         return _parse_draft(service, await self._store.kv.list(service_prefix(service)))
 
-    async def _change(self, service: str, plan_steps: Callable[[Draft], Sequence[KeyStep]], reason: str) -> RouteState:
+    async def _change(
+        self, service: str, plan_steps: Callable[[RouteDraft], Sequence[KeyStep]], reason: str
+    ) -> RouteState:
         """Applies the key operations that `plan_steps` returns for the current route. Retries after a conflict."""
         for remaining_attempts in reversed(range(CHANGE_ATTEMPTS_MAX)):
             draft = await self.draft(service)
@@ -168,7 +170,7 @@ class Routes:
                 if draft.state.spaces is None:
                     await self._store.kv.txn(steps, reason)
                 else:
-                    await move(self._store, draft, steps, reason)
+                    await apply_route_change(self._store, draft, steps, reason)
                 break
             except Conflict:  # another client has changed the route
                 if not remaining_attempts:
@@ -176,9 +178,9 @@ class Routes:
         return await self.get(service)
 
 
-def _parse_draft(service: str, listing: Found) -> Draft:
+def _parse_draft(service: str, listing: Found) -> RouteDraft:
     try:
-        return Draft(service, listing)
+        return RouteDraft(service, listing)
     except BadRules as error:
         raise Conflict(f"route {service!r} has rules that this release does not support: {error}") from error
 
@@ -192,7 +194,7 @@ class SyncRoutes(Blocking):
 
     def __init__(self, worker: Worker, routes: Routes) -> None:
         self._worker = worker
-        self._twin = routes
+        self._wrapped = routes
 
     get = blocking(Routes.get)
     start = blocking(Routes.start)
@@ -253,7 +255,7 @@ class Route:
         if draft.state.version is None or draft.state.rules is None:
             raise NotFound(f"there is no route {service!r}")
         self._install_rules(draft.state, draft.state.version, draft.state.rules)
-        own(self)
+        release_on_fork(self)
         self._watch_task = asyncio.get_running_loop().create_task(self._watch_changes())
 
     def _forked(self) -> None:
@@ -292,8 +294,8 @@ class Route:
         # The space is opened before the route is read. A release changes both atomically, so a concurrent step either
         # makes the handle's epoch stale or is visible in the route.
         space = await self._store.space(name)
-        if space._saving.memory.is_newest and not await self._was_rolled_back(space):
-            space._resynced = space.epoch
+        if space._state_saver.memory.is_newest and not await self._was_rolled_back(space):
+            space._resynced_epoch = space.epoch
         space.still_served = partial(self._serves, name, version)
         return space if await space.still_served() else None
 
@@ -335,7 +337,7 @@ class Route:
             try:
                 listing = await self._store.kv.list(service_prefix(self.service), index=index)
                 index = listing.index
-                state = Draft(self.service, listing).state
+                state = RouteDraft(self.service, listing).state
             except LastgoodError:
                 await asyncio.sleep(WATCH_RETRY_S)
                 continue
@@ -364,21 +366,21 @@ class SyncRoute(Blocking):
     ('v1', 'v1', 'v1', 'example')
     """
 
-    _twin: Route
+    _wrapped: Route
     version: str = attribute("version", "The version whose rules are in force.")
     rules: Rules = attribute("rules", "Those in force.")
 
     def __init__(self, worker: Worker, route: Route) -> None:
         self._worker = worker
-        self._twin = route
+        self._wrapped = route
 
     def choose(self, user: Name | None = None, attrs: Mapping[str, Name] = _NO_ATTRS) -> Choice:
         """See `Route.choose`."""
-        return self._twin.choose(user, attrs)
+        return self._wrapped.choose(user, attrs)
 
     def space(self, name: str, version: str) -> SyncSpace | None:
         """See `Route.space`."""
-        space = self._worker.run(lambda: self._twin.space(name, version))
+        space = self._worker.run(lambda: self._wrapped.space(name, version))
         return None if space is None else SyncSpace(self._worker, space)
 
     changed = blocking(Route.changed)

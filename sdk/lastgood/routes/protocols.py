@@ -9,7 +9,7 @@ from lastgood.answers import ClusterStatus
 from lastgood.keys import Keys
 from lastgood.protocols import Client
 from lastgood.routes.state import (
-    Draft,
+    RouteDraft,
     RouteState,
 )
 from lastgood.updates import Updater
@@ -18,7 +18,7 @@ from lastgood.updates import Updater
 class _RouteReader(Protocol):
     """The read-only part of `Routes`."""
 
-    async def draft(self, service: str) -> Draft: ...
+    async def draft(self, service: str) -> RouteDraft: ...
     async def get(self, service: str) -> RouteState: ...
 
 

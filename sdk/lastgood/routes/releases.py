@@ -21,15 +21,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from lastgood.answers import Update
-from lastgood.connection.calls import if_there
+from lastgood.connection.calls import none_if_not_found
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UpdateInProgress, UpdateRolledBack
-from lastgood.names import check_seconds, several
+from lastgood.names import check_seconds, ensure_list
 from lastgood.requests import KeyStep
 from lastgood.routes.changes import (
     BUSY_RETRY_S,
     BUSY_TIMEOUT_S,
     GRACE_S,
-    move,
+    apply_route_change,
     supports_bulk_updates,
 )
 from lastgood.routes.checks import CHECK_TIMEOUT_S, CHECKS_PER_PERIOD, Check, HealthMonitor, url_check
@@ -37,16 +37,16 @@ from lastgood.routes.key_layout import service_prefix
 from lastgood.routes.protocols import ReleaseClient
 from lastgood.routes.rules import USER, Cohort, Match, Router, Rules, space_of
 from lastgood.routes.state import (
-    Draft,
     ReleaseState,
+    RouteDraft,
     check_share,
     check_version,
-    decisive,
     without_cohorts_for,
+    without_urls,
 )
-from lastgood.updates import Window, opening
+from lastgood.updates import Window, prepare_open_request
 
-WEIGHTS: Final = (1.0, 10.0, 50.0, 100.0)
+DEFAULT_WEIGHTS: Final = (1.0, 10.0, 50.0, 100.0)
 SPACES_MAX: Final = 1_024  # the number of spaces that an update can list by name
 CHECK_INTERVAL_S_MAX: Final = 10.0
 PAUSED_POLL_S: Final = 1.0
@@ -76,7 +76,7 @@ async def release(
     version: str,
     *,
     prefix: str | None = None,
-    weights: Sequence[float] | float = WEIGHTS,
+    weights: Sequence[float] | float = DEFAULT_WEIGHTS,
     every_s: float = 300.0,
     check: Check | str | None = None,
     url: str | None = None,
@@ -97,7 +97,7 @@ async def release(
     `approve`, the release waits after each step until `routes.resume` is called. `patience_s` is how long the check may
     fail.
     """
-    shares = several(weights)
+    shares = ensure_list(weights)
     check = url_check(check) if isinstance(check, str) else check
     check_version(version)
     check_seconds(every_s=every_s, holder_s=holder_s, patience_s=patience_s)
@@ -113,7 +113,9 @@ async def release(
     if fleet is not None and prefix is None and (await self.routes.get(service)).spaces is None:
         store = fleet.first  # it has the route, and the other clusters may be down
 
-    prepare = partial(opening, store, None, None, version, deadline_s, holder_s, keys=service_prefix(service))
+    prepare = partial(
+        prepare_open_request, store, None, None, version, deadline_s, holder_s, keys=service_prefix(service)
+    )
     update = Window(store, (), prepare, deadline_s)
     rollout = _Rollout(self, service, version, prefix, update, HealthMonitor(check, patience_s), tell)
     async with rollout.suspend_testers():
@@ -177,7 +179,7 @@ class _Rollout:
             return
         original_rules = draft.rules
         rules_without_testers = without_cohorts_for(original_rules, {self._version})
-        await move(
+        await apply_route_change(
             self._store, draft, draft.replace_rules_steps(rules_without_testers), f"{self._version} goes into a release"
         )
         self._original_cohorts = original_rules.cohorts
@@ -186,7 +188,7 @@ class _Rollout:
         except BaseException:
             draft = await self._read_route()
             if draft.state.rules == rules_without_testers:
-                await move(
+                await apply_route_change(
                     self._store, draft, draft.replace_rules_steps(original_rules), f"no release of {self._version}"
                 )
             raise
@@ -224,14 +226,14 @@ class _Rollout:
     ) -> None:
         """Gives the version its next share."""
 
-        def build_rules(draft: Draft) -> Rules:
+        def build_rules(draft: RouteDraft) -> Rules:
             if self._rules is not None:
                 return draft.reweighted_rules(progress.percent)
             rules = draft.starting_rules(self._version, progress.percent, url, is_release=True)
             cohorts = rules.cohorts if self._original_cohorts is None else self._original_cohorts
             for index, (attr, values) in enumerate((first_users or {}).items()):
                 name = f"{FIRST_USERS_COHORT}-{index + 1}" if index else FIRST_USERS_COHORT
-                new_cohort = Cohort(name, Match(attr, tuple(map(str, several(values)))), self._version)
+                new_cohort = Cohort(name, Match(attr, tuple(map(str, ensure_list(values)))), self._version)
                 cohorts = (new_cohort, *(cohort for cohort in cohorts if cohort.name != name))
             return replace(rules, cohorts=cohorts)
 
@@ -240,7 +242,7 @@ class _Rollout:
 
     async def promote(self) -> None:
         progress = ReleaseState(self._version, self._update.known.id, 100, ended=True, before=self.earlier_updates)
-        await self._apply_rules(Draft.promoted_rules, progress, f"everybody meets {self._version}")
+        await self._apply_rules(RouteDraft.promoted_rules, progress, f"everybody meets {self._version}")
 
     def _report(self, progress: ReleaseState) -> None:
         self._reported_progress = progress
@@ -251,7 +253,9 @@ class _Rollout:
                 ReleaseStep(progress.percent, names, progress.update, progress.paused, count or len(names))
             )
 
-    async def _apply_rules(self, build_rules: Callable[[Draft], Rules], progress: ReleaseState, reason: str) -> None:
+    async def _apply_rules(
+        self, build_rules: Callable[[RouteDraft], Rules], progress: ReleaseState, reason: str
+    ) -> None:
         """Commits one step. Waits while the release is paused, and for a limited time for spaces in other updates."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + BUSY_TIMEOUT_S
@@ -288,15 +292,17 @@ class _Rollout:
             await self._update.extend((), steps, reason)
         elif self._has_bulk_updates and all(cohort.target == self._version for cohort in rules.cohorts):
             cohort_spaces = {space_of(user, space_prefix) for cohort in rules.cohorts for user in cohort.match.among}
-            tester_spaces = [name for name in sorted(cohort_spaces) if await if_there(self._store.space_info(name))]
+            tester_spaces = [
+                name for name in sorted(cohort_spaces) if await none_if_not_found(self._store.space_info(name))
+            ]
             await self._update.extend(tester_spaces, steps, reason, self._prefix, percent)
         else:
             await self._update.extend(await self._list_spaces_to_move(Router(rules, space_prefix)), steps, reason)
 
-    async def _read_route(self) -> Draft:
+    async def _read_route(self) -> RouteDraft:
         """Reads the current route. Raises Conflict if another client has changed which users get which version."""
         draft = await self._store.routes.draft(self._service)
-        if self._rules is not None and decisive(draft.state.rules) != decisive(self._rules):
+        if self._rules is not None and without_urls(draft.state.rules) != without_urls(self._rules):
             raise Conflict(f"another client changed route {self._service!r} during the release")
         return draft
 

@@ -15,8 +15,8 @@ Fetch = Callable[[int, int], bytes]
 BLOCK_BYTES: Final = 64 << 10
 READ_AHEAD_BLOCKS_MAX: Final = 16  # per request, during sequential reads
 CACHED_BLOCKS_MAX: Final = 64  # SQLite has its own page cache, so this only needs to hold the pages that it reads next
-FORMATS: Final = slice(18, 20)  # the file format versions in the header, which are both 2 in WAL mode
-NO_LOG: Final = b"\x01\x01"  # their values without a write-ahead log
+FORMAT_VERSIONS: Final = slice(18, 20)  # the file format versions in the header, which are both 2 in WAL mode
+NON_WAL_VERSIONS: Final = b"\x01\x01"  # their values without a write-ahead log
 
 
 class PagesFile:
@@ -73,8 +73,8 @@ class PagesFile:
         self._read_ahead_blocks = min(2 * self._read_ahead_blocks, READ_AHEAD_BLOCKS_MAX) if is_sequential else 1
         length = min(self._read_ahead_blocks * BLOCK_BYTES, self._size - offset)
         data = self._fetch_exactly(offset, length)
-        if block_number == 0 and len(data) > FORMATS.stop:
-            data = data[: FORMATS.start] + NO_LOG + data[FORMATS.stop :]
+        if block_number == 0 and len(data) > FORMAT_VERSIONS.stop:
+            data = data[: FORMAT_VERSIONS.start] + NON_WAL_VERSIONS + data[FORMAT_VERSIONS.stop :]
         self._next_block = block_number + self._read_ahead_blocks
         for start in range(0, length, BLOCK_BYTES):
             self._blocks[block_number + start // BLOCK_BYTES] = data[start : start + BLOCK_BYTES]

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import apsw
 
 
-class Answer(NamedTuple):
+class StatementResult(NamedTuple):
     """The result of a statement. `columns` is empty if the statement cannot return rows."""
 
     columns: list[str]
@@ -17,7 +17,9 @@ class Answer(NamedTuple):
     is_readonly: bool
 
 
-def answer(db: apsw.Connection, sql: str, bindings: Any = None, *, errors: str = "surrogateescape") -> Answer:
+def run_statement(
+    db: apsw.Connection, sql: str, bindings: Any = None, *, errors: str = "surrogateescape"
+) -> StatementResult:
     """Runs one statement. `errors` determines how invalid UTF-8 is decoded, as in `bytes.decode`."""
     columns: list[str] = []
     is_readonly = True
@@ -31,10 +33,12 @@ def answer(db: apsw.Connection, sql: str, bindings: Any = None, *, errors: str =
     cursor = db.cursor()
     cursor.exec_trace = on_compiled
     cursor.execute(sql, bindings)
-    return Answer(columns, rows_of(cursor, sql, bindings, columns, errors), is_readonly)
+    return StatementResult(columns, iter_decoded_rows(cursor, sql, bindings, columns, errors), is_readonly)
 
 
-def rows_of(cursor: apsw.Cursor, sql: str, bindings: Any, columns: Sized, errors: str) -> Iterator[tuple[Any, ...]]:
+def iter_decoded_rows(
+    cursor: apsw.Cursor, sql: str, bindings: Any, columns: Sized, errors: str
+) -> Iterator[tuple[Any, ...]]:
     """Yields the rows of a cursor that has run this statement. Runs it again if a text value is not valid UTF-8."""
     rows_read = 0
     try:

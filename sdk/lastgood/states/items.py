@@ -19,14 +19,14 @@ from itertools import chain, count, repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
-from lastgood.memento.exact import NUMBERS
+from lastgood.memento.exact import NUMBER_TYPES
 
 ID_FIELDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # in order of precedence
 _ID_LIKE_FIELD: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
-_ID_TYPES: Final = (str, *NUMBERS, bytes, UUID)
+_ID_TYPES: Final = (str, *NUMBER_TYPES, bytes, UUID)
 NAME_CHARS_MAX: Final = 64  # the longest ID that a diff uses to name an item
 
-Places: TypeAlias = list[int | None]  # the old index of each item, if it has one
+OldIndexes: TypeAlias = list[int | None]  # the old index of each item, if it has one
 # Maps an item's new index to its old index, or to None if the item was added. Ambiguous items have no entry.
 _Pairing: TypeAlias = dict[int, int | None]
 
@@ -39,28 +39,28 @@ class Row(dict[str, Any]):
     """Values of a row by column. Paths may name a column in any letter case."""
 
 
-class Matched(NamedTuple):
+class ItemMatch(NamedTuple):
     """Describes how the items of a list correspond to those of an older version.
 
-    `places` has the old index of each item, or None if the item is new or ambiguous. `field` is the field that
+    `old_indexes` has the old index of each item, or None if the item is new or ambiguous. `field` is the field that
     identifies the items best. `unclear` has the indexes of the ambiguous items. They may have existed before, but their
     ID is missing or duplicated, or their fields suggest different matches.
     """
 
-    places: Places
+    old_indexes: OldIndexes
     field: str
     unclear: frozenset[int]
 
     def keeps_positions(self, old: Sequence[Any]) -> bool:
         """Returns whether both lists have the same items in the same order."""
-        return self.places == [*range(len(old))]
+        return self.old_indexes == [*range(len(old))]
 
     @property
     def is_by_id(self) -> bool:
         return _is_id(self.field)
 
 
-def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> Matched | None:
+def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> ItemMatch | None:
     """Finds the items of a list in an older version of it. Returns None if no field identifies any of them.
 
     An empty slot, or an item whose ID is missing or duplicated, does not affect the others. Such an item is matched by
@@ -68,7 +68,7 @@ def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> Ma
     examining, whose values may be wrong.
     """
     if ignored_field.lower() != "id" and (new_ids := _distinct_ids(new)) and (old_ids := _distinct_ids(old)):
-        return Matched([*map(old_ids.get, new_ids)], "id", frozenset())  # the usual case, in a fraction of the time
+        return ItemMatch([*map(old_ids.get, new_ids)], "id", frozenset())  # the usual case, in a fraction of the time
     if not any(isinstance(item, dict) for item in new):
         return None
     field_names = {*chain.from_iterable(item for item in (*new, *old) if isinstance(item, dict))}
@@ -110,18 +110,18 @@ def identifying_fields(new: Sequence[Any], ignored_field: str = "") -> tuple[str
     return tuple(name for name in fields if len(_index_by_value(_field_values(new, name))) == len(new))
 
 
-def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> Matched:
+def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> ItemMatch:
     """Finds only the items that have not changed, for lists that `match` can't handle."""
     return _complete_with_unchanged(new, old, "", {})
 
 
-def _complete_with_unchanged(new: Sequence[Any], old: Sequence[Any], field: str, pairing: _Pairing) -> Matched:
+def _complete_with_unchanged(new: Sequence[Any], old: Sequence[Any], field: str, pairing: _Pairing) -> ItemMatch:
     """Extends a pairing with the unchanged items, and reports all remaining ones as ambiguous."""
     unclear = frozenset[int]()
     if len(pairing) < len(new):
         pairing |= _pair_unchanged(new, old, pairing)
         unclear = frozenset(range(len(new)) - pairing.keys())
-    return Matched([*map(pairing.get, range(len(new)))], field, unclear)
+    return ItemMatch([*map(pairing.get, range(len(new)))], field, unclear)
 
 
 class _Column:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from lastgood.memento.anything import READABLE
+from lastgood.memento.anything import GENERIC_DECODERS
 from lastgood.memento.frame import Memento
 
 FIELD: Final = "migrations_applied"
@@ -29,11 +29,11 @@ def count_of(state: Any) -> Any:
 
 def count_in(memento: object) -> Any:
     """Like `count_of` for a packed state. The other fields are not decoded if that can be avoided."""
-    if not isinstance(memento, Memento) or memento.kind not in READABLE:
+    if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
         return None
     if FIELD.encode() not in bytes(memento.payload):
         return None
-    decode = READABLE[memento.kind]
+    decode = GENERIC_DECODERS[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
         return count_of(decode(memento.payload, type=_CountOnly))
     return count_of(decode(memento.payload))

@@ -54,7 +54,7 @@ async def test_every_operation_enforces_its_role(door, role):
             continue  # test_consul.py
         json = {} if row.body in ("json", "tx") else None
         status, headers, body = await door.ask(
-            row.method, target(row), headers=bearer(role), json=json, data=b"x" if row.as_it_came else None
+            row.method, target(row), headers=bearer(role), json=json, data=b"x" if row.has_unparsed_body else None
         )
         if RANK[role] >= row.role:
             assert status not in (401, 403), row.id
@@ -264,7 +264,7 @@ async def test_closed_event_stream_leaks_no_shutdown_callback(door):
         async with door.http.get(door.url("/v1/events"), headers=headers) as events:
             assert await events.content.readany()
         async with asyncio.timeout(60):
-            while api._event_streams.taken:
+            while api._event_streams.active_count:
                 await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert not api._stopping._callbacks

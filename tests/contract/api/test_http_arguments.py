@@ -8,7 +8,7 @@ import base64
 import msgspec
 import pytest
 
-from lastgood_server.cluster.answer import About, Answer
+from lastgood_server.cluster.answer import Answer, ResponseVersion
 from tests.contract.api.scripted import Bytes, from_node
 
 TX = {"writes": [{"offset": 0, "data": base64.b64encode(b"ab").decode()}]}
@@ -152,7 +152,7 @@ async def test_arguments_reach_the_service_and_its_response_is_returned(door, ro
         door.service.script = Bytes(b"0123456789")
     else:
         body = None if status == 204 else {"op": op}
-        door.service.script = lambda op, args: Answer(status, body, about=About(12, 7, 99))
+        door.service.script = lambda op, args: Answer(status, body, about=ResponseVersion(12, 7, 99))
     got, headers, answered = await door.ask(method, target, **rest)
     assert got == status
     assert [asked[0] for asked in door.service.asked] == [op]

@@ -18,10 +18,10 @@ import pytest
 
 import lastgood
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups.begin import Begun, begin
-from lastgood_server.tools.backups.documents import backup_prefix, moment_of, seal_document
+from lastgood_server.tools.backups.begin import PendingBackup, begin
+from lastgood_server.tools.backups.documents import backup_prefix, parse_utc_time, seal_document
 from lastgood_server.tools.backups.make import make
-from lastgood_server.tools.backups.objects import FolderObjects
+from lastgood_server.tools.backups.objects import DirectoryStorage
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.local import LocalCluster
 from tests.system.filling import fill
@@ -257,12 +257,12 @@ def test_upload_resumes_after_a_bucket_outage(
 def test_concurrent_runs_do_not_mix_their_streams(user: User) -> None:
     """This happens if two machines have the same schedule."""
     fill(user.endpoints, "two", 20, seed=4)
-    folder = FolderObjects(str(user.folder / "bk"))
+    folder = DirectoryStorage(str(user.folder / "bk"))
 
     async def both() -> None:
         async with lastgood.connect(user.endpoints) as store:
             begun = await asyncio.gather(*(begin(store, Repository(folder), ["two"], full_every=30) for _ in range(2)))
-            ours = [one["two"] for one in begun if isinstance(one["two"], Begun)]
+            ours = [one["two"] for one in begun if isinstance(one["two"], PendingBackup)]
             assert len({one.intent.id for one in ours}) == len({one.snapshot.id for one in ours}) > 0
             await asyncio.gather(*(make(store, Repository(folder), one, codec=PageCodec.LZ4) for one in ours))
 
@@ -276,12 +276,12 @@ def test_unusable_partial_backup_is_rewritten(user: User) -> None:
     user.run("send", "anew@one", "other/")
     other = (user.folder / "other" / "part-00000000").read_bytes()
     for number, raw in enumerate((other, b"rotten", other[:50])):
-        folder = FolderObjects(str(user.folder / f"bk{number}"))
+        folder = DirectoryStorage(str(user.folder / f"bk{number}"))
 
-        async def broken_off(folder: FolderObjects = folder, raw: bytes = raw) -> None:
+        async def broken_off(folder: DirectoryStorage = folder, raw: bytes = raw) -> None:
             async with lastgood.connect(user.endpoints) as store:
                 begun = (await begin(store, Repository(folder), ["anew"], full_every=30))["anew"]
-                assert isinstance(begun, Begun)
+                assert isinstance(begun, PendingBackup)
                 await folder.put(f"{backup_prefix('anew', begun.intent.id)}part-00000000", raw)
 
         asyncio.run(broken_off())
@@ -292,17 +292,17 @@ def test_unusable_partial_backup_is_rewritten(user: User) -> None:
 def test_resuming_a_backup_refreshes_its_start_time(user: User) -> None:
     """Otherwise, other runs would consider the old backup abandoned."""
     fill(user.endpoints, "old", 1, seed=7)
-    repository = Repository(FolderObjects(str(user.folder / "bk")))
+    repository = Repository(DirectoryStorage(str(user.folder / "bk")))
 
     async def twice() -> None:
         async with lastgood.connect(user.endpoints) as store:
             long_ago = datetime(2020, 1, 1, tzinfo=UTC)
             first = (await begin(store, repository, ["old"], full_every=30, now=lambda: long_ago))["old"]
             again = (await begin(store, repository, ["old"], full_every=30))["old"]
-            assert isinstance(first, Begun) and isinstance(again, Begun) and again.went_on
+            assert isinstance(first, PendingBackup) and isinstance(again, PendingBackup) and again.resumed
             assert again.intent.id == first.intent.id
             assert await repository.intents("old") == [again.intent]
-            assert moment_of(again.intent.begun) > long_ago
+            assert parse_utc_time(again.intent.begun) > long_ago
 
     asyncio.run(twice())
 
@@ -310,11 +310,11 @@ def test_resuming_a_backup_refreshes_its_start_time(user: User) -> None:
 def test_resumed_run_also_backs_up_the_current_state(user: User) -> None:
     """An operator who runs a backup before a shutdown expects the current state, not that of an earlier killed run."""
     fill(user.endpoints, "now", 1, seed=9)
-    repository = Repository(FolderObjects(str(user.folder / "bk")))
+    repository = Repository(DirectoryStorage(str(user.folder / "bk")))
 
     async def broken_off() -> None:
         async with lastgood.connect(user.endpoints) as store:
-            assert isinstance((await begin(store, repository, ["now"], full_every=30))["now"], Begun)
+            assert isinstance((await begin(store, repository, ["now"], full_every=30))["now"], PendingBackup)
 
     asyncio.run(broken_off())
     change(user, "now", b"since then")
@@ -325,12 +325,12 @@ def test_resumed_run_also_backs_up_the_current_state(user: User) -> None:
 
 def test_concurrent_rollback_does_not_affect_a_backup(user: User) -> None:
     fill(user.endpoints, "turn", 1, seed=8)
-    repository = Repository(FolderObjects(str(user.folder / "bk")))
+    repository = Repository(DirectoryStorage(str(user.folder / "bk")))
 
     async def run() -> None:
         async with lastgood.connect(user.endpoints) as store:
             begun = (await begin(store, repository, ["turn"], full_every=30))["turn"]
-            assert isinstance(begun, Begun)
+            assert isinstance(begun, PendingBackup)
             room = await store.space("turn")
             await room.rollback("@one")
             made = await make(store, repository, begun, codec=PageCodec.LZ4)
@@ -425,7 +425,7 @@ def test_spaces_are_backed_up_at_one_consistent_moment(
         user.run("backup", "run", place, "m1", "m2")
         user.run("backup", "run", place, "m1", "m2")
         # The next one dies when one of them is ready: what was begun with it is gone on with.
-        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.AT_ONCE", 1)
+        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.PARALLEL_SPACES", 1)
         bucket.dies_after_puts = len(bucket.puts) + 6  # two intents, four of the first backup's and the second one's
         user.run("backup", "run", place, "m1", "m2", "--retry-s", "0.2", code=1)
         bucket.dies_after_puts = None

@@ -56,7 +56,7 @@ class HourlyGame(Game):
         self.back_up("--keep-last", 2, *options)
 
     def backups(self):
-        shelves = asyncio.run(repository.Repository(self.bucket).shelves(None))
+        shelves = asyncio.run(repository.Repository(self.bucket).list_backups_by_space(None))
         return [backup for shelf in shelves.values() for backup in shelf.backups]
 
     def retired(self, suffix):
@@ -74,7 +74,7 @@ def game(running, tmp_path, monkeypatch, is_packed):
         game = HourlyGame(User(running, tmp_path), store)
         monkeypatch.setattr(backup_run, "now_utc", lambda: game.now)
         monkeypatch.setattr(backup_report, "open_objects", lambda *_: game.bucket)
-        monkeypatch.setattr(packing, "CHANGED_MIN", 1 if is_packed else 1_000)
+        monkeypatch.setattr(packing, "PACKING_THRESHOLD_SPACES", 1 if is_packed else 1_000)
         monkeypatch.setattr(pruning, "SMALL_PACK_BYTES", 0)  # treats each pack like a full one
         yield game
 

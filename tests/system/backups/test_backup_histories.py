@@ -271,7 +271,7 @@ class History:
 def test_every_run_restores_its_exact_state(
     seed: int, packed_from: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lastgood_server.tools.backups.packing.CHANGED_MIN", packed_from)
+    monkeypatch.setattr("lastgood_server.tools.backups.packing.PACKING_THRESHOLD_SPACES", packed_from)
     with ExitStack() as stack:
         clusters = [stack.enter_context(LocalCluster.create(tmp_path / name, nodes=1).up()) for name in "abc"]
         history = History([Site(cluster, tmp_path) for cluster in clusters], random.Random(seed), monkeypatch)

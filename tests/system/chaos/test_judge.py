@@ -8,17 +8,17 @@ from dataclasses import replace
 
 import pytest
 
-from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
-from lastgood_server.chaos.clients.workload import Shape, Workload
+from lastgood_server.chaos.clients.http_client import AttemptResult, SingleAttemptClient
+from lastgood_server.chaos.clients.workload import Workload, WorkloadShape
 from lastgood_server.chaos.verdict.judge import Judge
 from lastgood_server.chaos.verdict.replicas import CHUNK_BYTES
 
 pytestmark = pytest.mark.cluster
 PREFIXES = (f"judged-{number}" for number in itertools.count())
-SMALL = Shape(clients=9, spaces=3, registers=3, think_s=0.001, op_deadline_s=30)
+SMALL = WorkloadShape(clients=9, spaces=3, registers=3, think_s=0.001, op_deadline_s=30)
 
 
-class Lying(JudgeClient):
+class Lying(SingleAttemptClient):
     """One node under three names, with a `bug`. `silence`: share of changes whose answers get lost."""
 
     def __init__(self, cluster, bug="", silence=0.0):
@@ -31,7 +31,7 @@ class Lying(JudgeClient):
         reply = await super().post(node, path, body, key=None if self.bug == "retry_twice" else key, **more)
         if reply.outcome == "ok":
             self.earlier[path] = reply
-        return JudgeReply("unknown", 504, "unknown_outcome") if self.rng.random() < self.silence else reply
+        return AttemptResult("unknown", 504, "unknown_outcome") if self.rng.random() < self.silence else reply
 
     async def get(self, node, path, *, params=None, **more):
         if self.bug == "moving":  # snapshots follow the live state
@@ -134,7 +134,7 @@ async def test_refused_connection_is_a_failure_and_missing_response_is_unknown()
 
     mute = await asyncio.start_server(swallow, "127.0.0.1", 0)
     port = mute.sockets[0].getsockname()[1]
-    async with JudgeClient({"gone": "http://127.0.0.1:1", "mute": f"http://127.0.0.1:{port}"}) as door:
+    async with SingleAttemptClient({"gone": "http://127.0.0.1:1", "mute": f"http://127.0.0.1:{port}"}) as door:
         assert (await door.post("gone", "/x", {})).outcome == "refused"
         assert (await door.post("mute", "/x", {})).outcome == "unknown"
     mute.close()

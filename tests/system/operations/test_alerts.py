@@ -24,7 +24,7 @@ import lastgood
 from lastgood_server.chaos.machines.shim import ShimPage, build_shim
 from lastgood_server.tools import certs
 from lastgood_server.tools.local import LocalCluster, free_ports
-from lastgood_server.tools.probe import ask
+from lastgood_server.tools.probe import fetch_json
 from tests.system.filling import take_all
 from tests.system.forks import FROM_SCRATCH
 from tests.waiting import PATIENT, until
@@ -95,7 +95,9 @@ class Watched:
     def fired(self, matching: str = "") -> set[str]:
         """Alerts that have fired since the start, on those nodes."""
         query = f'count by (alertname) (last_over_time(ALERTS{{alertstate="firing"{matching}}}[1h]))'
-        answer = until(lambda: ask(self.url, f"/api/v1/query?query={quote(query)}"), "Prometheus does not answer")
+        answer = until(
+            lambda: fetch_json(self.url, f"/api/v1/query?query={quote(query)}"), "Prometheus does not answer"
+        )
         assert answer[0] == 200, answer
         return {row["metric"]["alertname"] for row in answer[1]["data"]["result"]} - OF_TIME
 

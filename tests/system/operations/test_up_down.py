@@ -14,11 +14,11 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 
-from lastgood_server.cluster.storage.folder_lock import holder
+from lastgood_server.cluster.storage.directory_lock import lock_holder_pid
 from lastgood_server.tools.cli.local import _run_in_foreground
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, _is_free, free_ports
-from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, note_last, write_cluster
+from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, record_last_cluster, write_cluster
 from lastgood_server.tools.probe import why_not_ready
 from tests.system.contract_client import get, get_json
 from tests.waiting import until
@@ -170,7 +170,7 @@ def test_foreground_up_survives_node_restarts(folder):
             cluster.stop([node_id])
             assert process.stderr.readline() == f"node {node_id} has exited; run `lastgood up` to restart it\n"
             cluster.start([node_id])
-            until(partial(holder, cluster.node(node_id).data))  # `up` can't find a fork by its command line
+            until(partial(lock_holder_pid, cluster.node(node_id).data))  # `up` can't find a fork by its command line
         assert run("up", "--data", folder, "--detach").returncode == 0
         assert process.poll() is None and cluster.running() == cluster.ids
         process.send_signal(signal.SIGINT)
@@ -228,7 +228,7 @@ def test_down_defaults_to_the_most_recently_started_cluster(folder, tmp_path):
         row = LocalNode("n1", None, "http://127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", str(where / "n1" / "data"))
         where.mkdir(parents=True)
         write_cluster(where, ClusterFile("c", [row]))
-    note_last(folder)
+    record_last_cluster(folder)
     assert run("down").stdout == f"nothing was running in {folder}\n"
     (folder / "cluster.json").unlink()  # thrown away by its user: what is left is the usual one
     assert run("down").stdout == f"nothing was running in {usual}\n"

@@ -19,7 +19,7 @@ import lastgood
 import lastgood.sync
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
-from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.recover_storage import inspect_survivor
 from lastgood_server.tools.local import LocalClusterError
@@ -94,7 +94,7 @@ def test_surviving_node_becomes_a_new_cluster(started, tmp_path: Path) -> None:
             room = store.space("room")
             assert room.read() == found
             after = room.write(0, b"more")
-            assert min(after.lvc, after.epoch, after.log_seq) > JUMP > before.lvc
+            assert min(after.lvc, after.epoch, after.log_seq) > RECOVERY_COUNTER_JUMP > before.lvc
             room.rollback("@good")
             assert room.read() == b"good"
             assert [one.id for one in store.cluster().nodes] == [left.id]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
-from lastgood_server.chaos.clients.workload import Shape, Workload
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
+from lastgood_server.chaos.clients.workload import Workload, WorkloadShape
 from lastgood_server.chaos.verdict.judge import Judge
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client
@@ -95,8 +95,8 @@ def test_cluster_grows_to_five_nodes_and_shrinks_under_load(three: LocalCluster)
 
 async def _grow_and_shrink(cluster: LocalCluster) -> None:
     urls = {node_id: cluster.node(node_id).http for node_id in ("n1", "n2", "n3")}
-    async with JudgeClient(urls, timeout_s=3) as door:
-        workload = Workload(door, seed=3, shape=Shape(clients=4, spaces=4, think_s=0.03))
+    async with SingleAttemptClient(urls, timeout_s=3) as door:
+        workload = Workload(door, seed=3, shape=WorkloadShape(clients=4, spaces=4, think_s=0.03))
         await workload.prepare()
         load = asyncio.create_task(workload.run())
         try:
@@ -107,7 +107,7 @@ async def _grow_and_shrink(cluster: LocalCluster) -> None:
             workload.stop()
             await load
     left = {node_id: cluster.node(node_id).http for node_id in ("n3", "n4", "n5")}
-    async with JudgeClient(left, timeout_s=3) as door:
+    async with SingleAttemptClient(left, timeout_s=3) as door:
         judge = Judge(door, workload.spaces)
         await judge.check_piece(workload.history.ops)
         findings = await judge.findings()

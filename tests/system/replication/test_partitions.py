@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import pytest_asyncio
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.probe import cluster_view, leader_of
 from tests.waiting import PATIENT, eventually
@@ -35,7 +35,7 @@ async def settled(ask):
 
 @asynccontextmanager
 async def reached(cluster, fabric):
-    async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
+    async with SingleAttemptClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
         assert (await settled(lambda: door.put("n1", SPACE, {}))).outcome == "ok"
         yield Net(cluster, fabric, door)
 

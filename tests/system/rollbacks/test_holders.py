@@ -131,7 +131,7 @@ def check_kills(cluster: LocalCluster, room: str, seed: int, kills: int) -> None
 
 
 @pytest.fixture
-def room(whole: LocalCluster) -> Iterator[lastgood.SyncSpace]:
+def room(whole: LocalCluster) -> Iterator[lastgood.sync.Space]:
     with lastgood.sync.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
         yield store.space("room", create=True)
 
@@ -146,7 +146,7 @@ def dead_guard(cluster: LocalCluster, room: str, *prefix: str) -> None:
     child.communicate()
 
 
-def test_load_after_a_holder_is_killed_returns_the_good_state(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
+def test_load_after_a_holder_is_killed_returns_the_good_state(whole: LocalCluster, room: lastgood.sync.Space) -> None:
     room.save(GOOD)
     dead_guard(whole, room.name)
     assert room.load() == GOOD, "a handle that was there before"
@@ -170,7 +170,7 @@ async def test_load_after_a_prefix_guard_holder_is_killed_returns_the_good_state
 
 @pytest.mark.parametrize("kind", ["fork", "not closing descriptors", "uvloop"])
 def test_surviving_child_process_does_not_keep_a_guard_alive(
-    whole: LocalCluster, room: lastgood.SyncSpace, kind: str, tmp_path: Path
+    whole: LocalCluster, room: lastgood.sync.Space, kind: str, tmp_path: Path
 ) -> None:
     """A guard belongs to the process that opened it, regardless of what its children inherit."""
     room.save(GOOD)
@@ -197,7 +197,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 """
 
 
-def test_rollback_reports_active_writers(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
+def test_rollback_reports_active_writers(whole: LocalCluster, room: lastgood.sync.Space) -> None:
     """Writers on every node are reported, but only while they are connected."""
     room.save(GOOD)
     api = Client({node.id: node.http for node in whole.nodes})

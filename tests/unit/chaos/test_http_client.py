@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
@@ -17,7 +17,9 @@ async def test_a_request_to_a_node_that_dies_before_it_responds_has_an_unknown_o
         writer.close()
 
     server = await asyncio.start_server(respond_once, "127.0.0.1", 0)
-    async with JudgeClient({"n1": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"}, timeout_s=30) as client:
+    async with SingleAttemptClient(
+        {"n1": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"}, timeout_s=30
+    ) as client:
         assert (await client.get("n1", "/")).outcome == "ok"
         assert (await client.request(method, "n1", "/")).outcome == "unknown"
         assert (await client.request("POST", "n1", "/")).outcome == "refused"

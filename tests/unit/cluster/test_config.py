@@ -114,7 +114,7 @@ def test_peers_may_name_the_node_itself() -> None:
     me = Peer("n1", "a:1", "a:2", "http://a:3")
     config = NodeConfig(id="n1", data="/d", peers=(me, Peer(**PEER)))
     assert config.advertised == me
-    assert [peer.id for peer in config.others] == ["n2"]
+    assert [peer.id for peer in config.other_peers] == ["n2"]
 
 
 def test_client_token_file_in_the_environment_is_ignored(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.cluster import node_main
-from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
 
 
 async def test_full_collection_runs_between_opening_and_listening(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
@@ -89,7 +89,7 @@ def as_another_user(data: str) -> str:
             os.setuid(65534)
             node_main.require_access(data)
         except OSError as error:
-            os.write(writer, plain(error).encode())
+            os.write(writer, format_error_for_user(error).encode())
         finally:
             os._exit(0)
     os.close(writer)

@@ -17,7 +17,7 @@ import yaml
 from cryptography import x509
 
 from lastgood_server.cluster.config import load_config
-from lastgood_server.tools.certs import hosts_of, make, utc_now
+from lastgood_server.tools.certs import create_certificates, hosts_of, utc_now
 from tests.root.pods import environment_of
 
 ROOT = Path(__file__).parents[3]
@@ -44,7 +44,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     copied = tmp_path_factory.mktemp("manifests") / "kubernetes"
     shutil.copytree(FOLDER, copied, ignore=shutil.ignore_patterns("secrets"))
     secrets = copied / "secured/secrets"
-    make(secrets, {f"lastgood-{number}": ["lastgood"] for number in range(7)}, now=utc_now())
+    create_certificates(secrets, {f"lastgood-{number}": ["lastgood"] for number in range(7)}, now=utc_now())
     for name in ("tokens", "admin.token", "write.token"):
         (secrets / name).write_text("")
     return copied
@@ -145,7 +145,7 @@ def test_backup_job_is_a_client_with_access_to_a_bucket(name: str, folder: Path,
 def test_namespace_change_renews_certificates_and_keeps_the_ca(tmp_path: Path) -> None:
     script = shutil.copy(FOLDER / "secured/prepare.sh", tmp_path)
     secrets = tmp_path / "secrets"
-    make(secrets, {"lastgood-0": ["lastgood.before.svc"]}, now=utc_now())
+    create_certificates(secrets, {"lastgood-0": ["lastgood.before.svc"]}, now=utc_now())
     (secrets / "tokens").write_text("as they were")
     authority = (secrets / "ca.pem").read_bytes()
     told = {"NAMESPACE": "games", "LASTGOOD": str(Path(sys.executable).with_name("lastgood"))}

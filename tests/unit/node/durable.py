@@ -14,13 +14,13 @@ from lastgood_server.node.log.commands import (
     RaiseLevel,
     encode_command,
 )
-from lastgood_server.node.log.levels import FIRST, LEVEL, THIS, Build
+from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, THIS_BUILD, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.machine import SlicedEntry, StateMachine
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import LEAF_PAGES, read_leaves
 from lastgood_server.node.state.image import BLOB
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space_cache import DeletedName
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig
 from tests.unit.node.rig import HEAP_OPTIONS, reject_lower_level
@@ -52,7 +52,7 @@ class DurableNode:
         fault: Callable[[str], None] = no_fault,
         checkpoint_folder=None,
         limits: StateLimits = LIMITS,
-        build: Build = THIS,
+        build: Build = THIS_BUILD,
         level: int = LEVEL,
     ) -> None:
         self.log = log
@@ -85,9 +85,9 @@ class DurableNode:
         self.replayed = len(log) - self.machine.applied_index
         for index in range(self.machine.applied_index, len(log)):
             self._apply(index + 1, log[index])
-        self.initial_level = FIRST.level if self.machine.applied_index else level
-        if self.initial_level > FIRST.level:
-            self.apply(RaiseLevel(THIS._replace(level=level)), now_ms=0)
+        self.initial_level = FIRST_BUILD.level if self.machine.applied_index else level
+        if self.initial_level > FIRST_BUILD.level:
+            self.apply(RaiseLevel(THIS_BUILD._replace(level=level)), now_ms=0)
 
     def apply(self, *operations, now_ms: int):
         reject_lower_level(operations, self.initial_level)
@@ -131,7 +131,7 @@ def everything(node: DurableNode) -> dict[str, object]:
     spaces = {}
     for uid, space in registry.by_uid.items():
         snapshots = {}
-        name = space.name if registry.spaces.uids.get(space.name) == uid else Deleted(space.name, uid)
+        name = space.name if registry.spaces.uids.get(space.name) == uid else DeletedName(space.name, uid)
         for identity, snapshot in space.snapshots.items():
             body = pages(space.heap, snapshot.leaves)
             snapshots[identity] = (snapshot.info(), snapshot.after, snapshot.due_ms, body, rows(snapshot.leaves))
@@ -155,11 +155,11 @@ def everything(node: DurableNode) -> dict[str, object]:
         "updates": (
             registry.updates.seq,
             registry.updates.chain,
-            machine.of_updates.newest(None),
+            machine.of_updates.list_newest(None),
             registry.updates.next_due_ms,
         ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
-        "undo": (registry.book.bytes, registry.book.retained_bytes, registry.book.meta),
+        "undo": (registry.undo_book.bytes, registry.undo_book.retained_bytes, registry.undo_book.meta),
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
         "deleted": (registry.gone[:], registry.deleted_bytes, dict(registry.covered), registry.covered_bytes),
         **{

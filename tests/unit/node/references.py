@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 
 from lastgood_server.node.pages.heap import HeapSet
-from lastgood_server.node.pages.page_table import Few, Leaf, Small
+from lastgood_server.node.pages.page_table import CompactLeaf, Leaf, SparseLeaf
 from lastgood_server.node.state.packed import Packed
 
-OWNER_TYPES = (Leaf, Small, Few, Packed)  # the other kinds of leaves only borrow references
+OWNER_TYPES = (Leaf, CompactLeaf, SparseLeaf, Packed)  # the other kinds of leaves only borrow references
 ATOMIC_TYPES = frozenset({int, float, bool, str, bytes, type(None)})
 
 

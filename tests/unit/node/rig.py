@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.log.commands import LogOperation, RaiseLevel, encode_command
-from lastgood_server.node.log.levels import FIRST, LEVEL, THIS
+from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, THIS_BUILD
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome
 from lastgood_server.node.machine import SlicedEntry, StateMachine
@@ -21,8 +21,9 @@ def reject_lower_level(operations: tuple[LogOperation, ...], initial_level: int)
 
 
 class Rig:
-    """A state machine whose `apply` completes each entry. Replicated time is `now_ms`; wall time is `ahead_ms` later.
+    """A state machine whose `apply` completes each entry.
 
+    Replicated time is `now_ms`; wall time is `clock_ahead_ms` later.
     The first entry raises the feature level to `level`. With `level=1`, the log starts empty.
     """
 
@@ -40,11 +41,11 @@ class Rig:
         )
         self.index = 0
         self.now_ms = 1000
-        self.ahead_ms = 3_600_000
+        self.clock_ahead_ms = 3_600_000
         self.raws: list[bytes] = []
         self.initial_level = level
-        if level > FIRST.level:
-            self.apply(RaiseLevel(THIS._replace(level=level)))
+        if level > FIRST_BUILD.level:
+            self.apply(RaiseLevel(THIS_BUILD._replace(level=level)))
 
     def _tick(self) -> float:
         self.clock_ms += 1.0
@@ -52,7 +53,9 @@ class Rig:
 
     def apply(self, *operations: LogOperation) -> list[Outcome]:
         reject_lower_level(operations, self.initial_level)
-        return self.apply_raw(encode_command(operations, stamp_ms=self.now_ms, wall_ms=self.now_ms + self.ahead_ms))
+        return self.apply_raw(
+            encode_command(operations, stamp_ms=self.now_ms, wall_ms=self.now_ms + self.clock_ahead_ms)
+        )
 
     def apply_raw(self, raw: bytes, steps: list[int] | None = None) -> list[Outcome]:
         self.index += 1

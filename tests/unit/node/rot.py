@@ -64,7 +64,7 @@ def begin(rig: Rig, *operations) -> SlicedEntry:
 def run(steps: Steps, between=lambda: None) -> None:
     for step in steps:
         if step is not None:
-            found = step.look()
+            found = step.read_data()
             between()
             step.finish(found)
 

@@ -126,12 +126,12 @@ async def test_save_conflicts_with_another_writer(room: lastgood.Space) -> None:
 @pytest.mark.parametrize("fate", ["applied", "lost"])
 async def test_own_save_with_unknown_outcome_causes_no_conflict(room: lastgood.Space, fate: str) -> None:
     await room.save({"tick": 1})
-    room._saving.memory._space = Doubtful(room, tx=[fate])
+    room._state_saver.memory._space = Doubtful(room, tx=[fate])
     with pytest.raises(lastgood.UnknownOutcome):
         await room.save({"tick": 2})
     await room.save({"tick": 3})
     assert await room.load() == {"tick": 3}
-    room._saving.memory._space = Doubtful(room, tx=[fate])
+    room._state_saver.memory._space = Doubtful(room, tx=[fate])
     with pytest.raises(lastgood.UnknownOutcome):
         await room.save({"tick": 4})
     other = await room.store.space(room.name)
@@ -144,7 +144,7 @@ async def test_own_save_with_unknown_outcome_causes_no_conflict(room: lastgood.S
 async def test_consecutive_unknown_outcomes_cause_no_conflict(room: lastgood.Space) -> None:
     """The first of them was applied, so the second was not; nobody said so."""
     await room.save({"tick": 1})
-    room._saving.memory._space = Doubtful(room, tx=["applied", "lost"])
+    room._state_saver.memory._space = Doubtful(room, tx=["applied", "lost"])
     for tick in (2, 3):
         with pytest.raises(lastgood.UnknownOutcome):
             await room.save({"tick": tick})

@@ -6,7 +6,7 @@ from datetime import datetime
 import pytest
 
 from lastgood.errors import BadRequest
-from lastgood.moments import time_of
+from lastgood.moments import parse_time_expression
 
 
 def test_time_that_will_be_skipped_today_means_yesterday() -> None:
@@ -14,8 +14,11 @@ def test_time_that_will_be_skipped_today_means_yesterday() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
             time.tzset()
-            assert time_of("02:30", datetime(2026, 3, 29, 1).astimezone()) == datetime(2026, 3, 28, 2, 30).astimezone()
+            assert (
+                parse_time_expression("02:30", datetime(2026, 3, 29, 1).astimezone())
+                == datetime(2026, 3, 28, 2, 30).astimezone()
+            )
             with pytest.raises(BadRequest, match="does not exist"):
-                time_of("02:30", datetime(2026, 3, 29, 4).astimezone())
+                parse_time_expression("02:30", datetime(2026, 3, 29, 4).astimezone())
     finally:
         time.tzset()

@@ -8,7 +8,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DataLock
 
 path = Path(sys.argv[sys.argv.index("--config") + 1])
 config = tomllib.loads(path.read_text())  # by itself: the real reader imports for longer than all else takes

@@ -13,7 +13,7 @@ from aiohttp import web
 from click.testing import CliRunner
 
 import lastgood
-from lastgood.connection.trust import Trust
+from lastgood.connection.trust import TrustStore
 from lastgood.process.forks import CloseOnForkSocket
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.main import cli
@@ -25,13 +25,13 @@ SOON = lastgood.Timing(timeout_s=5.0, unreachable_s=0.05, connect_s=2.0)
 
 @pytest.fixture
 def pki(tmp_path: Path) -> Path:
-    certs.make(tmp_path / "pki", {"n1": ("127.0.0.1",)}, now=NOW)
+    certs.create_certificates(tmp_path / "pki", {"n1": ("127.0.0.1",)}, now=NOW)
     return tmp_path / "pki"
 
 
 @pytest.fixture
 def other(tmp_path: Path) -> Path:
-    certs.make(tmp_path / "other", {"n1": ("127.0.0.1",)}, now=NOW)
+    certs.create_certificates(tmp_path / "other", {"n1": ("127.0.0.1",)}, now=NOW)
     return tmp_path / "other"
 
 
@@ -71,7 +71,7 @@ async def test_an_authority_that_is_exchanged_reaches_a_running_client(
 
 def test_a_file_that_cannot_be_used_changes_nothing_until_it_can(pki: Path, other: Path, tmp_path: Path) -> None:
     cafile = tmp_path / "ca.pem"
-    trust = Trust(str(cafile))
+    trust = TrustStore(str(cafile))
     with pytest.raises(FileNotFoundError, match=r"ca\.pem"):
         trust.open()
     cafile.write_text("no certificate")
@@ -79,16 +79,16 @@ def test_a_file_that_cannot_be_used_changes_nothing_until_it_can(pki: Path, othe
         trust.open()
     write_atomically(cafile, (pki / "ca.pem").read_text())
     trust.open()
-    first = trust.now()
-    assert isinstance(first, ssl.SSLContext) and trust.now() is first
+    first = trust.current_ssl()
+    assert isinstance(first, ssl.SSLContext) and trust.current_ssl() is first
     write_atomically(cafile, "-----BEGIN CERTIFICATE-----\nhalf a")
-    assert trust.now() is first
+    assert trust.current_ssl() is first
     cafile.unlink()
-    assert trust.now() is first
+    assert trust.current_ssl() is first
     write_atomically(cafile, (other / "ca.pem").read_text())
-    second = trust.now()
-    assert second is not first and trust.now() is second
-    assert Trust(None).now() is True
+    second = trust.current_ssl()
+    assert second is not first and trust.current_ssl() is second
+    assert TrustStore(None).current_ssl() is True
 
 
 async def test_close_releases_sockets_whose_peer_does_not_complete_the_tls_shutdown(pki: Path) -> None:

@@ -10,10 +10,16 @@ import pytest
 from msgspec import UNSET
 
 from lastgood_server.tools import desired
-from lastgood_server.tools.desired import Desired, DesiredRoute, NotDesired, files_of, read_desired
+from lastgood_server.tools.desired import (
+    DesiredRoute,
+    DesiredState,
+    InvalidDesiredState,
+    find_desired_files,
+    read_desired,
+)
 
 
-def read(folder: Path, text: str | bytes, name: str = "games.yaml") -> Desired:
+def read(folder: Path, text: str | bytes, name: str = "games.yaml") -> DesiredState:
     path = folder / name
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     return read_desired([path])
@@ -71,7 +77,7 @@ def test_route_encoding_omits_unset_fields() -> None:
 
 
 def test_empty_file_defines_nothing(tmp_path: Path) -> None:
-    assert read(tmp_path, "") == read(tmp_path, "# later\n") == read(tmp_path, "spaces:\n") == Desired({}, {}, {})
+    assert read(tmp_path, "") == read(tmp_path, "# later\n") == read(tmp_path, "spaces:\n") == DesiredState({}, {}, {})
 
 
 def test_json_is_accepted(tmp_path: Path) -> None:
@@ -118,7 +124,7 @@ def test_json_is_accepted(tmp_path: Path) -> None:
     ],
 )
 def test_errors_name_file_line_and_field(tmp_path: Path, text: str, line: int, words: str) -> None:
-    with pytest.raises(NotDesired) as raised:
+    with pytest.raises(InvalidDesiredState) as raised:
         read(tmp_path, text)
     path = tmp_path / "games.yaml"
     assert str(raised.value).startswith(f"{path}:{line}: " if words else str(path)), str(raised.value)
@@ -128,7 +134,7 @@ def test_errors_name_file_line_and_field(tmp_path: Path, text: str, line: int, w
 def test_alias_expansion_is_limited(tmp_path: Path) -> None:
     rows = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     rows += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
-    with pytest.raises(NotDesired, match="more than 100000 values"):
+    with pytest.raises(InvalidDesiredState, match="more than 100000 values"):
         read(tmp_path, "\n".join(rows))
 
 
@@ -136,7 +142,7 @@ def test_hidden_directories_are_skipped_even_without_sibling_files(tmp_path: Pat
     for name in ("prod/a.yaml", ".github/workflows/ci.yml", "old/.trash/b.yaml"):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text("")
-    assert files_of(tmp_path) == [tmp_path / "prod/a.yaml"]
+    assert find_desired_files(tmp_path) == [tmp_path / "prod/a.yaml"]
 
 
 def test_linked_directories_are_read_once(tmp_path: Path) -> None:
@@ -146,7 +152,7 @@ def test_linked_directories_are_read_once(tmp_path: Path) -> None:
         (tmp_path / name).write_text("")
     for link, target in (("conf/team", "../shared"), ("conf/team2", "../shared"), ("shared/loop", "../conf")):
         (tmp_path / link).symlink_to(target)
-    assert files_of(tmp_path / "conf") == [tmp_path / "conf/a.yaml", tmp_path / "conf/team/b.yaml"]
+    assert find_desired_files(tmp_path / "conf") == [tmp_path / "conf/a.yaml", tmp_path / "conf/team/b.yaml"]
 
 
 def test_a_pipe_is_read_like_a_file(tmp_path: Path) -> None:
@@ -154,16 +160,20 @@ def test_a_pipe_is_read_like_a_file(tmp_path: Path) -> None:
     with open(reading, "rb"):
         with open(writing, "w") as pipe:
             pipe.write(ORDINARY)
-        assert read_desired(files_of(Path(f"/dev/fd/{reading}"))) == read(tmp_path, ORDINARY)
+        assert read_desired(find_desired_files(Path(f"/dev/fd/{reading}"))) == read(tmp_path, ORDINARY)
 
 
 def test_directory_yields_all_visible_configuration_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(NotDesired, match="has no file"):
-        files_of(tmp_path)
+    with pytest.raises(InvalidDesiredState, match="has no file"):
+        find_desired_files(tmp_path)
     for name in ("b.yml", "a.yaml", "deep/c.yaml", ".git/d.yaml", ".hidden.yaml", "notes.md"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("")
-    assert [str(path.relative_to(tmp_path)) for path in files_of(tmp_path)] == ["a.yaml", "b.yml", "deep/c.yaml"]
+    assert [str(path.relative_to(tmp_path)) for path in find_desired_files(tmp_path)] == [
+        "a.yaml",
+        "b.yml",
+        "deep/c.yaml",
+    ]
     monkeypatch.setattr(desired, "FILE_BYTES_MAX", 3)
-    with pytest.raises(NotDesired, match="more than 3 bytes"):
+    with pytest.raises(InvalidDesiredState, match="more than 3 bytes"):
         read(tmp_path, "spaces:")

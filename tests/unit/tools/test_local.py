@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.cluster.config import load_config
-from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy, holder
+from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy, lock_holder_pid
 from lastgood_server.tools import local
 from lastgood_server.tools.local import (
     NODE_COMMAND,
@@ -23,13 +23,13 @@ from lastgood_server.tools.local import (
     choose_ports,
     free_ports,
 )
-from lastgood_server.tools.localfiles import BadClusterFile, last_endpoints, note_last, read_cluster
+from lastgood_server.tools.localfiles import BadClusterFile, last_endpoints, read_cluster, record_last_cluster
 from lastgood_server.tools.probe import cluster_view, usable
 
 DUMMY = (sys.executable, str(Path(__file__).with_name("dummy_node.py")))
 HOLD = """
 import sys
-from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DataLock
 lock = DataLock.take(sys.argv[1])
 print("held", flush=True)
 sys.stdin.read()
@@ -44,31 +44,34 @@ def cluster(tmp_path):
 
 
 def test_lock_identifies_its_holder_and_is_released_on_exit(tmp_path):
-    assert holder(tmp_path) is None
+    assert lock_holder_pid(tmp_path) is None
     with subprocess.Popen(
         [sys.executable, "-c", HOLD, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as child:
         child.stdout.readline()
-        assert holder(tmp_path) == child.pid
+        assert lock_holder_pid(tmp_path) == child.pid
         with pytest.raises(FolderBusy) as caught:
             DataLock.take(tmp_path)
         assert caught.value.pid == child.pid
         child.kill()
         child.wait()
-    assert holder(tmp_path) is None
+    assert lock_holder_pid(tmp_path) is None
 
 
 def test_querying_the_holder_does_not_release_the_lock(tmp_path):
     lock = DataLock.take(tmp_path)
-    assert holder(tmp_path) == os.getpid()
-    ask = "import sys; from lastgood_server.cluster.storage.folder_lock import holder; print(holder(sys.argv[1]))"
+    assert lock_holder_pid(tmp_path) == os.getpid()
+    ask = (
+        "import sys; from lastgood_server.cluster.storage.directory_lock import lock_holder_pid; "
+        "print(lock_holder_pid(sys.argv[1]))"
+    )
     for _ in range(2):
         seen = subprocess.run([sys.executable, "-c", ask, tmp_path], capture_output=True, text=True, check=True)
         assert int(seen.stdout) == os.getpid()
     with pytest.raises(FolderBusy):
         DataLock.take(tmp_path)
     lock.release()
-    assert holder(tmp_path) is None
+    assert lock_holder_pid(tmp_path) is None
 
 
 def test_create_writes_cluster_and_node_files(cluster):
@@ -78,7 +81,7 @@ def test_create_writes_cluster_and_node_files(cluster):
     assert raw["nodes"][0]["http"].startswith("http://127.0.0.1:")
     config = load_config(str(cluster.folder / "n2" / "node.toml"), {})
     assert (config.id, config.data) == ("n2", cluster.node("n2").data)
-    assert [peer.id for peer in config.others] == ["n1", "n3"]
+    assert [peer.id for peer in config.other_peers] == ["n1", "n3"]
     with pytest.raises(LocalClusterError, match="already holds"):
         LocalCluster.create(cluster.folder)
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -101,7 +104,7 @@ def test_cluster_works_after_its_directory_is_moved(tmp_path):
         moved.start()
         moved.wait_ready(timeout_s=20)
         assert moved.cluster_id == cluster.cluster_id
-        assert moved.pid_of("n2") == holder(tmp_path / "new" / "n2" / "data")
+        assert moved.pid_of("n2") == lock_holder_pid(tmp_path / "new" / "n2" / "data")
         own = tmp_path / "new" / "n2" / "node.toml"
         assert own.read_text().startswith("# mine\n") and Path(load_config(str(own), {}).data, "kept").exists()
         assert json.loads((moved.folder / "cluster.json").read_text())["nodes"][1]["data"] == moved.node("n2").data
@@ -161,7 +164,7 @@ def test_nodes_can_be_started_killed_restarted_and_stopped(cluster):
     assert cluster.start() == []
     assert cluster.leader() == "n1"
     pids = [cluster.pid_of(node_id) for node_id in cluster.ids]
-    assert pids == [holder(node.data) for node in cluster.nodes]
+    assert pids == [lock_holder_pid(node.data) for node in cluster.nodes]
     assert [node.pid for node in read_cluster(cluster.folder).nodes] == pids
     cluster.kill("n2")
     assert cluster.running() == ["n1", "n3"]
@@ -287,7 +290,7 @@ def test_the_port_of_a_stopped_node_is_not_handed_out_again():
 def test_the_last_cluster_is_remembered(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     assert last_endpoints() == []
-    note_last(cluster.folder)
+    record_last_cluster(cluster.folder)
     assert last_endpoints() == cluster.endpoints
 
 

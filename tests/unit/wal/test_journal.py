@@ -69,12 +69,12 @@ def test_durable_lsn_advances_only_after_sync():
         0,
     )
     journal.sync(first)
-    journal.synced(first)
+    journal.mark_durable(first)
     assert journal.durable_lsn == 2
     with pytest.raises(InvariantViolation):
-        journal.synced(second)
+        journal.mark_durable(second)
     journal.sync(second)
-    journal.synced(second)
+    journal.mark_durable(second)
     assert journal.durable_lsn == 3
     assert journal.flush() is None
 
@@ -127,9 +127,9 @@ def test_appends_and_reads_continue_during_sync():
     assert len(journal.entries(1, 60)) == 59
     go_on.set()
     worker.join()
-    journal.synced(mark)
+    journal.mark_durable(mark)
     journal.sync(following)
-    journal.synced(following)
+    journal.mark_durable(following)
     assert journal.durable_lsn == 59
     assert len(journal.entries(1, 60)) == 59
 
@@ -262,13 +262,13 @@ def test_a_large_entry_gets_a_segment_of_its_size():
 
 
 def test_available_capacity_reflects_full_disk_before_append_fails():
-    """A full disk shows in `room_bytes` before a record could fail; room comes back when the disk has some again."""
+    """A full disk shows in `appendable_bytes` before a record could fail, and so does freed space."""
     disk = SimDisk()
     journal = open_sim(disk)
-    assert journal.room_bytes > 4200
+    assert journal.appendable_bytes > 4200
     disk.capacity_bytes = disk.used_bytes()
     index = 0
-    while journal.room_bytes > 700:
+    while journal.appendable_bytes > 700:
         index += 1
         journal.append(b"x" * 500, index, 1)
         journal.sync_now()
@@ -276,7 +276,7 @@ def test_available_capacity_reflects_full_disk_before_append_fails():
     disk.capacity_bytes = None
     journal.append(b"y", index + 1, 1)
     journal.sync_now()
-    assert journal.room_bytes > 4200
+    assert journal.appendable_bytes > 4200
 
 
 def test_config_validates_sizes_and_derives_segment_size():

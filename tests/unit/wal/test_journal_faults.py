@@ -205,7 +205,7 @@ def test_failed_fsync_is_never_retried():
         with pytest.raises(FailStop):
             journal.sync(mark)
     with pytest.raises(InvariantViolation):
-        journal.synced(mark)
+        journal.mark_durable(mark)
     journal.close()
     assert disk.syncs == syncs
     assert journal.durable_lsn == 3

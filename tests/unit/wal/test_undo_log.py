@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo_log import FULL_DISK_SEGMENT_BYTES, Content, UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import FULL_DISK_SEGMENT_BYTES, UndoConfig, UndoLog, UndoPayloadKind
 
 SMALL = UndoConfig(segment_bytes=8192, buffer_bytes=1000)
 
@@ -216,7 +216,7 @@ def test_available_capacity_reflects_full_disk_before_append_fails():
     log.append(b"x")
     log.prepare_spare()
     disk.capacity_bytes = disk.used_bytes()
-    while log.room_bytes() > 600:
+    while log.appendable_bytes() > 600:
         log.append(b"y" * 500)
         log.prepare_spare()
     assert log.tail >> 32 == 2
@@ -243,14 +243,14 @@ def test_full_disk_falls_back_to_smaller_segment(full_errno):
     disk.capacity_bytes = before + FULL_DISK_SEGMENT_BYTES
     first = log.append(b"y" * 250_000)
     assert asked == [] and disk.used_bytes() == before + FULL_DISK_SEGMENT_BYTES
-    assert not log.make_room(250_000) and log.room_bytes() < 250_000
+    assert not log.ensure_capacity(250_000) and log.appendable_bytes() < 250_000
     second = log.append(b"z" * 300_000)
     assert asked == [300_000 + 32 + 4096]
     log.sync()
     assert (log.read(first), log.read(second)) == (b"y" * 250_000, b"z" * 300_000)
     disk.capacity_bytes = None
-    assert log.make_room(1_000_000) and log.room_bytes() > 1_000_000
-    assert not log.make_room(5 << 20)
+    assert log.ensure_capacity(1_000_000) and log.appendable_bytes() > 1_000_000
+    assert not log.ensure_capacity(5 << 20)
 
 
 def followed(log: UndoLog, position: int) -> list[tuple[int, bytes]]:
@@ -264,7 +264,7 @@ def followed(log: UndoLog, position: int) -> list[tuple[int, bytes]]:
 
 def test_cursor_reads_dead_records_and_retains_their_segments():
     log = UndoLog.open(SimDisk(), "/u", SMALL)
-    made = [(Content(number % 4), bytes([number]) * (number * 97 % 3_000 + 1)) for number in range(40)]
+    made = [(UndoPayloadKind(number % 4), bytes([number]) * (number * 97 % 3_000 + 1)) for number in range(40)]
     positions = [log.append(record, content) for content, record in made]
     follower = log.follow(positions[20])
     for position, (_, record) in zip(positions, made, strict=True):
@@ -274,7 +274,7 @@ def test_cursor_reads_dead_records_and_retains_their_segments():
     assert log.bytes_since(positions[20]) >= sum(len(record) for _, record in made[20:])
     assert log.dead_segments() and not log.filter_unreferenced(log.dead_segments())
     del follower
-    assert log.filter_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.is_followed
+    assert log.filter_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.has_cursors
 
 
 def test_extent_returns_records_before_corrupt_frame_and_then_raises():

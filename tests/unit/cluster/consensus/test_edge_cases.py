@@ -153,7 +153,7 @@ def test_snapshot_discarded_before_the_log_was_attached_is_fetched_again() -> No
     solo.machine.base, solo.machine.applied_index = base, 50
     solo.machine.named = Configuration.initial(members)
     solo.fetches[0][2](base)
-    solo.core.installer.copy_state_again()
+    solo.core.installer.discard_and_fetch_state()
     solo.tick()
     solo.install("c", 2, Base(60, 2, 59, 2, b"e"))
     solo.sync()

@@ -101,7 +101,7 @@ def test_snapshot_ahead_of_the_journal_waits_for_the_missing_entries():
 def test_replacing_a_running_nodes_state_delays_reads_and_replays_entries():
     solo = follower()
     answers: list[int | None] = []
-    solo.core.installer.copy_state_again()
+    solo.core.installer.discard_and_fetch_state()
     solo.core.read_index(answers.append)
     solo.receive("b", type="read_answer", id=1, index=20)
     solo.tick()

@@ -73,7 +73,7 @@ def test_s11_a_journal_that_begins_after_the_state_stops_the_node() -> None:
         solo.tick()
     solo.machine.base, solo.machine.named = Base(399, 1, 398, 1, b""), ABC
     solo.sync()
-    solo.core.checkpointed(solo.machine.base)
+    solo.core.on_checkpoint_durable(solo.machine.base)
     solo.sync()
     assert solo.log.first_index > 1
     solo.machine.base = None  # as if the checkpoint were lost

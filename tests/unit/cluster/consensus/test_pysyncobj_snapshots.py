@@ -56,7 +56,7 @@ def test_s4_crash_between_checkpoint_and_compaction_loses_no_entry() -> None:
     solo.machine.base, solo.machine.named = Base(7, 1, 6, 1, b""), ABC
     solo.restart(power=True)
     assert solo.log.last_index == 19 and solo.core.applied_index == 7
-    solo.core.checkpointed(solo.machine.base)
+    solo.core.on_checkpoint_durable(solo.machine.base)
     solo.restart(power=True)  # the compaction's record was not synced
     assert solo.log.last_index == 19
 
@@ -69,7 +69,7 @@ def compacted_leader() -> Solo:
         solo.tick()
     solo.machine.base, solo.machine.named = Base(399, 1, 398, 1, b"digest"), ABC
     solo.sync()
-    solo.core.checkpointed(solo.machine.base)
+    solo.core.on_checkpoint_durable(solo.machine.base)
     solo.lead("b")
     return solo
 

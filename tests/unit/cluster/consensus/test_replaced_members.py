@@ -154,7 +154,7 @@ def test_members_with_slow_disks_elect_a_leader(ids, sync_s):
             if member in syncs and syncs[member][1] <= cluster.now:
                 mark, _ = syncs.pop(member)
                 member.log.sync(mark)
-                member.log.synced(mark)
+                member.log.mark_durable(mark)
                 member.core.on_durable()
             if member not in syncs and (mark := member.log.flush()) is not None:
                 syncs[member] = mark, cluster.now + sync_s

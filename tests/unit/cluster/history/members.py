@@ -12,7 +12,7 @@ import msgspec
 
 from lastgood.api.operation import Author
 from lastgood_server.cluster.answer import Answer, ProblemError
-from lastgood_server.cluster.history.filling import Filler
+from lastgood_server.cluster.history.filling import GapFiller
 from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.history.serving import HistoryServer
 from lastgood_server.cluster.service.reading.barrier import Barrier
@@ -22,7 +22,7 @@ from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
-from lastgood_server.node.archive.shelves import MINUTE_MS
+from lastgood_server.node.archive.retention_tiers import MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, Tx
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import Refusal
@@ -60,7 +60,7 @@ class Member(World):
         self.data_reads = built(DataReads, parts, barrier, self.reads)
         self.metadata_reads = built(MetadataReads, parts, barrier, self.reads, None)
         self.states = built(States, parts, None, self.reads, None, None)
-        self.server, self.filler = built(HistoryServer, parts, self.reads), built(Filler, parts)
+        self.server, self.filler = built(HistoryServer, parts, self.reads), built(GapFiller, parts)
 
     # The member is its own replica.
 
@@ -75,14 +75,14 @@ class Member(World):
         return [member for member in self.members.all if member is not self]
 
     @property
-    def linked(self) -> list[str]:
+    def connected_peer_ids(self) -> list[str]:
         return [member.id for member in self.peers() if member.is_up and member.is_reachable]
 
     def release_of(self, peer: str) -> tuple[int, ...]:
         return 0, 7, 0
 
-    def hears(self, peer: str) -> bool:
-        return peer in self.linked
+    def has_recent_contact(self, peer: str) -> bool:
+        return peer in self.connected_peer_ids
 
     async def stop(self) -> None:
         await self.archivist.finish()
@@ -102,7 +102,7 @@ class Member(World):
         """Returns the versions that a search visits, and checks the content of each."""
         live = pinned = await self.reads.pin(name, None, consistency)
         lvcs = []
-        while steps := await self.reads.back_from(pinned, consistency=consistency):
+        while steps := await self.reads.steps_back_from(pinned, consistency=consistency):
             content = bytearray(pinned.read(0, pinned.size))
             for step in steps:
                 for page, part in step.pages:

@@ -18,7 +18,7 @@ async def search(member):
     live = pinned = await member.reads.pin("room", None, "linearizable")
     changes = []
     while pinned.lvc:
-        steps = await member.reads.back_from(pinned, steps_max=2)
+        steps = await member.reads.steps_back_from(pinned, steps_max=2)
         changes += [(step.newer_lvc, step.newer_ms, step.author) for step in steps]
         pinned = await member.reads.step_back_to(live, steps[-1].lvc, "linearizable")
     return changes

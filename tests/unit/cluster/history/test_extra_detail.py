@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from lastgood_server.node.archive.shelves import CHANGES_MS, DAY_MS
+from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.tiers import slow_after
 from tests.unit.cluster.history.members import (
@@ -19,12 +19,12 @@ from tests.unit.cluster.history.members import (
 
 @pytest.fixture
 def cluster_of(cluster_of):
-    return partial(cluster_of, changes_ms=CHANGES_MS)
+    return partial(cluster_of, changes_ms=DEFAULT_DETAIL_RETENTION_MS)
 
 
 def retention_of(member):
     """Returns for how many whole days the member has every change, and why not for longer."""
-    changes = member.archivist.kept()[0]
+    changes = member.archivist.retention_by_resolution()[0]
     return changes.seconds // DAY_S, changes.reason
 
 
@@ -116,10 +116,10 @@ async def test_history_that_a_clock_jump_expired_is_not_blamed_on_the_archive_si
     member, replaced = members.all
     await members.play(4)
     for jump_ms in (jump_days * DAY_MS, -jump_days * DAY_MS):
-        member.rig.ahead_ms += jump_ms
-        replaced.rig.ahead_ms += jump_ms
+        member.rig.clock_ahead_ms += jump_ms
+        replaced.rig.clock_ahead_ms += jump_ms
         await members.wait(60)
-    assert [kept.reason for kept in member.archivist.kept()] == ["clock"] * 3
+    assert [kept.reason for kept in member.archivist.retention_by_resolution()] == ["clock"] * 3
     await replaced.replace()
     await members.fill()
     assert retention_of(replaced) == (0, "thinned" if jump_days == 8 else "gap")

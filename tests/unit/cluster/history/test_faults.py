@@ -121,5 +121,8 @@ async def test_archive_keeps_its_floor_on_a_nearly_full_disk(cluster_of):
     assert member.archive.nbytes > 9 << 20
     member.disk.needed_bytes = member.disk.free_bytes
     await members.wait(1)
-    assert 3 << 20 < member.archive.nbytes <= 6 << 20 and member.archivist.kept()[0].reason == "disk_full"
+    assert (
+        3 << 20 < member.archive.nbytes <= 6 << 20
+        and member.archivist.retention_by_resolution()[0].reason == "disk_full"
+    )
     assert await member.has("room", members.versions["room"][-10].at_ms)

@@ -32,7 +32,7 @@ async def test_state_before_the_last_change_is_readable_whenever_small_rooms_are
     members = cluster_of(ROOMS | {"world": 8}, count=1, limits=limits, undo_bytes=1 << 30)
     (member,) = members.all
     member.archivist._bytes_max = 12 << 20
-    while member.archivist.kept()[0].reason != "archive_full":
+    while member.archivist.retention_by_resolution()[0].reason != "archive_full":
         save_rooms(members)
         await members.wait(2)
 

@@ -48,11 +48,11 @@ async def test_gap_is_read_from_another_member_and_refused_without_one(cluster_o
     with pytest.raises(MissingHistory):
         await listed_versions(third, "room", before=20)
     assert (await members.fill())[2] == "waiting" and third.filler.status().waiting_for == ["n1", "n2"]
-    assert third.archivist.kept()[0].reason == "gap"
+    assert third.archivist.retention_by_resolution()[0].reason == "gap"
     second.is_reachable = True
     assert await members.fill() == COMPLETE
     await assert_has_everything(members, third)
-    assert third.archivist.kept()[0] == (DAY_S, None, None) and not third.archive.losses
+    assert third.archivist.retention_by_resolution()[0] == (DAY_S, None, None) and not third.archive.losses
 
 
 @pytest.mark.promise(of="history")
@@ -131,13 +131,13 @@ async def test_single_missed_change_is_not_reported_without_its_author(cluster_o
         third.return_by_transfer()
     await members.play(1)
     pinned = await third.reads.pin("room", f"lvc:{missed_lvc}", "linearizable")
-    step = (await third.reads.back_from(pinned))[0]
+    step = (await third.reads.steps_back_from(pinned))[0]
     program = third.rig.machine.of_versions.author(step.author)[1]
     assert (step.lvc, step.newer_ms, program) == (missed_lvc - 1, missed.at_ms, missed.program)
     for peer in third.peers():
         peer.is_reachable = False
     with pytest.raises(MissingHistory):
-        await third.reads.back_from(pinned)
+        await third.reads.steps_back_from(pinned)
 
 
 async def test_copy_resumes_after_a_restart_and_ignores_damaged_responses(cluster_of, monkeypatch):
@@ -187,7 +187,7 @@ async def test_member_with_a_small_archive_gives_the_same_result(cluster_of):
     for _ in range(60):
         members.change(Tx("room", [(0, members.rng.randbytes(100_000))]))
         await members.wait(10)
-    assert first.archivist.kept()[0].reason == "archive_full"
+    assert first.archivist.retention_by_resolution()[0].reason == "archive_full"
     assert len(await first.walk("room", "stale")) < 60
     assert await first.walk("room") == await second.walk("room") == members.every_version("room")
     await third.replace()
@@ -271,5 +271,11 @@ async def test_versions_before_the_creation_of_a_fork_are_not_a_gap(cluster_of, 
     for member in members.all:
         fork = member.rig.machine.space("fork")
         assert fork.lvc == 5 + changes and not member.filler.status().lost_gaps
-        assert await member.reads.history.missing(fork.uid, 0, fork.lvc, member.reads.history.mark()) is None
-        assert await member.reads.history.missing(fork.uid, 4, 5, member.reads.history.mark()) is None
+        assert (
+            await member.reads.history.find_missing_range(fork.uid, 0, fork.lvc, member.reads.history.read_start_time())
+            is None
+        )
+        assert (
+            await member.reads.history.find_missing_range(fork.uid, 4, 5, member.reads.history.read_start_time())
+            is None
+        )

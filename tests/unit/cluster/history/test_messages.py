@@ -9,9 +9,9 @@ from lastgood_server.cluster.history import messages
 from lastgood_server.node.archive.blocks import Encoded
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.run_copy import Parcel
-from lastgood_server.node.archive.sample_copy import Offer
-from lastgood_server.node.archive.step import Authored, Back
-from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.sample_copy import SampleOffer
+from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta
+from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.archive.worker import Coverage
 from lastgood_server.node.log.results import VersionRow
 
@@ -20,13 +20,13 @@ GAPS = [Gap(7, 2, 9, 1_000, 2_000)]
 PARCEL = Parcel([(Encoded(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)])
 EXCHANGES = [
     (messages.GetCoverage(7, 2, 9), Coverage([(3, 5)], True, 1, copy_age_s=2.5)),
-    (messages.GetAuthors(7, 2, 9), {4: Authored(7, 3, 9, 1_000, 2_000)}),
+    (messages.GetAuthors(7, 2, 9), {4: AuthorSummary(7, 3, 9, 1_000, 2_000)}),
     (messages.GetVersions(7, 9, 2, -1), [VersionRow(9, 1, "write", "tx", 5, 10, 2_000, author=4)]),
-    (messages.GetSteps(7, 9, -1, 16), [Back(9, 2_000, "tx", 8, 3, [(0, b"old")], 4)]),
+    (messages.GetSteps(7, 9, -1, 16), [ReverseDelta(9, 2_000, "tx", 8, 3, [(0, b"old")], 4)]),
     (messages.GetRuns(50, GAPS, 0, 3_000), (PARCEL, True)),
     (
         messages.GetSamples(50, GAPS, 0, True),
-        [(Offer(Place(8, 1, 2), 0, True, [(b"body", b"sums")]), True), (None, False)],
+        [(SampleOffer(VersionInterval(8, 1, 2), 0, True, [(b"body", b"sums")]), True), (None, False)],
     ),
     (messages.GetSample(7, 8), messages.SampleFacts(1, 300_000, 77, [0])),
     (messages.GetPages(7, 8, 0, [b"d" * 16]), {0: b"page"}),

@@ -17,9 +17,9 @@ from lastgood_server.cluster.answer import ProblemError, problem
 from lastgood_server.cluster.history import peers
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.history.messages import GetAuthors, GetSamples
-from lastgood_server.cluster.service.conditions import Moment
-from lastgood_server.cluster.service.rollback.ask import RollbackRequest
+from lastgood_server.cluster.service.log_operations import Moment
 from lastgood_server.cluster.service.rollback.plan import Plan
+from lastgood_server.cluster.service.rollback.rollback_request import RollbackRequest
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.history.members import DAY_S, with_gap
 from tests.unit.cluster.history.readers import body_of, changed_by, list_versions, search
@@ -79,14 +79,14 @@ async def test_gap_that_is_filled_after_a_failed_request_is_not_skipped(cluster_
     members = cluster_of({"room": 20_000}, count=2)
     complete, lagging = members.all
     await with_gap(members, lagging, turns=3)
-    find_missing = lagging.reads.history.missing
+    find_missing = lagging.reads.history.find_missing_range
 
     async def fill_first(*arguments, **options):
         complete.is_reachable = True
         assert await members.fill() == ["complete"] * 2
         return await find_missing(*arguments, **options)
 
-    monkeypatch.setattr(lagging.reads.history, "missing", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "find_missing_range", fill_first)
     complete.is_reachable, expected = False, await read(complete)
     if read is not list_versions:  # its first page ends at the gap, and the second is complete
         with pytest.raises(ProblemError, match="not on any reachable member"):
@@ -101,7 +101,7 @@ async def test_shared_gap_that_another_member_fills_is_not_skipped(cluster_of, m
     members = cluster_of({"room": room_bytes})
     complete, filling, reading = members.all
     await with_shared_gap(members, [filling, reading])
-    find_missing = reading.reads.history.missing
+    find_missing = reading.reads.history.find_missing_range
 
     async def fill_first(*arguments, **options):
         monkeypatch.undo()
@@ -114,7 +114,7 @@ async def test_shared_gap_that_another_member_fills_is_not_skipped(cluster_of, m
             await members.wait(1)
         return await find_missing(*arguments, **options)
 
-    monkeypatch.setattr(reading.reads.history, "missing", fill_first)
+    monkeypatch.setattr(reading.reads.history, "find_missing_range", fill_first)
     complete.is_reachable, expected = False, await read(complete)
     if read is not list_versions:
         with pytest.raises(ProblemError, match="not on any reachable member"):
@@ -126,13 +126,13 @@ async def test_gap_that_is_filled_during_a_stale_read_is_not_skipped(cluster_of,
     members = cluster_of({"room": 20_000})
     lagging = members.all[2]
     await with_gap(members, lagging, turns=3)
-    find_missing = lagging.reads.history.missing
+    find_missing = lagging.reads.history.find_missing_range
 
     async def fill_first(*arguments, **options):
         await members.fill()
         return await find_missing(*arguments, **options)
 
-    monkeypatch.setattr(lagging.reads.history, "missing", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "find_missing_range", fill_first)
     assert await list_versions(lagging, "stale") == [*range(19, 0, -1)]
 
 
@@ -143,13 +143,13 @@ async def test_thinned_history_is_readable_during_its_copy_while_a_member_is_dow
     await age_two_days(members)
     await copying.replace()
     await members.play(2)
-    unreachable.is_reachable, find_missing = False, copying.reads.history.missing
+    unreachable.is_reachable, find_missing = False, copying.reads.history.find_missing_range
 
     async def fill_first(*arguments, **options):
         await copying.filler.tick()
         return await find_missing(*arguments, **options)
 
-    monkeypatch.setattr(copying.reads.history, "missing", fill_first)
+    monkeypatch.setattr(copying.reads.history, "find_missing_range", fill_first)
     assert await read_or_before(copying) == await read_or_before(source) < LVC_IN_GAP
     assert copying.peer_history.copied_bytes
 
@@ -201,14 +201,14 @@ async def test_step_across_a_gap_is_not_used_after_a_copy_of_thinned_history(clu
     lagging = members.all[1]
     await with_gap(members, lagging, turns=5, seconds=3_700)
     await age_two_days(members)
-    until_hole = lagging.reads.history.until_hole
+    until_hole = lagging.reads.history.truncate_at_hole
 
     async def fill_first(uid, steps):
         if any(step.lvc < LVC_IN_GAP < step.newer_lvc for step in steps):
             await lagging.filler.tick()
         return await until_hole(uid, steps)
 
-    monkeypatch.setattr(lagging.reads.history, "until_hole", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "truncate_at_hole", fill_first)
     assert {*await lagging.walk("room", "stale")} >= {9, 11, 13, 15}
 
 
@@ -229,9 +229,9 @@ async def test_sweep_that_copies_nothing_does_not_invalidate_a_read(cluster_of):
     unreachable.is_reachable, history = False, reading.reads.history
     await members.fill()
     await members.wait(16)
-    mark = history.mark()
+    mark = history.read_start_time()
     await members.fill()
-    assert (await history.missing(reading.rig.machine.space("room").uid, 1, 2, mark)).has_expired
+    assert (await history.find_missing_range(reading.rig.machine.space("room").uid, 1, 2, mark)).has_expired
 
 
 async def test_node_without_an_archive_reaches_expired_history_while_a_member_has_a_gap(cluster_of):
@@ -289,14 +289,14 @@ async def test_step_across_a_gap_is_not_used_when_the_gap_has_just_been_filled(c
     await members.wait(7)
     lagging.return_by_transfer()
     await members.play(1)
-    until_hole = lagging.reads.history.until_hole
+    until_hole = lagging.reads.history.truncate_at_hole
 
     async def fill_first(uid, steps):
         if not steps[0].author:
             assert await members.fill() == ["complete"] * 2
         return await until_hole(uid, steps)
 
-    monkeypatch.setattr(lagging.reads.history, "until_hole", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "truncate_at_hole", fill_first)
     assert await search(lagging) == await search(complete)
 
 
@@ -308,10 +308,10 @@ async def test_expired_history_is_not_a_gap_while_another_space_is_being_copied(
     del members.sizes["room"]
     await with_gap(members, copying)
     unreachable.is_reachable, history = False, copying.reads.history
-    uid, mark = copying.rig.machine.space("room").uid, history.mark()
-    assert (await history.missing(uid, 1, 2, mark)).has_expired
+    uid, mark = copying.rig.machine.space("room").uid, history.read_start_time()
+    assert (await history.find_missing_range(uid, 1, 2, mark)).has_expired
     await members.fill()
-    assert (await history.missing(uid, 1, 2, mark)).has_expired
+    assert (await history.find_missing_range(uid, 1, 2, mark)).has_expired
 
 
 @pytest.mark.parametrize("is_in_gap", [True, False])
@@ -363,8 +363,10 @@ async def test_samples_that_are_copied_after_the_changes_also_invalidate_a_read(
     await members.fill()
     members.tamper, history = lambda _, answer: answer, lagging.reads.history
     await members.wait(16)
-    find_missing = partial(history.missing, lagging.rig.machine.space("room").uid, 7, LVC_IN_GAP, is_local=True)
-    mark = history.mark()
+    find_missing = partial(
+        history.find_missing_range, lagging.rig.machine.space("room").uid, 7, LVC_IN_GAP, is_local=True
+    )
+    mark = history.read_start_time()
     assert await members.fill() == ["complete"] * 2
     assert await find_missing(mark) is not None
-    assert await find_missing(history.mark()) is None
+    assert await find_missing(history.read_start_time()) is None

@@ -71,9 +71,11 @@ class Disturbances:
         for member in cluster:
             member.archivist.thread.do = partial(self._around, member.archivist.thread.do)
             member.peer_history._call = partial(self._around, member.peer_history._call)
-            member.reads.history.missing = partial(self._after_filling, member.reads.history.missing)
+            member.reads.history.find_missing_range = partial(
+                self._after_filling, member.reads.history.find_missing_range
+            )
 
-    def linked(self, member):
+    def connected_peer_ids(self, member):
         return [peer.id for peer in member.peers() if {member, peer} not in self.broken_links]
 
     async def end(self):
@@ -128,7 +130,7 @@ async def test_read_is_complete_or_refused(cluster_of, monkeypatch, seed, has_ou
     monkeypatch.setattr(Member, "peers", lambda own: [peer for peer in cluster if own not in (peer, reference)])
     await write_history_with_gaps(members, cluster, rng, room_bytes)
     disturbances = Disturbances(cluster, rng, has_outages)
-    monkeypatch.setattr(Member, "linked", property(disturbances.linked))
+    monkeypatch.setattr(Member, "connected_peer_ids", property(disturbances.connected_peer_ids))
 
     async def check_read(member, *, is_filled=False):
         read = random_read(rng, members.versions["room"])

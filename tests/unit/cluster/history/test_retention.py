@@ -38,7 +38,10 @@ async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster
     for name, lvc in exact:
         assert digest(await member.version(name, lvc)) == members.versions[name][lvc].digest
     if not seed % 2:
-        assert member.archive.samples.opened.uids(0, 9) == [] and member.archivist.kept()[0].seconds == DAY_S
+        assert (
+            member.archive.samples.opened.uids(0, 9) == []
+            and member.archivist.retention_by_resolution()[0].seconds == DAY_S
+        )
         await assert_has_everything(members, member)
 
 
@@ -95,4 +98,4 @@ async def test_replaced_data_is_erased_after_the_maximum_age(cluster_of, age_s):
             assert await limited.has(name, versions[11].at_ms + age_s * 60, slack_ms=2_000), name
         await limited.replace()
         assert await members.fill() == ["complete"] * 2
-    assert limited.archivist.kept()[0].reason == ("max_age" if age_s < DAY_S else None)
+    assert limited.archivist.retention_by_resolution()[0].reason == ("max_age" if age_s < DAY_S else None)

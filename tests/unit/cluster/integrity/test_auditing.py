@@ -57,7 +57,9 @@ def test_an_old_audit_is_judged_once_and_again_after_a_late_digest(monkeypatch):
     monkeypatch.setattr(auditing, "judge", lambda *args, **how: verdicts.append(judge(*args, **how)) or verdicts[-1])
     parts = {name: MagicMock() for name in ("machine", "metrics", "feed", "lost_state", "submit", "post", "on_fatal")}
     replica = MagicMock(state_invalid=False, leader="b", **{"core.membership.voters": frozenset(FIVE)})
-    node = auditing.Auditing(node_id="a", interval_s=5, bytes_max=1, replica=replica, now=lambda: now_s[0], **parts)
+    node = auditing.AuditCoordinator(
+        node_id="a", interval_s=5, bytes_max=1, replica=replica, now=lambda: now_s[0], **parts
+    )
     node._on_own_digest(7, X)
     replica.core.on_audit("b", 7, Y)
     now_s[0] += auditing.ROUND_TIMEOUT_S

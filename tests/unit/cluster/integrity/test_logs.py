@@ -11,7 +11,7 @@ import pytest
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.integrity.logs import LogDamages
 from lastgood_server.cluster.integrity.repairs import NodeRepairs
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.checkpoint.scrub import ScrubReport, journal_steps
 from lastgood_server.wal.checks import Corrupt
@@ -28,7 +28,9 @@ ROT = Corrupt("/n/undo/1", 7, "a record", "another")
 def keeper() -> SimpleNamespace:
     """As much of CheckpointKeeper as is used."""
     base = SimpleNamespace(index=9)
-    return SimpleNamespace(wanted=False, checkpointer=SimpleNamespace(anew=False, running=False, base=base))
+    return SimpleNamespace(
+        checkpoint_requested=False, checkpointer=SimpleNamespace(needs_rewrite=False, running=False, base=base)
+    )
 
 
 class Logs:
@@ -63,15 +65,15 @@ def test_corrupt_segment_is_dropped_once_a_checkpoint_covers_it():
     logs.disk.flip(victim.path, victim.offsets[3] + 40)
     assert len(logs.scrub().damages) == 1 and logs.damages.unrepaired_count == 1
     logs.damages.advance_repairs()
-    assert logs.keeper.wanted and logs.damages.unrepaired_count == 1 and victim in logs.journal.segments
-    logs.keeper.wanted, stop = False, victim.stop_index
+    assert logs.keeper.checkpoint_requested and logs.damages.unrepaired_count == 1 and victim in logs.journal.segments
+    logs.keeper.checkpoint_requested, stop = False, victim.stop_index
     logs.journal.compact_to(stop - 1)  # a checkpoint that does not reach to its end
     logs.damages.advance_repairs()
-    assert logs.keeper.wanted and logs.damages.unrepaired_count == 1
-    logs.keeper.wanted = False
+    assert logs.keeper.checkpoint_requested and logs.damages.unrepaired_count == 1
+    logs.keeper.checkpoint_requested = False
     logs.journal.compact_to(stop + 5)
     logs.damages.advance_repairs()
-    assert logs.damages.unrepaired_count == 0 and not logs.keeper.wanted
+    assert logs.damages.unrepaired_count == 0 and not logs.keeper.checkpoint_requested
     assert victim not in logs.journal.segments and logs.journal.first_index == stop
     assert not logs.scrub().damages
     logs.journal.sync_now()
@@ -85,10 +87,10 @@ def test_corrupt_row_causes_a_checkpoint_rewrite():
     logs = Logs()
     checkpointer = logs.keeper.checkpointer
     logs.damages.report_checkpoint_damage(ROT)
-    assert checkpointer.anew and logs.damages.unrepaired_count == 1
+    assert checkpointer.needs_rewrite and logs.damages.unrepaired_count == 1
     logs.damages.advance_repairs()
-    assert logs.keeper.wanted
-    checkpointer.anew, checkpointer.running = False, True  # it has begun
+    assert logs.keeper.checkpoint_requested
+    checkpointer.needs_rewrite, checkpointer.running = False, True  # it has begun
     logs.damages.advance_repairs()
     assert logs.damages.unrepaired_count == 1
     checkpointer.running = False
@@ -108,7 +110,7 @@ def test_corrupt_undo_records_are_reported_until_deleted_or_replaced():
     assert logs.damages.unrepaired_count == 2
     logs.damages.on_scrub_pass()  # in this pass 4 was not found any more
     assert logs.damages.unrepaired_count == 1
-    logs.damages.fetched()
+    logs.damages.on_undo_log_replaced()
     logs.damages.advance_repairs()
     assert logs.damages.unrepaired_count == 0 and len(logs.undo) == 2
 
@@ -131,18 +133,18 @@ class Peers:
         self.states, self.lost, self.moves = states, [], []
         self.reachable = [SimpleNamespace(reachable=True), SimpleNamespace(reachable=True)]
         self.replica = SimpleNamespace(
-            role=role, leader="n1", installing=False, cut_journal=None, move_leadership=self.move,
+            role=role, leader="n1", installing=False, drop_journal_through=None, move_leadership=self.move,
             peers=lambda: self.reachable,
         )  # fmt: skip
         storage = SimpleNamespace(machine=rig.machine, heaps=rig.heaps, journal=None, stored=None)
-        transfers = SimpleNamespace(peers=lambda: [PeerAddress(name, "h", 1) for name in states], link=None)
+        transfers = SimpleNamespace(peers=lambda: [PeerAddress(name, "h", 1) for name in states], transfer_context=None)
         threads = SimpleNamespace(pool=lambda workers, name: AtOnce())
         loop = asyncio.get_running_loop()
         self.repairs = NodeRepairs(
             config=SimpleNamespace(id="n0", scrub_bytes_per_s=0, scrub_pause_ms=0),
             threads=threads, now=loop.time,
             storage=storage, transfers=transfers, replica=self.replica, keeper=keeper(),
-            feed=SimpleNamespace(add_own=lambda kind, **facts: None), loop=loop, on_fatal=self.lost.append,
+            feed=SimpleNamespace(add_local_event=lambda kind, **facts: None), loop=loop, on_fatal=self.lost.append,
             probe=self.probe,
         )  # fmt: skip
         self.repairs.on_state_damaged = self.lost.append
@@ -198,7 +200,7 @@ async def test_failed_repair_task_stops_the_node():
     [
         (False, {"n1": True}, 0),
         (True, {"n1": False, "n2": False}, 0),  # lost everywhere: a peer's state would not help
-        (True, {"n1": OSError("away"), "n2": Damaged("nonsense"), "n3": True}, 1),
+        (True, {"n1": OSError("away"), "n2": InvalidTransferData("nonsense"), "n3": True}, 1),
         (True, {"n1": True, "n2": True}, 1),
     ],
 )
@@ -311,7 +313,7 @@ def test_unreadable_undo_records_count_as_corrupt(tmp_path):
     for _ in range(60):
         random_log.step(node)
     assert node.checkpoint()
-    book, undo = node.machine.registry.book, node.storage.undo
+    book, undo = node.machine.registry.undo_book, node.storage.undo
     number = sorted(book.blobs)[1]
     position, _ = book.blobs[number].pieces[0]
     segment = undo._segments[position >> 32]

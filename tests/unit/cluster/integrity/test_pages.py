@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.integrity.pages import MISSES_MAX
-from lastgood_server.cluster.transfer.frames import WANT, Damaged
+from lastgood_server.cluster.transfer.frames import REPAIR_REQUEST_ROW, InvalidTransferData
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import page_digest
@@ -57,7 +57,7 @@ def test_many_pages_are_found_in_one_scan_of_the_heap(monkeypatch):
     rig, looked = story(), []
     heap = rig.heaps.get(PAGE)
     slots = [slot_of(rig, "a", page)[1] for page in range(4)]
-    wants = np.zeros(6, WANT)
+    wants = np.zeros(6, REPAIR_REQUEST_ROW)
     wants["digest"][:4], wants["digest"][4] = heap.digests[slots], heap.digests[slots[0]]
     wants["digest"][5] = 7
     monkeypatch.setattr(np, "searchsorted", lambda *rest: looked.append(rest) or searchsorted(*rest))
@@ -75,7 +75,7 @@ def refuses(error: Exception):
 
 def test_page_that_no_peer_has_is_reported_and_retried():
     rig, right = rotten(1)
-    bench = Bench(rig, n2=lambda size, wants: [None] * len(wants), n3=refuses(Damaged("nonsense")))
+    bench = Bench(rig, n2=lambda size, wants: [None] * len(wants), n3=refuses(InvalidTransferData("nonsense")))
     meet(rig)
     bench.repair()
     (lost,) = bench.repairer.corrupt_pages
@@ -232,7 +232,7 @@ def test_a_page_of_any_version_in_the_window_is_found(seed):
 
 def test_finder_returns_only_pages_that_match_the_requested_digest():
     rig = story()
-    wants = np.zeros(3, WANT)
+    wants = np.zeros(3, REPAIR_REQUEST_ROW)
     wants[0]["digest"] = np.frombuffer(page_digest(b"\2" * PAGE), np.uint8)
     wants[1]["digest"] = 9
     wants[2]["digest"] = 9

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig
 from lastgood_server.cluster.security.reload import POLLS_PER_RETRY, NodeSecurity
-from lastgood_server.cluster.security.tls import NodeTls, RotatingContext, TlsError, TlsFiles, node_names
+from lastgood_server.cluster.security.tls import NodeTls, RotatingContext, TlsError, TlsFiles, node_ids_in_certificate
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools import certs
 from lastgood_server.tools.certs import CertsError
@@ -29,7 +29,7 @@ def files(folder: Path, node_id: str = "n1") -> TlsFiles:
 
 @pytest.fixture
 def pki(tmp_path: Path) -> Path:
-    certs.make(tmp_path / "pki", {"n1": ("127.0.0.1", "db1.example"), "n2": ()}, now=NOW)
+    certs.create_certificates(tmp_path / "pki", {"n1": ("127.0.0.1", "db1.example"), "n2": ()}, now=NOW)
     return tmp_path / "pki"
 
 
@@ -58,9 +58,9 @@ def test_new_keys_are_private_and_certificates_contain_all_names(pki: Path) -> N
         assert os.stat(pki / name).st_mode & 0o777 == 0o600
     assert os.stat(pki).st_mode & 0o777 == 0o700
     contexts = NodeTls(files(pki), "n1")
-    _, there = shake(contexts.between_server, contexts.between_client)
+    _, there = shake(contexts.peer_server, contexts.peer_client)
     shown = there.getpeercert()
-    assert shown is not None and node_names(shown) == {"n1"}
+    assert shown is not None and node_ids_in_certificate(shown) == {"n1"}
     assert set(shown["subjectAltName"]) == {
         ("URI", "urn:lastgood:node:n1"), ("DNS", "n1"), ("DNS", "db1.example"), ("IP Address", "127.0.0.1"),
     }  # fmt: skip
@@ -73,24 +73,24 @@ def test_only_world_readable_key_causes_a_warning(pki: Path, capsys: Any, mode: 
     own = files(pki)
     os.chmod(own.key, mode)
     config = NodeConfig(id="n1", data="/d", tls_cert=own.cert, tls_key=own.key, tls_ca=own.ca)
-    NodeSecurity(config).warn(config)
+    NodeSecurity(config).warn_if_insecure(config)
     assert ("key_is_readable_by_others" in capsys.readouterr().err) == warned
 
 
 def test_adding_a_node_never_overwrites_existing_files(pki: Path) -> None:
     before = {path.name: path.read_bytes() for path in pki.iterdir()}
     with pytest.raises(CertsError, match=r"already has n1.pem, n1.key"):
-        certs.make(pki, {"n9": (), "n1": ()}, now=NOW)
+        certs.create_certificates(pki, {"n9": (), "n1": ()}, now=NOW)
     assert {path.name: path.read_bytes() for path in pki.iterdir()} == before
-    certs.make(pki, {"n3": ()}, now=NOW)
+    certs.create_certificates(pki, {"n3": ()}, now=NOW)
     assert (pki / "ca.pem").read_bytes() == before["ca.pem"]
-    shake(NodeTls(files(pki, "n3"), "n3").between_server, NodeTls(files(pki), "n1").between_client)
+    shake(NodeTls(files(pki, "n3"), "n3").peer_server, NodeTls(files(pki), "n1").peer_client)
 
 
 @pytest.mark.parametrize("node", [{"ca": ()}, {"a/b": ()}, {"": ()}, {"n1": ("http://x",)}, {"n1": ("a b",)}])
 def test_invalid_node_id_or_host_is_rejected(tmp_path: Path, node: dict[str, tuple[str, ...]]) -> None:
     with pytest.raises(CertsError):
-        certs.make(tmp_path / "new", node, now=NOW)
+        certs.create_certificates(tmp_path / "new", node, now=NOW)
     assert not (tmp_path / "new").exists()
 
 
@@ -101,21 +101,21 @@ def test_nodes_can_connect_during_every_step_of_ca_rotation(pki: Path) -> None:
         certs.drop_old_cas(pki)
     # Step 1: the bundle is everywhere, all certificates are still old.
     bundled = NodeTls(files(pki, "n2"), "n2")
-    shake(bundled.between_server, NodeTls(files(pki), "n1").between_client)
+    shake(bundled.peer_server, NodeTls(files(pki), "n1").peer_client)
     # Step 2: one has a new certificate, the other not yet.
     certs.renew(pki, ["n1"], now=NOW)
     renewed = NodeTls(files(pki), "n1")
-    shake(bundled.between_server, renewed.between_client)
-    shake(renewed.between_server, bundled.between_client)
+    shake(bundled.peer_server, renewed.peer_client)
+    shake(renewed.peer_server, bundled.peer_client)
     with pytest.raises(ssl.SSLError):  # who has not got the bundle does not know it
-        shake(other.between_server, renewed.between_client)
+        shake(other.peer_server, renewed.peer_client)
     certs.renew(pki, now=NOW)
     # Step 3.
     assert certs.drop_old_cas(pki) == 1
     new = NodeTls(files(pki), "n1")
-    shake(new.between_server, NodeTls(files(pki, "n2"), "n2").between_client)
+    shake(new.peer_server, NodeTls(files(pki, "n2"), "n2").peer_client)
     with pytest.raises(ssl.SSLError):  # the old authority counts no more
-        shake(new.between_server, other.between_client)
+        shake(new.peer_server, other.peer_client)
 
 
 def test_renewal_keeps_the_names_and_changes_the_key(pki: Path) -> None:
@@ -198,7 +198,7 @@ def test_unusable_files_are_reported_and_previous_certificates_stay_in_use(pki: 
     with pytest.raises(TlsError, match=says) as refused:
         tls.reload()
     assert secret not in str(refused.value)
-    shake(tls.between_server, tls.between_client)
+    shake(tls.peer_server, tls.peer_client)
     config = NodeConfig(id="n1", data="/d", tls_cert=tls.files.cert, tls_key=tls.files.key, tls_ca=tls.files.ca)
     with pytest.raises(ConfigError, match=says):
         NodeSecurity(config)
@@ -210,37 +210,37 @@ def test_the_certificate_of_another_node_is_refused_at_start(pki: Path) -> None:
 
 
 def test_dns_name_does_not_override_node_uri(tmp_path: Path) -> None:
-    certs.make(tmp_path, {"n3": ("n1",)}, now=NOW)
+    certs.create_certificates(tmp_path, {"n3": ("n1",)}, now=NOW)
     with pytest.raises(TlsError, match="it was issued for n3, but this node is n1"):
         NodeTls(files(tmp_path, "n3"), "n1")
-    assert node_names({"subjectAltName": (("DNS", "n1"), ("URI", "https://x/"))}) == {"n1"}
-    assert node_names({"subject": ((("commonName", "n1"),),)}) == frozenset()
+    assert node_ids_in_certificate({"subjectAltName": (("DNS", "n1"), ("URI", "https://x/"))}) == {"n1"}
+    assert node_ids_in_certificate({"subject": ((("commonName", "n1"),),)}) == frozenset()
 
 
 # ---------------------------------------------------------------- connecting
 
 
 def test_peer_handshake_requires_a_certificate_from_the_cluster_ca(pki: Path, tmp_path: Path) -> None:
-    certs.make(tmp_path / "other", {"n2": ()}, now=NOW)
+    certs.create_certificates(tmp_path / "other", {"n2": ()}, now=NOW)
     contexts = NodeTls(files(pki), "n1")
-    stranger = NodeTls(files(tmp_path / "other", "n2"), "n2").between_client
+    stranger = NodeTls(files(tmp_path / "other", "n2"), "n2").peer_client
     believes = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     believes.check_hostname = False
     believes.load_verify_locations(pki / "ca.pem")
     with pytest.raises(ssl.SSLError, match="CERTIFICATE_VERIFY_FAILED"):
-        shake(contexts.between_server, stranger)
+        shake(contexts.peer_server, stranger)
     with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
-        shake(contexts.between_server, believes)
+        shake(contexts.peer_server, believes)
     shake(contexts.http_server, believes)  # HTTP asks for tokens, not for certificates
 
 
 @pytest.mark.parametrize(
-    ("side", "version"), [("between_server", ssl.TLSVersion.TLSv1_2), ("http_server", ssl.TLSVersion.TLSv1_1)]
+    ("side", "version"), [("peer_server", ssl.TLSVersion.TLSv1_2), ("http_server", ssl.TLSVersion.TLSv1_1)]
 )
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
 def test_older_protocols_are_refused(pki: Path, side: str, version: ssl.TLSVersion) -> None:
     contexts = NodeTls(files(pki), "n1")
-    client = contexts.between_client.current
+    client = contexts.peer_client.current
     client.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
     client.maximum_version = version
     client.set_ciphers("ALL:@SECLEVEL=0")
@@ -250,17 +250,17 @@ def test_older_protocols_are_refused(pki: Path, side: str, version: ssl.TLSVersi
 
 def test_reload_drops_old_ca_only_for_new_connections(pki: Path) -> None:
     tls = NodeTls(files(pki), "n1")
-    old_peer = NodeTls(files(pki, "n2"), "n2").between_client
-    open_before = shake(tls.between_server, old_peer)
-    server = tls.between_server
+    old_peer = NodeTls(files(pki, "n2"), "n2").peer_client
+    open_before = shake(tls.peer_server, old_peer)
+    server = tls.peer_server
     certs.add_ca(pki, now=NOW)
     certs.renew(pki, now=NOW)
     certs.drop_old_cas(pki)
     tls.reload()
-    assert tls.between_server is server and isinstance(server, RotatingContext)
+    assert tls.peer_server is server and isinstance(server, RotatingContext)
     with pytest.raises(ssl.SSLError):
         shake(server, old_peer)
-    shake(server, NodeTls(files(pki, "n2"), "n2").between_client)
+    shake(server, NodeTls(files(pki, "n2"), "n2").peer_client)
     here, there = open_before
     there.write(b"still here")
     assert here.read(99) == b"still here"
@@ -274,7 +274,7 @@ def test_changed_files_are_reloaded_once_they_are_stable(pki: Path, tmp_path: Pa
         id="n1", data="/d", tls_cert=names.cert, tls_key=names.key, tls_ca=names.ca, token_file=str(tokens)
     )
     security, metrics, told = NodeSecurity(config), Metrics(), []
-    security.on_tokens = told.append
+    security.on_tokens_changed = told.append
 
     def poll() -> tuple[int, int]:
         for what, watched in security._watched.items():

@@ -24,7 +24,7 @@ MOST = 16
 
 @pytest.fixture
 def tls(tmp_path):
-    certs.make(tmp_path / "pki", {"n1": ()}, now=certs.utc_now())
+    certs.create_certificates(tmp_path / "pki", {"n1": ()}, now=certs.utc_now())
     at = tmp_path / "pki"
     return create_peer_contexts(cert=f"{at}/n1.pem", key=f"{at}/n1.key", ca=f"{at}/ca.pem")
 

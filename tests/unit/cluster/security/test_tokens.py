@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.cluster.api.node_auth import NodePass
+from lastgood_server.cluster.api.node_auth import NodeAuthenticator
 from lastgood_server.cluster.security.tokens import (
     TOKENS_MAX,
     Role,
     TokenFileError,
-    headers,
+    forwarding_headers,
     is_token_table,
     load_tokens,
     membership_proof,
@@ -113,12 +113,12 @@ def test_lookup_compares_every_entry_in_constant_time(monkeypatch: pytest.Monkey
 
 
 def test_node_proof_requires_receiver_secret_and_matching_ids() -> None:
-    here = NodePass("n1", "secret of n1")
-    good = headers("secret of n1", sender="n2", receiver="n1")
+    here = NodeAuthenticator("n1", "secret of n1")
+    good = forwarding_headers("secret of n1", sender="n2", receiver="n1")
     assert good["X-Lastgood-Forwarded"] == "n2" and here.is_member("n2", good["Authorization"])
     assert not here.is_member("n3", good["Authorization"])  # shown by somebody else
-    assert not NodePass("n3", "secret of n1").is_member("n2", good["Authorization"])  # shown to somebody else
-    assert not NodePass("n1", "secret after a restart").is_member("n2", good["Authorization"])
+    assert not NodeAuthenticator("n3", "secret of n1").is_member("n2", good["Authorization"])  # shown to somebody else
+    assert not NodeAuthenticator("n1", "secret after a restart").is_member("n2", good["Authorization"])
     proof = membership_proof("secret of n1", sender="n2", receiver="n1")
     for wrong in ("", "Node", "Node ", proof, f"Bearer {proof}", f"Node {proof[:-1]}", "Node \udcff"):
         assert not here.is_member("n2", wrong)

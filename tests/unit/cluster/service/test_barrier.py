@@ -176,9 +176,9 @@ async def test_decorated_and_awaited_reads_need_confirmation_too():
     handler(SimpleNamespace(_barrier=barrier), SimpleNamespace(consistency="linearizable"), responses.append)
     assert responses == []
     replica.read_barrier = lambda done: done(None)
-    responses.append(await barrier.passed("linearizable"))
+    responses.append(await barrier.wait_until_readable("linearizable"))
     assert [response.body["code"] for response in responses] == ["no_leader", "no_leader"]
-    assert await barrier.passed("stale") is None
+    assert await barrier.wait_until_readable("stale") is None
 
 
 async def test_follower_with_a_full_disk_refuses_a_read_before_the_request_timeout():

@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.service.writing.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
+from lastgood_server.cluster.service.writing.batcher import (
+    OPERATION_BYTES,
+    Batcher,
+    BatchLimits,
+    EntryTimestamper,
+    Overloaded,
+)
 from lastgood_server.node.log.commands import Audit, BulkSnapshotOp, OpenUpdateOp, RollbackOp, StagePart, Tick, Tx
 
 SMALL = BatchLimits(
@@ -122,7 +128,7 @@ def test_operations_are_never_lost_or_reordered(sizes: list[int]) -> None:
 
 def test_timestamps_continue_from_the_log_and_never_decrease() -> None:
     clock = [500.0]
-    stamper = Stamper(lambda: clock[0])
+    stamper = EntryTimestamper(lambda: clock[0])
     stamper.follow(10_000)
     assert stamper.stamp() == 10_000
     clock[0] += 70
@@ -138,19 +144,19 @@ def test_timestamps_continue_from_the_log_and_never_decrease() -> None:
 
 def test_clock_is_paused_until_the_cluster_is_seen_running() -> None:
     clock = [500.0]
-    stamper = Stamper(lambda: clock[0], stands=True)
+    stamper = EntryTimestamper(lambda: clock[0], stands=True)
     stamper.follow(10_000)
     clock[0] += 60_000
     assert stamper.stamp() == 10_000
     for _ in range(2):
-        stamper.run()
+        stamper.unpause()
         clock[0] += 70
     assert stamper.stamp() == 10_140
 
 
 def test_leader_change_does_not_extend_deadlines() -> None:
     clock = [500.0]
-    stamper = Stamper(lambda: clock[0])
+    stamper = EntryTimestamper(lambda: clock[0])
     for _ in range(30):  # nothing is written for 30 s, and then this node leads
         stamper.follow(10_000)
         clock[0] += 1_000
@@ -160,7 +166,7 @@ def test_leader_change_does_not_extend_deadlines() -> None:
 
 def test_reelected_leader_counts_the_time_without_writes() -> None:
     clock = [500.0]
-    stamper = Stamper(lambda: clock[0])
+    stamper = EntryTimestamper(lambda: clock[0])
     stamper.follow(10_000)
     clock[0] += 70
     written = stamper.stamp()  # its own, which is no news when another leads

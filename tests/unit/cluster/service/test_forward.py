@@ -11,7 +11,12 @@ from aiohttp import WSMsgType, web
 
 from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.service.peers import forward
-from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, MESSAGE_BYTES_MAX, SILENCE_S, Forwarder
+from lastgood_server.cluster.service.peers.forward import (
+    LARGE_LINK_PING_INTERVAL_S,
+    LINK_PING_INTERVAL_S,
+    MESSAGE_BYTES_MAX,
+    Forwarder,
+)
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
@@ -68,7 +73,7 @@ async def test_large_requests_use_a_separate_link(leader: Any) -> None:
     sizes = [10, MESSAGE_BYTES_MAX + 1, 20, 2 * MESSAGE_BYTES_MAX]
     answers = await asyncio.gather(*(ask(forwarder, size) for size in sizes))
     assert [answer.body for answer in answers] == [{"bytes": size} for size in sizes]
-    assert (len(leader.sockets), SILENCE_S < LARGE_SILENCE_S) == (2, True)
+    assert (len(leader.sockets), LINK_PING_INTERVAL_S < LARGE_LINK_PING_INTERVAL_S) == (2, True)
     await forwarder.close()
 
 
@@ -114,7 +119,7 @@ async def test_former_leader_is_awaited_only_while_it_is_responsive(leader: Any,
     asked = asyncio.ensure_future(ask(forwarder, 10))
     while not leader.seen:
         await asyncio.sleep(0.001)
-    forwarder.follow("n3", lambda node: heard)
+    forwarder.drop_former_leaders("n3", lambda node: heard)
     await asyncio.sleep(2 * forward.ABANDON_DELAY_S)
     leader.held.set()
     assert (await asked).status == status

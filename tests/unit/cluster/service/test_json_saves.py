@@ -13,7 +13,7 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
-from lastgood_server.cluster.service.saved.repeats import RetryDetector
+from lastgood_server.cluster.service.saved.retry_detection import RetryDetector
 from lastgood_server.cluster.service.saved.saving import Saves
 
 pytestmark = pytest.mark.promise(of="retries")

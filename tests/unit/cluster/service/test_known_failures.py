@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.cluster.service.writing.known_failures import TOO_MANY_BULK_OPERATIONS, KnownFailures
+from lastgood_server.cluster.service.writing.known_failures import TOO_MANY_BULK_OPERATIONS, KnownFailureScreen
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import BULK_OPERATIONS, DELETION_HISTORY, LEVEL, SAFE_BULK_PRUNING, Build
 from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
@@ -24,7 +24,9 @@ class Screened(Replay):
     def __init__(self) -> None:
         super().__init__()
         self.refused = 0
-        self.failures = KnownFailures(self.machine, lambda: self.now_ms, lambda level, what: Refusal("conflict", what))
+        self.failures = KnownFailureScreen(
+            self.machine, lambda: self.now_ms, lambda level, what: Refusal("conflict", what)
+        )
 
     def apply(self, *operations: ops.LogOperation) -> list[Any]:
         outcomes: dict[int, Any] = {}

@@ -27,7 +27,7 @@ async def test_undo_log_supplies_only_the_changes_that_the_archive_lacks(tmp_pat
         if turn == 99:
             await leader.archivist.finish()
     for newest, oldest in ((105, 100), (100, 0)):
-        steps = await leader.reads.back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
+        steps = await leader.reads.steps_back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
         assert [*Job(contents[newest], PAGE, steps).older_contents()] == contents[oldest:newest][::-1]
     leader.close()
 
@@ -36,7 +36,7 @@ async def test_the_result_of_a_long_read_is_freed_without_the_collector(tmp_path
     leader = Leader(tmp_path)
     gc.disable()
     try:
-        result = weakref.ref(await leader.reads.sliced(lambda: iter([None, {"steps"}])))
+        result = weakref.ref(await leader.reads.run_sliced(lambda: iter([None, {"steps"}])))
         await asyncio.sleep(0)
         assert result() is None
     finally:
@@ -54,7 +54,7 @@ async def test_concurrent_long_reads_share_one_time_budget_per_tick(tmp_path, mo
             yield None
         yield True
 
-    reads = asyncio.gather(*(leader.reads.sliced(slices) for _ in range(4)))
+    reads = asyncio.gather(*(leader.reads.run_sliced(slices) for _ in range(4)))
     while not reads.done():
         await asyncio.sleep(0)
         tick += 1
@@ -73,7 +73,7 @@ async def test_older_states_never_come_from_a_new_space_with_the_same_name(tmp_p
     leader.one(CreateSpaceOp("room"))
     for turn in range(5):
         leader.save("room", {"new": turn})
-    for read in (partial(leader.reads.back_from, pinned), partial(leader.reads.step_back_to, pinned, 2, "stale")):
+    for read in (partial(leader.reads.steps_back_from, pinned), partial(leader.reads.step_back_to, pinned, 2, "stale")):
         with pytest.raises(ProblemError) as raised:
             await read()
         assert raised.value.answer.status == 404

@@ -10,9 +10,9 @@ from typing import Any, get_args
 import pytest
 
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
-from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, EntryTimestamper
 from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
-from lastgood_server.cluster.service.writing.gate import Gate
+from lastgood_server.cluster.service.writing.gate import NewLeaderGate
 from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX, Pauses
 from lastgood_server.cluster.service.writing.pipeline import RESULT_TYPES, WritePipeline
 from lastgood_server.node.log.commands import (
@@ -49,7 +49,7 @@ class Scripted:
 
 class Room:
     full = False
-    others_are_full = False
+    quorum_lacks_disk_space = False
     stuck = False
 
     def refusal(self, raw: bytes) -> Refusal:
@@ -77,7 +77,7 @@ def make(
     consensus, room, ticks = Scripted(), Room(), Ticks()
     pipeline = WritePipeline(
         batcher=Batcher(BatchLimits(1 << 20, 100, 1 << 20, 3, in_flight)),
-        stamper=Stamper(lambda: 7.0),
+        stamper=EntryTimestamper(lambda: 7.0),
         proposer=consensus,
         room=room,
         wall_ms=lambda: 42,
@@ -90,20 +90,22 @@ def make(
 def test_the_gate_checks_the_leadership_once_in_each_tick() -> None:
     pipeline, consensus, _, ticks = make()
     replica, machine = Namespace(term=0, accepting_writes=True), Namespace(of_cluster=Namespace(level=LEVEL))
-    gate = Gate(None, machine=machine, pipeline=pipeline, replica=replica, succession=Namespace(halts_for=None))
+    gate = NewLeaderGate(
+        None, machine=machine, pipeline=pipeline, replica=replica, succession=Namespace(halting_for_successor=None)
+    )
     replies: list[Any] = []
     for _ in range(2):
-        assert gate.is_clear()
+        assert gate.allows_direct_write()
         pipeline.submit(Tick(), 0, replies.append)
     replica.accepting_writes = False
-    assert gate.is_clear()
+    assert gate.allows_direct_write()
     pipeline.submit(Tick(), 0, replies.append)
     ticks.run()
-    assert not gate.is_clear()
+    assert not gate.allows_direct_write()
     consensus.proposed[0][1](NotLeader(None))
     assert [reply.code for reply in replies] == ["no_leader"] * 3
     pipeline.submit(Tick(), 0, replies.append)
-    assert pipeline.tick and not gate.is_clear()
+    assert pipeline.tick and not gate.allows_direct_write()
 
 
 def test_operations_of_one_tick_share_a_command() -> None:
@@ -276,7 +278,7 @@ def test_loss_of_leadership_refuses_queued_operations() -> None:
     pipeline.submit(Tick(), 0, lambda _: None)
     ticks.run()
     pipeline.submit(Tick(), 0, replies.append)
-    pipeline.lost_leadership()
+    pipeline.on_leadership_lost()
     ticks.run()
     assert [reply.code for reply in replies] == ["no_leader"]
     assert len(consensus.proposed) == 1
@@ -327,7 +329,7 @@ async def test_pause_ends_on_its_transaction_timeout_limit_or_loss_of_leadership
     assert not pipeline.pauses.by_space
     assert all(pipeline.pauses.begin(f"room-{number}", "repair", 60) for number in range(PAUSED_SPACES_MAX))
     assert not pipeline.pauses.begin("one-more", "repair", 60)
-    pipeline.lost_leadership()
+    pipeline.on_leadership_lost()
     assert not pipeline.pauses.by_space
 
 
@@ -350,7 +352,7 @@ async def test_deferral_delays_only_the_writes_to_its_spaces() -> None:
         assert spaces()[2:] == [["deferred"]], "nobody waits for longer than that"
     with pipeline.deferring(Deferral({"deferred"}, lambda space: False), 60):
         pipeline.submit(Tx("deferred", [(0, memoryview(b"x"))]), 1, replies.append)
-        pipeline.lost_leadership()
+        pipeline.on_leadership_lost()
         assert [reply.code for reply in replies] == ["no_leader"]
 
 

@@ -16,7 +16,7 @@ from lastgood_server.cluster.service.writing.recent_writers import (
     RETENTION_S,
     SPACES_MAX,
     WRITES_PER_REPORT_MAX,
-    Writers,
+    RecentWriterTracker,
 )
 
 ANN = Client("game.py, pid 7", "10.0.0.1", 40_001)
@@ -30,7 +30,8 @@ class Nodes:
     def __init__(self) -> None:
         self.now_s = 1_000.0
         self.nodes = {
-            name: Writers(name, lambda: self.now_s, lambda: round(self.now_s * 1000)) for name in ("a", "b", "c")
+            name: RecentWriterTracker(name, lambda: self.now_s, lambda: round(self.now_s * 1000))
+            for name in ("a", "b", "c")
         }
         self.leader: str | None = "a"
         self.term = 1
@@ -58,34 +59,34 @@ class Nodes:
 
 def test_leader_lists_the_clients_of_all_nodes() -> None:
     nodes = Nodes()
-    nodes.nodes["a"].wrote("room", ANN)
+    nodes.nodes["a"].record_client_write("room", ANN)
     nodes.tick()
-    nodes.nodes["b"].wrote("room", BOB)
-    nodes.nodes["b"].wrote("hall", BOB)
+    nodes.nodes["b"].record_client_write("room", BOB)
+    nodes.nodes["b"].record_client_write("hall", BOB)
     nodes.tick()
     assert nodes.names("room") == [BOB.agent, ANN.agent], "who wrote last comes first"
     assert nodes.names("hall") == nodes.names("hall", "none") == [BOB.agent] and nodes.names("none") == []
     assert nodes.names("room", reachable=["c"]) == [ANN.agent], "its node is gone, and so is its connection"
-    nodes.nodes["a"].left(ANN)
-    nodes.nodes["b"].left(BOB)
+    nodes.nodes["a"].record_disconnect(ANN)
+    nodes.nodes["b"].record_disconnect(BOB)
     nodes.tick()
     assert nodes.names("room", "hall") == []
 
 
 def test_writers_are_reported_again_to_a_new_leader() -> None:
     nodes = Nodes()
-    nodes.nodes["a"].wrote("room", ANN)
-    nodes.nodes["b"].wrote("room", BOB)
+    nodes.nodes["a"].record_client_write("room", ANN)
+    nodes.nodes["b"].record_client_write("room", BOB)
     gone = BOB._replace(port=40_002)
-    nodes.nodes["b"].wrote("room", gone)
+    nodes.nodes["b"].record_client_write("room", gone)
     nodes.tick()
-    nodes.nodes["b"].left(gone)
+    nodes.nodes["b"].record_disconnect(gone)
     nodes.leader, nodes.term = None, 2
     nodes.tick()
     nodes.leader = "c"
     nodes.tick()
     assert sorted(nodes.names("room")) == [ANN.agent, BOB.agent]
-    nodes.nodes["b"].left(BOB)
+    nodes.nodes["b"].record_disconnect(BOB)
     nodes.tick()
     assert nodes.names("room") == [ANN.agent]
 
@@ -94,7 +95,7 @@ def test_failed_report_is_retried() -> None:
     nodes = Nodes()
     nodes.tick()
     nodes.cut = True
-    nodes.nodes["b"].wrote("room", BOB)
+    nodes.nodes["b"].record_client_write("room", BOB)
     nodes.tick()
     nodes.cut = False
     nodes.tick()
@@ -103,8 +104,8 @@ def test_failed_report_is_retried() -> None:
 
 def test_client_without_a_stream_expires_sooner() -> None:
     nodes = Nodes()
-    nodes.nodes["b"].wrote("room", BOB)
-    nodes.nodes["b"].wrote("room", SHELL)
+    nodes.nodes["b"].record_client_write("room", BOB)
+    nodes.nodes["b"].record_client_write("room", SHELL)
     nodes.tick()
     assert sorted(nodes.names("room")) == [SHELL.agent, BOB.agent]
     nodes.tick(HTTP_RETENTION_S)
@@ -116,7 +117,7 @@ def test_client_without_a_stream_expires_sooner() -> None:
 def test_busy_client_is_reported_once_per_refresh_interval() -> None:
     nodes = Nodes()
     for _ in range(100):
-        nodes.nodes["b"].wrote("room", BOB)
+        nodes.nodes["b"].record_client_write("room", BOB)
         nodes.tick(REFRESH_INTERVAL_S / 50)
     assert [len(report.wrote) for report in nodes.told] == [1, 1]
 
@@ -125,10 +126,10 @@ def test_spaces_clients_and_report_size_are_limited() -> None:
     """Spaces and clients that wrote last are known, and a report stays small."""
     nodes = Nodes()
     for number in range(SPACES_MAX + 10):
-        nodes.nodes["b"].wrote(f"room-{number}", BOB)
+        nodes.nodes["b"].record_client_write(f"room-{number}", BOB)
     for number in range(CLIENTS_MAX + 1):
         nodes.now_s += 1
-        nodes.nodes["b"].wrote("hall", BOB._replace(agent=f"{number}"))
+        nodes.nodes["b"].record_client_write("hall", BOB._replace(agent=f"{number}"))
     for _ in range(SPACES_MAX // WRITES_PER_REPORT_MAX + 2):
         nodes.tick()
     assert max(len(report.wrote) for report in nodes.told) == WRITES_PER_REPORT_MAX

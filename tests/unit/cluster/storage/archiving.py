@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from lastgood_server.cluster.history.sample_sweep import SampleSweep
 from lastgood_server.cluster.history.sweep import Sweep
 from lastgood_server.cluster.storage.archivist import Archivist
-from lastgood_server.node.archive.gaps import Kind
+from lastgood_server.node.archive.gaps import GapKind
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -30,7 +30,7 @@ def digest(content: bytes) -> bytes:
 async def give_up_gaps(archivist: Archivist, now_ms: int) -> None:
     """Looks for other members that could fill the gaps, and finds none."""
     sweep = Sweep(archivist, SimpleNamespace(members=[], storing_copy=nullcontext), None, 0, now_ms)
-    await sweep.fill_changes(Kind.CHANGES)
+    await sweep.fill_changes(GapKind.CHANGES)
     await SampleSweep(sweep, {}).run()
 
 
@@ -70,7 +70,7 @@ class World:
         self.archive = Archive(RealDisk(), str(self.folder))
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
-            disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
+            disks=SimpleNamespace(local_disk=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
             work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max, changes_ms=self.changes_ms,
         )  # fmt: skip
 
@@ -100,7 +100,7 @@ class World:
 
     @property
     def wall_ms(self) -> int:
-        return self.rig.now_ms + self.rig.ahead_ms
+        return self.rig.now_ms + self.rig.clock_ahead_ms
 
     def create(self, *names: str) -> None:
         self.rig.apply(*(CreateSpaceOp(name, policy=self.policy) for name in names))

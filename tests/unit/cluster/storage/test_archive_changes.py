@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 from lastgood.api.operation import Author
 from lastgood_server.cluster.storage import recorder
 from lastgood_server.node.archive import records, runs, worker
-from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
+from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.log.commands import (
     Authored,
     CreateSpaceOp,
@@ -137,8 +137,8 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
 
     def open_with_writes_between() -> None:
         thread = world.archivist.thread
-        do_gently = thread.do_gently
-        thread.do_gently = lambda *work: (rng.random() < 0.05 and some_changes(), do_gently(*work))[1]
+        do_gently = thread.do_throttled
+        thread.do_throttled = lambda *work: (rng.random() < 0.05 and some_changes(), do_gently(*work))[1]
 
     open_with_writes_between()
     for _ in range(120):
@@ -148,7 +148,7 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
             world.kill()
             world.open()
             open_with_writes_between()
-    del world.archivist.thread.do_gently
+    del world.archivist.thread.do_throttled
     await world.go_on()  # a node that has just started opens its files
     for name, made in play.made.items():
         await play.check_heads(name)
@@ -160,8 +160,8 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
     steps = await world.archivist.steps_back(await world.archivist.pin("small", len(made) - 3))
     assert followed(made[-3].content, steps) == {lvc: one.content for lvc, one in enumerate(made[:-3])}
     assert [step.newer_ms for step in steps] == [one.at_ms for one in made[-3:0:-1]]
-    assert await world.archivist.reach("small") == [made[0].at_ms] * 5
-    assert world.archivist.kept()[0].seconds == 86_400
+    assert await world.archivist.retained_since("small") == [made[0].at_ms] * 5
+    assert world.archivist.retention_by_resolution()[0].seconds == 86_400
     world.archivist.stop()
 
 
@@ -202,7 +202,11 @@ async def test_large_state_retains_individual_changes_within_image_limit(tmp_pat
     await play.check_heads("world")
     kept = sum([await play.has("world", made.at_ms) for made in play.made["world"][2:]])
     assert kept == 80 if images_bytes_max > 1 << 20 else 20 <= kept < 30, "the last of each second is sampled"
-    assert [one.space for one in play.world.archivist.kept()] == [None if kept == 80 else "world", None, None]
+    assert [one.space for one in play.world.archivist.retention_by_resolution()] == [
+        None if kept == 80 else "world",
+        None,
+        None,
+    ]
     play.world.archivist.stop()
 
 
@@ -223,7 +227,11 @@ async def test_idle_time_before_upgrade_is_not_a_gap(tmp_path, has_missed):
     play.world.open()
     play.create("new")
     await play.world.go_on()
-    assert [kept.seconds >= 600 for kept in play.world.archivist.kept()] == [False, not has_missed, not has_missed]
+    assert [kept.seconds >= 600 for kept in play.world.archivist.retention_by_resolution()] == [
+        False,
+        not has_missed,
+        not has_missed,
+    ]
     play.world.archivist.stop()
 
 
@@ -266,7 +274,7 @@ async def test_tiers_expire_by_age_even_for_idle_spaces(tmp_path):
     await play.pass_time(MINUTE_MS)
     await play.pass_time(2 * DAY_MS)
     assert await play.has("quiet", start_ms + 100 * DAY_MS), "a state is as old as its end"
-    assert [kept.seconds for kept in play.world.archivist.kept()] == [86_400, 86_400, 7 * 86_400]
+    assert [kept.seconds for kept in play.world.archivist.retention_by_resolution()] == [86_400, 86_400, 7 * 86_400]
     play.world.archivist.stop()
 
 
@@ -289,7 +297,7 @@ async def test_full_archive_thins_oldest_history_and_spares_quiet_spaces(tmp_pat
         await world.go_on(5)
     assert world.archive.nbytes <= 3_000 * size
     assert all([await play.has("quiet", made.at_ms) for made in play.made["quiet"][1:]])
-    changes, seconds, minutes = world.archivist.kept()
+    changes, seconds, minutes = world.archivist.retention_by_resolution()
     assert 120 < seconds.seconds < 700 and changes.seconds <= seconds.seconds and (changes == seconds or size > SMALL)
     assert minutes == (7 * 86_400, None, None) and seconds.space is None
     now_ms = play.machine.wall_ms
@@ -337,9 +345,9 @@ async def test_space_with_large_share_is_thinned_first_and_reported(tmp_path, mo
         await play.world.go_on(6)
     assert all([await play.has("calm", made.at_ms) for made in play.made["calm"][1:]])
     assert not await play.has("busy", play.made["busy"][30].at_ms)
-    assert play.world.archivist.kept()[0].space == "busy"
+    assert play.world.archivist.retention_by_resolution()[0].space == "busy"
     play.world.rig.one(DeleteSpaceOp("busy"))
-    assert play.world.archivist.kept()[0] == (86_400, None, None)
+    assert play.world.archivist.retention_by_resolution()[0] == (86_400, None, None)
     play.world.archivist.stop()
 
 
@@ -375,7 +383,7 @@ async def test_snapshot_transfer_archives_pending_changes_unless_state_was_inval
         play.save("room")
         await play.world.go_on()
     if is_lost:
-        play.world.archivist.state_lost()
+        play.world.archivist.on_state_lost()
     play.machine.restore(play.machine.freeze(whole=True))
     for _ in range(5):
         await play.world.go_on()
@@ -411,9 +419,9 @@ async def test_leader_clock_far_ahead_expires_no_history(tmp_path):
         await play.world.go_on(7)
     own_ms = play.world.wall_ms
     play.world.archivist._wall_ms = lambda: own_ms
-    play.world.rig.ahead_ms += 400 * DAY_MS
+    play.world.rig.clock_ahead_ms += 400 * DAY_MS
     await play.pass_time(0)
-    play.world.rig.ahead_ms -= 400 * DAY_MS
+    play.world.rig.clock_ahead_ms -= 400 * DAY_MS
     await play.pass_time(0)
     assert all([await play.world.archivist.pin("room", lvc) for lvc in range(1, 19)])
     play.world.archivist.stop()

@@ -10,7 +10,7 @@ import pytest
 from lastgood_server.cluster.storage import archivist, sampler
 from lastgood_server.node.archive import deltas, sampling
 from lastgood_server.node.archive import worker as archives
-from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     ConfirmUpdateOp,
@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads.at_time import nearest
+from lastgood_server.node.reads.at_time import refuse_unretained_time
 from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
@@ -232,7 +232,7 @@ async def test_reverse_deltas_reproduce_all_archived_states(tmp_path):
         some_change(world, rng, "room")
         await world.go_on()
     was = {world.rig.machine.space("room").lvc: world.rig.bytes_of("room")}
-    pinned = await world.archivist.pin("room", (await world.archivist.beside("room", max(was)))[0].lvc)
+    pinned = await world.archivist.pin("room", (await world.archivist.states_around("room", max(was)))[0].lvc)
     newest, seen = pinned.lvc, 0
     while backs := await world.archivist.steps_back(pinned):
         for lvc, content in followed(pinned.read(0, pinned.size), backs).items():
@@ -241,7 +241,7 @@ async def test_reverse_deltas_reproduce_all_archived_states(tmp_path):
             seen += 1
         pinned = await world.archivist.pin("room", backs[-1].lvc)
     assert seen > 150 and pinned.lvc <= 1
-    before, after = await world.archivist.beside("room", newest)
+    before, after = await world.archivist.states_around("room", newest)
     assert before.lvc < newest < after.lvc
     world.archivist.stop()
 
@@ -345,8 +345,8 @@ async def test_samples_before_gap_are_reported_lost_without_anchor(tmp_path, mon
     assert refused.extra["before_lvc"] == 0, "the empty state is small"
     first = await world.archivist.pin("room", refused.extra["after_lvc"])
     assert first.read(0, 8) in (b"turn 199", b"turn 200", b"turn 209", b"turn 210")
-    assert (await world.archivist.not_kept("room", 50)).extra["after_lvc"] == first.lvc
-    assert (await world.archivist.reach("room"))[1] >= middle_ms - 2_000
+    assert (await world.archivist.refuse_unretained("room", 50)).extra["after_lvc"] == first.lvc
+    assert (await world.archivist.retained_since("room"))[1] >= middle_ms - 2_000
     await world.give_up_gaps()
     assert world.archive.last_loss[:3] == ("gap", first.uid, 0), "all that was before"
     world.archivist.stop()
@@ -435,14 +435,14 @@ async def test_recent_times_are_readable_after_clock_jumps(tmp_path, wrong_ms, u
             assert isinstance(found, bytes) and 0 <= at_ms - int(found) <= 1_000, (back_s, found)
 
     await play(5)
-    world.rig.ahead_ms += wrong_ms
+    world.rig.clock_ahead_ms += wrong_ms
     await play(40)
-    world.rig.ahead_ms -= wrong_ms
+    world.rig.clock_ahead_ms -= wrong_ms
     await play(20)
     await world.go_on(2 * HOUR_MS // 1_000)
     await play(5)
 
 
 def test_refusal_names_version_whose_time_is_unknown() -> None:
-    refused = nearest("room", 90_000, Place(1, 10_000, 20_000), Place(3, 0, 0))
+    refused = refuse_unretained_time("room", 90_000, VersionInterval(1, 10_000, 20_000), VersionInterval(3, 0, 0))
     assert isinstance(refused, Refusal) and refused.detail.endswith("1970-01-01T00:00:20Z (lvc:1) and lvc:3")

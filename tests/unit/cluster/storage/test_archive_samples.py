@@ -15,7 +15,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
 from lastgood_server.node.archive.store import SampleStore
 from lastgood_server.node.log.commands import Tx
-from lastgood_server.node.tables.log_clock import shown
+from lastgood_server.node.tables.log_clock import format_wall_time
 from tests.unit.cluster.storage.archiving import HOUR_MS, World
 
 pytestmark = pytest.mark.usefixtures("small_samples")
@@ -168,15 +168,17 @@ async def test_long_gap_is_reported_and_limits_only_finer_resolutions(tmp_path, 
         else:
             await world.go_on()
             await world.go_on(600)
-    _, second, minute, hour, day = await world.archivist.reach("room")
+    _, second, minute, hour, day = await world.archivist.retained_since("room")
     assert 0 <= minute - world.was["room"][34][0] <= 1_000 and second == minute and hour == day < start_ms + HOUR_MS
     assert await world.at("room", world.was["room"][30][0] + 500) == b"turn 29".ljust(size), "the last before the gap"
-    assert [kept.seconds for kept in world.archivist.kept()] == [(world.rig.machine.wall_ms - second) // 1_000] * 3
+    assert [kept.seconds for kept in world.archivist.retention_by_resolution()] == [
+        (world.rig.machine.wall_ms - second) // 1_000
+    ] * 3
     await world.give_up_gaps()
-    world.archivist.sample(metrics)
+    world.archivist.update_metrics(metrics)
     assert metrics.counters["archive_losses"]
     *_, event = [json.loads(line) for line in capfd.readouterr().err.splitlines() if "archive.history_lost" in line]
-    assert (event["reason"], event["space"], event["until"]) == ("gap", "room", shown(second))
+    assert (event["reason"], event["space"], event["until"]) == ("gap", "room", format_wall_time(second))
     world.archivist.stop()
 
 

@@ -57,13 +57,13 @@ class Machine:
     """The state, which is equal on all nodes. Each looks by itself at what has changed."""
 
     def __init__(self, machine) -> None:
-        self._machine, self.changed, self.went_on_ms = machine, set(), 0
+        self._machine, self.changed, self.first_new_entry_ms = machine, set(), 0
 
     def __getattr__(self, name: str):
         return getattr(self._machine, name)
 
     def take_changes(self) -> set[int]:
-        changed, self.changed, self.went_on_ms = self.changed, set(), 0
+        changed, self.changed, self.first_new_entry_ms = self.changed, set(), 0
         return changed
 
     def is_unrecorded(self, uid: int) -> bool:
@@ -85,13 +85,13 @@ class Node:
         self.archivist = Archivist(
             member=self.name, machine=self.machine, undo=service.rig.undo, archive=self.archive,
             bytes_max=service.day.archive_bytes,
-            disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
+            disks=SimpleNamespace(local_disk=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
             work_s=lambda: 0.0, wall_ms=lambda: service.wall_ms,
         )  # fmt: skip
         replica = SimpleNamespace(
             configuration=(), state_invalid=False, installing=False, job_running=False, now=time.monotonic,
             read_barrier=lambda then: then(1), peers=lambda: [node for node in service.nodes if node is not self],
-            linked=["n1", "n2", "n3", "n4"], leader=None, hears=lambda peer: True,
+            connected_peer_ids=["n1", "n2", "n3", "n4"], leader=None, has_recent_contact=lambda peer: True,
         )  # fmt: skip
         self.id = self.name
         host = SimpleNamespace(
@@ -133,7 +133,7 @@ class Service:
         changed = self.rig.machine.take_changes()
         for node in self.nodes:
             node.machine.changed |= changed
-            node.machine.went_on_ms = node.machine.went_on_ms or self.wall_ms
+            node.machine.first_new_entry_ms = node.machine.first_new_entry_ms or self.wall_ms
 
     def create(self, names: list[str], undo_bytes: int) -> None:
         self.apply(*(CreateSpaceOp(name, policy={"undo_bytes": undo_bytes}) for name in names))

@@ -13,7 +13,7 @@ import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.storage.checkpoint_keeper import CHANGED_SPACES_MAX, CheckpointKeeper, due_bytes
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
 from tests.unit.node.durable import DurableNode
 
@@ -36,7 +36,7 @@ async def test_checkpoint_retry_after_full_disk_is_prepared_incrementally(
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 8)
 
     def full(tables: Any) -> None:
-        raise NoRoom("full")
+        raise CheckpointDiskFull("full")
 
     monkeypatch.setattr(here.storage.store, "write", full)
     keeper = CheckpointKeeper.__new__(CheckpointKeeper)
@@ -53,12 +53,12 @@ async def test_checkpoint_retry_after_full_disk_is_prepared_incrementally(
 
 def test_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
-    machine = SimpleNamespace(unsaved=CHANGED_SPACES_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
+    machine = SimpleNamespace(unsaved_space_count=CHANGED_SPACES_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
     keeper = CheckpointKeeper(CONFIG, machine, replica, SimpleNamespace(), lambda: 0.0)
-    keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)
+    keeper.checkpointer = SimpleNamespace(running=False, base=None, needs_rewrite=False)
     assert not keeper._is_due()
-    machine.unsaved += 1
+    machine.unsaved_space_count += 1
     assert keeper._is_due()
 
 
@@ -85,7 +85,7 @@ def test_checkpoint_can_start_between_scrub_steps(tmp_path) -> None:
     for step in row_steps(here.checkpointer, report, report.damages.append):
         here.apply(Tick(), now_ms=1)
         assert not here.checkpointer.start()
-        step.finish(step.look())
+        step.finish(step.read_data())
         assert here.checkpointer.start()
         here.work()
     assert report.rows and not report.damages

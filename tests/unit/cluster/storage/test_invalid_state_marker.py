@@ -20,7 +20,7 @@ def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -
         state_invalid=False,
         applied_index=5,
         on_state_fetched=None,
-        copy_state_again=lambda: None,
+        discard_and_fetch_state=lambda: None,
     )
     lost = LostState(
         replica=replica,
@@ -43,7 +43,7 @@ def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -
 
 def test_corruption_during_apply_writes_the_marker(tmp_path: Path) -> None:
     solo = Solo()
-    replica = Mock(core=solo.core, copy_state_again=Mock(wraps=solo.core.installer.copy_state_again))
+    replica = Mock(core=solo.core, discard_and_fetch_state=Mock(wraps=solo.core.installer.discard_and_fetch_state))
     type(replica).state_invalid = PropertyMock(side_effect=lambda: solo.core.state_invalid)
     lost = LostState(
         replica=replica, metrics=Mock(), disk=RealDisk(), folder=str(tmp_path), submit=Mock(), at_start=None
@@ -54,6 +54,6 @@ def test_corruption_during_apply_writes_the_marker(tmp_path: Path) -> None:
 
     assert invalid_reason(RealDisk(), str(tmp_path)) == "corrupt undo record"
     lost.on_lost.assert_called_once()
-    replica.copy_state_again.assert_called_once()
+    replica.discard_and_fetch_state.assert_called_once()
     assert solo.core.state_invalid
     assert len(solo.fetches) == 1

@@ -100,7 +100,7 @@ def test_transfer_metrics_are_sampled_on_scrape(metrics):
         asked.snapshot_send_rate = 5_000_000.0
         asked.transfer_bytes["out"] = 50_000_000
 
-    metrics.sample_with(sample)
+    metrics.add_sampler(sample)
     found = values(metrics)
     assert found[("snapshot_send_rate", ())] == 5_000_000
     assert found[("lastgood_transfer_bytes_total", (("direction", "out"),))] == 50_000_000
@@ -156,7 +156,7 @@ def test_names_follow_promtool_rules(metrics):
 
 def test_samplers_run_before_each_collection(metrics):
     seen = iter([7, 8])
-    metrics.sample_with(lambda m: m.set("applied_index", next(seen)))
+    metrics.add_sampler(lambda m: m.set("applied_index", next(seen)))
     assert values(metrics)[("lastgood_applied_index", ())] == 7
     assert values(metrics)[("lastgood_applied_index", ())] == 8
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from lastgood_server.cluster.transfer.frames import (
     FrameKind,
     PageCodec,
-    decode_chunk_asks,
-    decode_leaf_asks,
-    decode_page_asks,
+    decode_chunk_requests,
+    decode_leaf_requests,
+    decode_page_requests,
     encode_bitmap,
 )
 from lastgood_server.cluster.transfer.leaf_entries import encode_leaf
@@ -39,18 +39,18 @@ class Receiver:
             ask = waiting.pop(0)
             body = store.encode_request(ask)
             if ask.kind is FrameKind.GET_LEAVES:
-                rows = decode_leaf_asks(body).tolist()
+                rows = decode_leaf_requests(body).tolist()
                 sent = b"".join(encode_leaf(leaf_id, held.entries(leaf_id), since=since) for leaf_id, since in rows)
                 waiting += store.store_leaves(ask, sent)
             else:
-                raw = b"".join(held.chunks.read(decode_chunk_asks(body).tolist()))
+                raw = b"".join(held.chunks.read(decode_chunk_requests(body).tolist()))
                 store.store_chunks(ask, raw, PageCodec.RAW)
         for ask in store.plan():
-            size, digests = decode_page_asks(store.encode_request(ask))
+            size, digests = decode_page_requests(store.encode_request(ask))
             self.asked += digests.tolist()
             slots = held.pages.slots(size, digests)
             body = b"".join(held.pages.views(size, slots)) + encode_bitmap(slots != 0)
-            assert store.take_pages(ask, memoryview(body), PageCodec.RAW) == (len(slots) * size, ())
+            assert store.store_pages(ask, memoryview(body), PageCodec.RAW) == (len(slots) * size, ())
             if chance is not None and chance.random() < 0.4:
                 store.sync()
         store.sync()

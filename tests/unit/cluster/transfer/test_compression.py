@@ -10,8 +10,8 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.transfer.compression import pack, unpack
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, PageCodec
+from lastgood_server.cluster.transfer.compression import compress_body, decompress_body
+from lastgood_server.cluster.transfer.frames import FRAME_BYTES, InvalidTransferData, PageCodec
 
 PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 
@@ -20,15 +20,15 @@ PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 @given(st.sampled_from(list(PageCodec)), st.binary(max_size=300), st.integers(1, 40))
 def test_compression_round_trips(codec, piece, times):
     raw = piece * times
-    used, packed = pack(raw, codec)
+    used, packed = compress_body(raw, codec)
     assert used in (codec, PageCodec.RAW) and len(packed) <= len(raw)
-    assert unpack(bytes(packed), used, len(raw)) == raw
+    assert decompress_body(bytes(packed), used, len(raw)) == raw
 
 
 @pytest.mark.parametrize("codec", PACKED)
 def test_incompressible_data_is_sent_raw(codec):
     raw = random.Random(1).randbytes(FRAME_BYTES)
-    used, packed = pack(raw, codec)
+    used, packed = compress_body(raw, codec)
     assert used is PageCodec.RAW and packed is raw
 
 
@@ -37,23 +37,23 @@ def test_incompressible_data_is_sent_raw(codec):
 @given(st.binary(max_size=200), st.integers(0, 5000))
 def test_random_bytes_yield_the_expected_size_or_are_rejected(codec, body, raw_bytes):
     try:
-        assert len(unpack(body, codec, raw_bytes)) == raw_bytes
-    except Damaged:
+        assert len(decompress_body(body, codec, raw_bytes)) == raw_bytes
+    except InvalidTransferData:
         pass
 
 
 @pytest.mark.parametrize("codec", PACKED)
 @pytest.mark.parametrize("wrong_by", [-4096, -1, 1, 4096])
 def test_unexpected_decompressed_size_is_rejected(codec, wrong_by):
-    _, packed = pack(bytes(FRAME_BYTES), codec)
-    with pytest.raises(Damaged):
-        unpack(bytes(packed), codec, FRAME_BYTES + wrong_by)
+    _, packed = compress_body(bytes(FRAME_BYTES), codec)
+    with pytest.raises(InvalidTransferData):
+        decompress_body(bytes(packed), codec, FRAME_BYTES + wrong_by)
 
 
 def test_decompression_bomb_is_rejected_without_allocating_it():
     bomb = zstandard.ZstdCompressor(level=1).compress(bytes(256 << 20))
     nameless = zstandard.ZstdCompressor(level=1, write_content_size=False).compress(bytes(8 << 20))
-    _, small = pack(bytes(4096), PageCodec.LZ4)
+    _, small = compress_body(bytes(4096), PageCodec.LZ4)
     huge = b"\x1f\x00\x01\x00" + b"\xff" * 60_000 + b"\x00"  # an LZ4 block: one byte, repeated 15 million times
     tracemalloc.start()
     try:
@@ -63,8 +63,8 @@ def test_decompression_bomb_is_rejected_without_allocating_it():
             (huge, PageCodec.LZ4),
             (bytes(small), PageCodec.LZ4),
         ):
-            with pytest.raises(Damaged):
-                unpack(body, codec, 2048)
+            with pytest.raises(InvalidTransferData):
+                decompress_body(body, codec, 2048)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -77,13 +77,13 @@ def frame_of_window(exponent):
 
 
 def test_oversized_zstd_window_is_rejected():
-    assert unpack(frame_of_window(10), PageCodec.ZSTD, 4096) == b"x" * 4096
-    with pytest.raises(Damaged):
-        unpack(frame_of_window(11), PageCodec.ZSTD, 4096)
+    assert decompress_body(frame_of_window(10), PageCodec.ZSTD, 4096) == b"x" * 4096
+    with pytest.raises(InvalidTransferData):
+        decompress_body(frame_of_window(11), PageCodec.ZSTD, 4096)
 
 
 def test_trailing_bytes_after_a_zstd_frame_are_rejected():
-    _, packed = pack(bytes(FRAME_BYTES), PageCodec.ZSTD)
+    _, packed = compress_body(bytes(FRAME_BYTES), PageCodec.ZSTD)
     for more in (b"\0", bytes(packed)):
-        with pytest.raises(Damaged):
-            unpack(bytes(packed) + more, PageCodec.ZSTD, FRAME_BYTES)
+        with pytest.raises(InvalidTransferData):
+            decompress_body(bytes(packed) + more, PageCodec.ZSTD, FRAME_BYTES)

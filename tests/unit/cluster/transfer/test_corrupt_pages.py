@@ -7,7 +7,7 @@ import random
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
-from lastgood_server.node.pages.heap import RottenSlot
+from lastgood_server.node.pages.heap import CorruptSlot
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
 from tests.unit.node.durable import DurableNode, same
 
@@ -78,5 +78,5 @@ async def test_page_that_no_member_has_is_marked_lost_and_the_rest_is_installed(
     again = DurableNode(str(tmp_path / "empty"), list(first.log), limits=WIDE)
     ours, theirs = (node.machine.registry.by_name["s"].table.leaves[0].slot_of for node in (again, first))
     assert all(again.heaps.get(4096).page(ours[at]) == heap.page(theirs[at]) for at in range(256) if at != 9)
-    with pytest.raises(RottenSlot):
+    with pytest.raises(CorruptSlot):
         again.heaps.get(4096).page(ours[9])

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.digest_index import DigestIndex, first_occurrences
 from lastgood_server.cluster.transfer.frames import (
-    Damaged,
     FrameKind,
     GetManifest,
+    InvalidTransferData,
     PageCodec,
     ReceiverProgress,
     RefusedBody,
@@ -74,7 +74,7 @@ def test_control_frames_round_trip_and_reject_flipped_bits(kind, body):
         for bit in (1, 128):
             bad = bytearray(raw)
             bad[at] ^= bit
-            with pytest.raises(Damaged):
+            with pytest.raises(InvalidTransferData):
                 frames.check_body(frames.decode_header(bad[: frames.HEADER.size]), bad[frames.HEADER.size :])
 
 
@@ -84,20 +84,20 @@ def test_decoders_raise_only_protocol_errors_on_random_bytes(raw):
     decoders = [
         lambda: frames.decode_header(raw.ljust(24, b"\0")),
         lambda: frames.decode_manifest_part(raw),
-        lambda: frames.decode_page_asks(raw),
+        lambda: frames.decode_page_requests(raw),
         lambda: frames.split_pages(memoryview(raw), 9),
-        lambda: frames.decode_leaf_asks(raw),
-        lambda: frames.decode_chunk_asks(raw),
-        lambda: frames.decode_wants(raw),
-        lambda: frames.decode_found(raw, 3, 16),
+        lambda: frames.decode_leaf_requests(raw),
+        lambda: frames.decode_chunk_requests(raw),
+        lambda: frames.decode_repair_requests(raw),
+        lambda: frames.decode_found_pages(raw, 3, 16),
         lambda: decode_leaves(raw),
         lambda: decode_manifest(raw),
-        *(lambda kind=kind: frames.decode_control(kind, raw) for kind in frames.CONTROL),
+        *(lambda kind=kind: frames.decode_control(kind, raw) for kind in frames.CONTROL_BODY_TYPES),
     ]
     for decode in decoders:
         try:
             decode()
-        except Damaged:
+        except InvalidTransferData:
             pass
 
 
@@ -141,7 +141,7 @@ def test_manifest_round_trips_and_rejects_flipped_bits():
     for at in range(len(raw)):
         bad = bytearray(raw)
         bad[at] ^= 4
-        with pytest.raises(Damaged):
+        with pytest.raises(InvalidTransferData):
             decode_manifest(bytes(bad))
 
 
@@ -220,9 +220,9 @@ def greet(cluster="c"):
 def test_sender_requires_a_hello_from_its_own_cluster():
     for kind in FrameKind:
         if kind is not FrameKind.HELLO:
-            with pytest.raises(Damaged, match="before a hello"):
+            with pytest.raises(InvalidTransferData, match="before a hello"):
                 ServingSession(None, Wire()).handle_frame(header(kind), b"")
-    with pytest.raises(Damaged, match="cluster 'other', this is 'c'"):
+    with pytest.raises(InvalidTransferData, match="cluster 'other', this is 'c'"):
         greet("other")
 
 
@@ -254,7 +254,7 @@ def serving(leaf_count=2):
     ],
 )
 def test_sender_rejects_invalid_requests(kind, body):
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         serving().handle_frame(header(kind), body)
 
 
@@ -266,17 +266,17 @@ def test_page_bitmap_round_trips(here, pages):
 
 
 def test_invalid_page_bitmap_is_rejected():
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         frames.split_pages(memoryview(b"\x08"), 3)
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         frames.split_pages(memoryview(b""), 1)
 
 
 def test_nothing_is_sent_before_a_manifest_was_chosen():
-    with pytest.raises(Damaged, match="before a manifest was chosen"):
+    with pytest.raises(InvalidTransferData, match="before a manifest was chosen"):
         greet().handle_frame(header(FrameKind.GET_LEAVES), frames.encode_leaf_requests(np.array([0]), np.array([0])))
 
 
 def test_deeply_nested_hello_is_rejected():
-    with pytest.raises(frames.Damaged):
+    with pytest.raises(frames.InvalidTransferData):
         frames.decode_control(frames.FrameKind.HELLO, b"\x81\xa1x" + b"\x91" * 60_000 + b"\xc0")

@@ -17,7 +17,7 @@ from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.settings import TransferContext
 from lastgood_server.cluster.transfer.slot_pool import allocate_slots
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HeapSet
 from tests.unit.cluster.transfer.conftest import image_of
@@ -55,7 +55,7 @@ def fetcher_of(node, attempts):
 
 
 def full():
-    raise NoRoom("no space left")
+    raise CheckpointDiskFull("no space left")
 
 
 @pytest.mark.parametrize("refusals", [0, 1, 2])
@@ -99,7 +99,7 @@ def test_progress_file_can_be_created_once_the_disk_has_space():
     disk.makedirs("/d")
     progress = ProgressFile(disk, "/d")
     for _ in range(2):
-        with pytest.raises(NoRoom):
+        with pytest.raises(CheckpointDiskFull):
             progress.open()
         assert not progress.is_open and progress.exists
     disk.capacity_bytes = 1000
@@ -121,7 +121,7 @@ def test_pages_are_recorded_later_if_their_record_did_not_fit(world, monkeypatch
         return append(self, kind, *parts)
 
     monkeypatch.setattr(ProgressFile, "append", full_once)
-    with pytest.raises(NoRoom):
+    with pytest.raises(CheckpointDiskFull):
         receive(world, node, source, 10)
     assert refused
     manifest, _ = receive(world, node, source, 10)

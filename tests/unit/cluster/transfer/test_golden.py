@@ -82,12 +82,12 @@ def page_frames() -> bytes:
 
 
 def repair_frames() -> bytes:
-    wants = np.zeros(3, frames.WANT)
+    wants = np.zeros(3, frames.REPAIR_REQUEST_ROW)
     wants["digest"], wants["uid"] = np.arange(16), [3, 0, 70_000]
     wants["page"], wants["version"] = [9, 0, 1 << 20], [12, 0, 70_001]
-    return frames.encode_frame(FrameKind.FIND_PAGES, 1, frames.encode_wants(4096, wants)) + frames.encode_frame(
-        FrameKind.FOUND_PAGES, 1, frames.encode_found([b"a" * 4096, None, b"b" * 4096])
-    )
+    return frames.encode_frame(
+        FrameKind.FIND_PAGES, 1, frames.encode_repair_requests(4096, wants)
+    ) + frames.encode_frame(FrameKind.FOUND_PAGES, 1, frames.encode_found_pages([b"a" * 4096, None, b"b" * 4096]))
 
 
 def codec_frames() -> bytes:

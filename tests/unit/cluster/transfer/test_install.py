@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES
 from lastgood_server.cluster.transfer.state_wire import TABLE_ROW, SpaceWire, StateWire, encode_state
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, PurgeOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 from lastgood_server.node.rollback.undo_records import slots_to_undo
@@ -53,7 +53,7 @@ async def test_rollback_space_estimate_covers_pages_deduplicated_by_an_install(w
     space = receiver.node.machine.registry.by_name["a"]
     space.heap.collect()
     used, needed = space.heap.used_slots, slots_to_undo(space, 50)  # before they are taken
-    *_, _held = receiver.node.machine.of_versions.past_slices("a", 50)
+    *_, _held = receiver.node.machine.of_versions.pin_version_slices("a", 50)
     space.heap.collect()
     assert used < 50 <= space.heap.used_slots - used <= needed <= 51
     assert receiver.node.machine.registry.restored_bytes == 50 * 4096
@@ -154,7 +154,7 @@ async def test_unreadable_local_undo_records_are_fetched_from_the_sender(world, 
     receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
     first.apply(Tx("s", [(0, b"x")]), now_ms=3)
     sender = Sender(first, calls, world)
-    log = receiver.node.machine.registry.book.log
+    log = receiver.node.machine.registry.undo_book.log
     reads = []
 
     def read(position):
@@ -247,7 +247,7 @@ async def test_state_with_a_wrong_digest_leaves_no_undo_records(world, tmp_path,
     def once_other(manifest):
         if not looked:
             looked.append(manifest)
-            with pytest.raises(Damaged, match="named"):
+            with pytest.raises(InvalidTransferData, match="named"):
                 install(msgspec.structs.replace(manifest, content=bytes(16)))
             looked.append(receiver.node.storage.undo.live_bytes)
         return install(manifest)
@@ -360,7 +360,7 @@ async def test_transfer_on_a_full_disk_releases_the_checkpoint_and_fetches_a_new
     receiver.fetcher._disk = Tight(receiver.node.disk, [1 << 20])
     task = asyncio.create_task(receiver.install(sender, 2))
     await until(lambda: [row.state for row in sender.registry.rows()] == ["waiting"])
-    await until(lambda: sender.source._served.checkpoint() is None and receiver.fetcher.tracked.is_stuck)
+    await until(lambda: sender.source._last_checkpoint.checkpoint() is None and receiver.fetcher.tracked.is_stuck)
     assert "no room" in receiver.registry.rows()[0].reason
     assert receiver.node.heaps.get(4096).slots * 4096 <= 1 << 20  # a heap would never give it back
     first.apply(DeleteSpaceOp("large"), now_ms=3)
@@ -380,7 +380,7 @@ async def test_commit_on_a_full_disk_frees_its_undo_segments(world, tmp_path, ca
     def full_thrice(step):
         if step == "undo synced" and len(sizes) < 3:
             sizes.append(receiver.node.storage.undo.bytes_allocated)
-            raise NoRoom("no space left")
+            raise CheckpointDiskFull("no space left")
 
     receiver = Receiver(tmp_path / "second", calls, fault=full_thrice)
     receiver.fetcher._wait_for_disk_space = lambda *_: None
@@ -413,7 +413,7 @@ async def test_unfinished_transfer_is_discarded_after_catching_up_from_the_log(t
     receiver.node.close()
     again = Receiver(tmp_path / "second", calls, list(first.log))
     assert again.fetcher._store.exists
-    again.fetcher.drop_leftovers()
+    again.fetcher.discard_unfinished_transfer()
     assert not again.fetcher._store.exists
     same(again.node, first)
 

@@ -9,13 +9,13 @@ import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.transfer import frames, row_blocks
 from lastgood_server.cluster.transfer.client import TransferClient
 from lastgood_server.cluster.transfer.frame_reader import FrameReader
-from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
+from lastgood_server.cluster.transfer.frames import HEADER, InvalidTransferData, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, Tx
-from lastgood_server.node.pages.page_table import Small, few_entries
-from lastgood_server.node.state.packed import retain
-from lastgood_server.node.state.packed_batches import Rows
+from lastgood_server.node.pages.page_table import CompactLeaf, compact_block
+from lastgood_server.node.state.packed import retain_slots
+from lastgood_server.node.state.packed_batches import PackedRowBatch
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
 from tests.unit.node.durable import DurableNode, same
 
@@ -77,11 +77,11 @@ def test_receiver_freezes_its_state_in_batches(tmp_path, monkeypatch):
 def test_undo_records_of_many_spaces_are_read_together(tmp_path, monkeypatch):
     """Each entry's once, though all spaces have some in it."""
     here, turns = filled(tmp_path / "n"), Turns(monkeypatch)
-    log, reads = here.machine.registry.book.log, []
+    log, reads = here.machine.registry.undo_book.log, []
     read = log.read
     monkeypatch.setattr(log, "read", lambda position: reads.append(position) or read(position))
     source_of(here, turns, tmp_path).choose(1)
-    blobs = here.machine.registry.book.blobs.values()
+    blobs = here.machine.registry.undo_book.blobs.values()
     assert reads == [position for blob in blobs for position, _ in blob.pieces] and len(reads) == 3
     assert turns.imaged[-1] == 0 and turns.imaged[-2] > 0  # one call for all
 
@@ -99,7 +99,7 @@ def rooms(tmp_path, calls, monkeypatch):
     first.checkpoint()
     encoded, without_roots = [], row_blocks.without_roots
     monkeypatch.setattr(
-        row_blocks, "without_roots", lambda raw: encoded.extend(Rows([raw]).names()) or without_roots(raw)
+        row_blocks, "without_roots", lambda raw: encoded.extend(PackedRowBatch([raw]).names()) or without_roots(raw)
     )
     return first, receiver, encoded
 
@@ -154,9 +154,9 @@ async def test_all_spaces_are_sent_to_an_invalid_node_or_by_an_old_sender(world,
 def test_small_and_full_leaves_have_the_same_manifest_row(world, positions):
     source = world.source()
     source.write(0, positions, version=3)
-    slots, facts = few_entries(source.leaves[0].block)
-    retain(source.heap, slots)
-    assert leaf_row(Small(source.heap, slots, facts), 5, 6) == leaf_row(source.leaves[0], 5, 6)
+    slots, facts = compact_block(source.leaves[0].block)
+    retain_slots(source.heap, slots)
+    assert leaf_row(CompactLeaf(source.heap, slots, facts), 5, 6) == leaf_row(source.leaves[0], 5, 6)
 
 
 class Waiting:
@@ -187,7 +187,7 @@ def test_receiver_waits_only_while_the_sender_reports_progress(monkeypatch):
     moving, stuck = Waiting([step // 3 for step in range(40)]), Waiting([7] * 40)
     FrameReader(moving, moving).run()
     assert moving.left == 0
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         FrameReader(stuck, stuck).run()
     assert stuck.left >= 35
 

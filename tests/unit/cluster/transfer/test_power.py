@@ -156,7 +156,7 @@ def test_freed_slots_are_not_trusted_after_a_power_cut(held, world, monkeypatch,
 
 
 def test_corruption_of_received_pages_is_detected_on_first_read(held, world):
-    from lastgood_server.node.pages.heap import RottenSlot
+    from lastgood_server.node.pages.heap import CorruptSlot
 
     _, checkpoint = held
     disk = SimDisk(3)
@@ -168,7 +168,7 @@ def test_corruption_of_received_pages_is_detected_on_first_read(held, world):
     disk.flip("/n/pages-4096", slot * 4096 + 100)
     fresh = Receiver(disk, world)
     fresh.run(checkpoint)
-    with pytest.raises(RottenSlot):
+    with pytest.raises(CorruptSlot):
         fresh.image(checkpoint.manifest)
 
 

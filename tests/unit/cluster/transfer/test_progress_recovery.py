@@ -13,7 +13,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.progress_file import (
     FILE_NAME,
@@ -204,7 +204,7 @@ def test_corrupt_stored_chunk_is_requested_again(checkpoint, world):
     receiver.run(checkpoint)
     offset, _ = next(iter(receiver.store._chunks.values()))
     disk.flip(PATH, offset + 7)
-    with pytest.raises(Damaged, match="does not read back"):
+    with pytest.raises(InvalidTransferData, match="does not read back"):
         next(receiver.store.chunks(META))
     asks = receiver.store.compare(checkpoint.manifest, receiver.local)
     assert len(asks) == 1, "that chunk and nothing else"
@@ -255,6 +255,6 @@ def test_response_without_any_pages_is_accepted_only_if_empty():
     disk.makedirs("/n")
     pool = SlotPool(HeapSet(disk, "/n", **OPTIONS).get(PAGE), threading.Lock())
     pool.write(np.empty(0, np.int64), memoryview(b""))
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         pool.write(np.empty(0, np.int64), memoryview(bytes(PAGE)))
     pool.close()

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.frames import FRAME_BYTES, FrameKind, InvalidTransferData, PageCodec
 from lastgood_server.cluster.transfer.manifest import CHUNK_ROW, LEAF_ROW, build_manifest
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Phase, Receiver
@@ -336,5 +336,5 @@ def test_impossible_event_and_unexpected_response_raise_different_errors():
     with pytest.raises(InvariantViolation):
         shell.on(Receiver.verified, 7, 0, (), ())
     for event in ((Receiver.welcomed, 0), (Receiver.got_manifest, manifest())):
-        with pytest.raises(Damaged):
+        with pytest.raises(InvalidTransferData):
             shell.on(*event)

@@ -30,8 +30,8 @@ def files_are_closed():
 
 @pytest.fixture
 def pki(tmp_path):
-    certs.make(tmp_path / "pki", {"n1": (), "me": ()}, now=certs.utc_now())
-    certs.make(tmp_path / "others", {"n1": (), "me": ()}, now=certs.utc_now())
+    certs.create_certificates(tmp_path / "pki", {"n1": (), "me": ()}, now=certs.utc_now())
+    certs.create_certificates(tmp_path / "others", {"n1": (), "me": ()}, now=certs.utc_now())
     return tmp_path
 
 

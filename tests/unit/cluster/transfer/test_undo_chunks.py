@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, chunk_digest
 from lastgood_server.cluster.transfer.undo_chunks import RECORDS_PER_GROUP, read_chunks, undo_chunks
 from lastgood_server.cluster.transfer.undo_refs import decode_refs, encode_refs
@@ -72,7 +72,7 @@ def test_whole_pages_within_before_images_are_located(tmp_path):
     before = {number: page_of(node, number) for number in range(64)}
     for offset, nbytes in ((3 * PAGE, PAGE), (5 * PAGE + 7, 100), (9 * PAGE + 1, 4 * PAGE), (20 * PAGE, 3 * PAGE)):
         node.apply(Tx("s", [(offset, memoryview(rng.randbytes(nbytes)))]), now_ms=2)
-    log = node.machine.registry.book.log
+    log = node.machine.registry.undo_book.log
     frozen = node.machine.freeze(whole=True)
     chunks = list(
         undo_chunks(
@@ -130,7 +130,7 @@ def test_random_bytes_yield_the_expected_sizes_or_are_rejected(body, sizes):
         found = decode_refs(
             memoryview(body), sizes, lambda page_size, digests: [memoryview(bytes(page_size))] * len(digests)
         )
-    except Damaged:
+    except InvalidTransferData:
         return
     assert [len(chunk) for chunk in found] == sizes
 
@@ -138,7 +138,7 @@ def test_random_bytes_yield_the_expected_sizes_or_are_rejected(body, sizes):
 def test_references_with_a_wrong_size_are_rejected():
     body = encode_refs(b"x" * 100 + bytes(PAGE), PAGE, [100])
     for wrong in (body[:-1], body + b"\0", body[:3]):
-        with pytest.raises(Damaged):
+        with pytest.raises(InvalidTransferData):
             decode_refs(memoryview(wrong), [100 + PAGE], stored([bytes(PAGE)]))
-    with pytest.raises(Damaged):
+    with pytest.raises(InvalidTransferData):
         decode_refs(memoryview(body), [100], stored([bytes(PAGE)]))

@@ -32,14 +32,14 @@ class Tight(RealDisk):
 def test_ballast_releases_only_the_requested_bytes_and_refills_when_possible(tmp_path: Any) -> None:
     disk = Tight()
     ballast = Ballast(disk, str(tmp_path / "ballast"), 100_000)
-    assert not ballast.give(1), "nothing is held yet"
-    assert ballast.hold() and ballast.held_bytes == 100_000
-    assert ballast.give(30_000) and ballast.held_bytes == 70_000
-    assert not ballast.give(70_001) and ballast.held_bytes == 70_000
+    assert not ballast.release_bytes(1), "nothing is held yet"
+    assert ballast.refill() and ballast.held_bytes == 100_000
+    assert ballast.release_bytes(30_000) and ballast.held_bytes == 70_000
+    assert not ballast.release_bytes(70_001) and ballast.held_bytes == 70_000
     disk.full = True
-    assert not ballast.hold() and ballast.held_bytes == 70_000, "what is left stays for the checkpoint"
+    assert not ballast.refill() and ballast.held_bytes == 70_000, "what is left stays for the checkpoint"
     disk.full = False
-    assert ballast.hold() and ballast.held_bytes == 100_000
+    assert ballast.refill() and ballast.held_bytes == 100_000
 
 
 def test_undo_record_uses_the_ballast_on_a_full_disk(tmp_path: Any) -> None:
@@ -59,4 +59,4 @@ def test_undo_record_uses_the_ballast_on_a_full_disk(tmp_path: Any) -> None:
     undo.sync()
     assert [undo.read(position) for position in positions] == [bytes([number]) * 200_000 for number in range(3)]
     disk.capacity_bytes = None
-    assert ballast.hold() and ballast.held_bytes == 1 << 20
+    assert ballast.refill() and ballast.held_bytes == 1 << 20

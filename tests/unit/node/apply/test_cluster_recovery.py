@@ -16,7 +16,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import CLUSTER_LINEAGE
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.node.log.results import NoResult, Refusal, RollbackDone, SessionDone, SnapshotsDone, TxDone
-from lastgood_server.node.tables.lineage import ANCESTORS_MAX, JUMP
+from lastgood_server.node.tables.lineage import ANCESTORS_MAX, RECOVERY_COUNTER_JUMP
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
@@ -44,9 +44,9 @@ def test_recovery_keeps_data_and_advances_all_counters() -> None:
     assert isinstance(stale, Refusal) and stale.code == "stale_epoch"
     after = rig.one(write(b"new"))
     assert isinstance(after, TxDone)
-    assert min(after.lvc, after.epoch, after.log_seq) > JUMP
+    assert min(after.lvc, after.epoch, after.log_seq) > RECOVERY_COUNTER_JUMP
     again = rig.one(OpenSessionOp())
-    assert isinstance(again, SessionDone) and again.session > JUMP
+    assert isinstance(again, SessionDone) and again.session > RECOVERY_COUNTER_JUMP
     back = rig.one(RollbackOp("a", snapshot="@good"))
     assert isinstance(back, RollbackDone) and back.epoch > after.epoch
     assert rig.bytes_of("a") == b"one"
@@ -82,7 +82,7 @@ def test_a_successor_knows_its_ancestors_and_their_members(tmp_path) -> None:
     assert node.replayed == 0 and registry.cluster_key == "whole"
     assert [one.key for one in registry.lineage.ancestors] == keys[:2]
     members = registry.configuration.incarnations.values()
-    assert [registry.lineage.replaced(one, members) is not None for one in ("a", "b", "c", "d", "")] == [
+    assert [registry.lineage.ancestor_of_incarnation(one, members) is not None for one in ("a", "b", "c", "d", "")] == [
         *(True, True),  # lost machines that boot with their old data
         *(False, False, False),  # the survivor, a stranger, and a folder of which nothing is known
     ]

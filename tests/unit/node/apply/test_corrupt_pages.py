@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from lastgood_server.node.log.commands import CreateSpaceOp, JointTx, RollbackOp, StagePart, TakeSnapshotsOp, Tx
 from lastgood_server.node.machine import SlicedEntry
 from lastgood_server.node.pages.damage import LocalCorruption, RottenPage
-from lastgood_server.node.pages.heap import HASHED, VERIFIED, StillRotten
+from lastgood_server.node.pages.heap import HASHED, VERIFIED, SlotStillCorrupt
 from lastgood_server.wal.checks import InvariantViolation
 from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
@@ -45,9 +45,9 @@ def test_entry_waits_for_a_corrupt_page_and_resumes_after_repair(unread):
     assert rig.machine.read("a", 2 * PAGE, 5).data == b"xxxxx"
     with pytest.raises(RottenPage, match="page 1 of space 'a'") as caught:
         rig.machine.read("a", PAGE, 5)
-    assert caught.value.cause.settled is False
+    assert caught.value.cause.is_resolved is False
     assert rotter.repair() == 1
-    assert caught.value.cause.settled is True
+    assert caught.value.cause.is_resolved is True
     outcomes = job.step(1000)
     assert outcomes == plain.apply(*operations) and not job.waiting and not rig.machine.busy
     assert rig.bytes_of("a") == plain.bytes_of("a")
@@ -166,7 +166,7 @@ def test_slot_repair_requires_a_matching_digest(tmp_path):
     rig, rotter = three_pages()
     heap, slot = slot_of(rig, "a", 1)
     told = []
-    rig.heaps.tell_rotten(lambda heap, slot: told.append((heap, slot)))
+    rig.heaps.set_corruption_callback(lambda heap, slot: told.append((heap, slot)))
     rotter.rot(heap, slot, unread=True)
     for _ in range(2):
         with pytest.raises(RottenPage):
@@ -185,6 +185,6 @@ def test_repair_fails_if_the_disk_does_not_store_the_correct_bytes(monkeypatch):
     rotter.rot(heap, slot, unread=True)
     assert not heap.reread(slot)
     monkeypatch.setattr(heap, "stored", lambda slot: b"\0" * PAGE)
-    with pytest.raises(StillRotten, match=f"slot {slot}"):
+    with pytest.raises(SlotStillCorrupt, match=f"slot {slot}"):
         heap.restore({slot: b"x" * PAGE})
     assert heap.rotten == {slot} and heap.flag_of[slot] == HASHED

@@ -9,17 +9,17 @@ import pytest
 
 from lastgood_server.node.apply.disk_reserve import STAGED_BYTES, DiskReserve
 from lastgood_server.node.log.commands import (
-    RESTORED,
+    ROLLBACK_STAGING_PREFIX,
     CreateSpaceOp,
     DeleteSpaceOp,
     LogOperation,
-    Recalled,
+    RecalledState,
     RecallSpacesOp,
     RollbackOp,
     StagePart,
     Tx,
     encode_command,
-    takes_room,
+    needs_disk_space,
 )
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.node.state.space_cache import Spaces
@@ -88,9 +88,9 @@ def test_rollback_needs_disk_space_for_copied_pages(free: int, ballast: int, fit
 @pytest.mark.parametrize(
     "operation",
     [
-        RecallSpacesOp(1, [Recalled(1, 2, 1, 100_000, [(0, BLOCK)])]),
-        StagePart(f"{RESTORED}1", 0, [(0, BLOCK)]),
-        Tx(f"{RESTORED}1", [(0, BLOCK)]),
+        RecallSpacesOp(1, [RecalledState(1, 2, 1, 100_000, [(0, BLOCK)])]),
+        StagePart(f"{ROLLBACK_STAGING_PREFIX}1", 0, [(0, BLOCK)]),
+        Tx(f"{ROLLBACK_STAGING_PREFIX}1", [(0, BLOCK)]),
     ],
     ids=["many spaces", "a part of a large one", "a space from the archive"],
 )
@@ -98,7 +98,7 @@ def test_older_states_for_a_rollback_may_use_the_ballast(operation: LogOperation
     room = reserve(0)
     room.registry.by_uid = {}
     room.registry.heaps.held_bytes = lambda: 600_000
-    assert not takes_room(operation) and room.can_accept(raw(operation))
+    assert not needs_disk_space(operation) and room.can_accept(raw(operation))
     assert not room.can_accept(raw(Tx("a", [(0, BLOCK)]))), "a write has only what is free"
     room.registry.heaps.held_bytes = lambda: 100_000
     assert not room.can_accept(raw(operation))

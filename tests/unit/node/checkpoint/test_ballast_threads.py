@@ -13,7 +13,7 @@ from lastgood_server.wal.disk import File, RealDisk
 def test_release_during_give_leaves_the_file_empty(tmp_path: Path) -> None:
     disk = Mock(wraps=RealDisk())
     ballast = Ballast(disk, str(tmp_path / "ballast"), 100_000)
-    assert ballast.hold()
+    assert ballast.refill()
     releaser = Thread(target=ballast.release)
 
     def open_file(path: str) -> File:
@@ -23,6 +23,6 @@ def test_release_during_give_leaves_the_file_empty(tmp_path: Path) -> None:
         return RealDisk().open(path)
 
     disk.open = Mock(side_effect=open_file)
-    assert ballast.give(4_096)
+    assert ballast.release_bytes(4_096)
     releaser.join()
     assert ballast.held_bytes == 0

@@ -11,7 +11,7 @@ from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.ledger import Ledger
 from lastgood_server.node.checkpoint.recovery import load_checkpoint
 from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, list_ids
-from lastgood_server.node.checkpoint.store import CheckpointStore, NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointStore
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     JointTx,
@@ -206,14 +206,14 @@ def test_full_disk_releases_ballast_and_retries_checkpoint(tmp_path):
     random_log = RandomLog(4).start()
     node = DurableNode(str(tmp_path / "n"), [])
     ballast = node.storage.ballast = Ballast(RealDisk(), str(tmp_path / "ballast"), 100_000)
-    assert ballast.hold() and ballast.hold() and ballast.held_bytes == 100_000
+    assert ballast.refill() and ballast.refill() and ballast.held_bytes == 100_000
     write_rows = node.storage.store.write
     tries = []
 
     def write_when_there_is_room(writer):
         tries.append(ballast.held_bytes)
         if ballast.held_bytes:
-            raise NoRoom("No space left on device")
+            raise CheckpointDiskFull("No space left on device")
         write_rows(writer)
 
     node.storage.store.write = write_when_there_is_room
@@ -456,9 +456,9 @@ def test_install_on_full_disk_leaves_stored_state_intact(tmp_path):
     node.checkpoint()
     run = node.checkpointer.begin_install(node.machine.freeze(whole=True), prev_index=0, prev_term=1, digest=b"d")
     full = True
-    with pytest.raises(NoRoom):
+    with pytest.raises(CheckpointDiskFull):
         node.checkpointer.commit_install(run)
-    node.checkpointer.give_up_install()
+    node.checkpointer.abort_install()
     full = False
     node.apply(PinSnapshotOp("a", "1"), now_ms=1)
     node.checkpoint()
@@ -472,12 +472,12 @@ def test_install_on_full_disk_leaves_stored_state_intact(tmp_path):
 
 def test_history_read_restarts_after_install(tmp_path, monkeypatch):
     """Its undo records had gone, which was taken for damage: the node gave the state up that had just come."""
-    monkeypatch.setattr(window, "JOINED_BYTES", 10_000)
+    monkeypatch.setattr(window, "READ_BATCH_BYTES", 10_000)
     node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits())
     node.apply(CreateSpaceOp("a"), now_ms=1)
     for number in range(400):
         node.apply(Tx("a", [(10 * number, memoryview(b"x" * 300))]), now_ms=1)
-    slices = node.machine.of_versions.past_slices("a", 100)
+    slices = node.machine.of_versions.pin_version_slices("a", 100)
     assert next(slices) is None
     image, undo = node.machine.freeze(whole=True), node.storage.undo
     for number, pieces in image.blobs.items():  # as a transfer does it: all records are written anew

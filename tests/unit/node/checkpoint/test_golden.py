@@ -181,7 +181,7 @@ def test_blob_row_with_holes_matches_golden_file(tmp_path):
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):
         node.apply(*(Tx(name, [(0, name.encode() * 10)]) for name in names), now_ms=2)
-    book = node.machine.registry.book
+    book = node.machine.registry.undo_book
     book.move_blob(2, book.needed_parts(2))
     node.checkpoint()
     found = listing(node, ("blob",))

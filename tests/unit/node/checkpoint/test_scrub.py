@@ -76,7 +76,7 @@ def test_concurrently_written_pages_are_not_reported_as_corrupt():
     held = next(steps)
     assert held is not None
     between()
-    held.drop()
+    held.cancel()
     assert report.pages_rotten == 0 and not rig.heaps.get(PAGE).rotten
     check_references(rig.heaps)
 
@@ -114,7 +114,7 @@ def test_corrupt_journal_segment_is_reported_and_can_be_dropped(tmp_path):
 
 
 def test_corrupt_undo_record_is_reported(node, tmp_path):
-    book = node.machine.registry.book
+    book = node.machine.registry.undo_book
     report, told = ScrubReport(), []
 
     def damaged(blob, damage):
@@ -142,12 +142,12 @@ def test_corrupt_rows_are_reported_and_repaired_by_rewrite(node, tmp_path):
         flip(path, rng.randrange(2 * 4096, len(before)))
         run(row_steps(node.checkpointer, report, told.append))
     assert str(path) in told[0].path
-    node.checkpointer.anew, old_file = True, path.stat().st_ino
+    node.checkpointer.needs_rewrite, old_file = True, path.stat().st_ino
     assert node.checkpoint()
     assert path.stat().st_ino != old_file  # nothing of the damaged one is read, not even where its rows lie
     told.clear()
     run(row_steps(node.checkpointer, report, told.append))
-    assert not told and not node.checkpointer.anew
+    assert not told and not node.checkpointer.needs_rewrite
     node.apply(Tx("kept", [(5, memoryview(b"after"))]), now_ms=91_000)
     assert node.checkpoint()
     node.close()
@@ -181,7 +181,7 @@ def test_checkpoint_and_row_scrub_exclude_each_other(node):
     steps = row_steps(node.checkpointer, ScrubReport(), lambda damage: None)
     step = next(steps)
     assert step is not None and not node.checkpointer.start()
-    step.drop()
+    step.cancel()
     assert node.checkpointer.start()
     assert next(row_steps(node.checkpointer, ScrubReport(), lambda damage: None)) is None
     node.work()
@@ -199,12 +199,12 @@ def test_crash_during_rewrite_keeps_old_checkpoint(tmp_path):
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"old"))]), now_ms=1)
     assert node.checkpoint()
     node.apply(Tx("a", [(0, memoryview(b"new"))]), now_ms=2)
-    node.checkpointer.anew = True
+    node.checkpointer.needs_rewrite = True
     with pytest.raises(Cut):
         node.checkpoint()
     node.close()
     again = DurableNode(str(tmp_path / "n"), node.log)
     assert again.replayed == 1 and again.machine.read("a", 0, 3).data == b"new"
-    again.checkpointer.anew = True
+    again.checkpointer.needs_rewrite = True
     assert again.checkpoint() and not (tmp_path / "n" / "checkpoint.new").exists()
     again.close()

@@ -13,7 +13,7 @@ from lastgood.api.operation import Author
 from lastgood_server.node.archive import blocks
 from lastgood_server.node.archive.blocks import Entry
 from lastgood_server.node.archive.drafts import draft_of
-from lastgood_server.node.archive.records import Gatherer
+from lastgood_server.node.archive.records import RecordCollector
 from lastgood_server.node.archive.run import Run
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
@@ -50,7 +50,7 @@ from lastgood_server.node.log.commands import (
     PrepareSpacesOp,
     PurgeOp,
     RaiseLevel,
-    Recalled,
+    RecalledState,
     RecallOp,
     RecallSpacesOp,
     Replacement,
@@ -185,7 +185,7 @@ def test_bulk_operation_encoding_is_stable():
         RollbackSpacesOp("update:7", "room-", True, ident, "why", "room-", steps),
         RollbackSpacesOp("@good"),
         BulkSnapshotOp("room-", 7),
-        RecallSpacesOp(9, [Recalled(6, 8, 5, 4, [(2, memoryview(b"ab"))])], "part", 1),
+        RecallSpacesOp(9, [RecalledState(6, 8, 5, 4, [(2, memoryview(b"ab"))])], "part", 1),
         RollbackSpacesOp("then", "room-", then=PastMoment(9, 7, 8)),
         AbsenceOp("n3", 63_000, "refused"),
     ]
@@ -351,7 +351,7 @@ def records() -> list[memoryview]:
     rig.apply(Tx("a", [(4092, b"abcdefghij"), (0, b"x")], size=4094, tx_id="mine"))
     rig.apply(RollbackOp("a", snapshot="1"))
     registry = rig.machine.registry
-    return [registry.book.raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
+    return [registry.undo_book.read_raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
 
 
 def test_undo_record_encoding_is_stable():
@@ -375,7 +375,7 @@ def test_truncated_tail_undo_record_encoding_is_stable():
     rig = Rig(level=1)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
-    raw = rig.machine.registry.book.raw(rig.machine.registry.by_name["a"].window, 2)
+    raw = rig.machine.registry.undo_book.read_raw(rig.machine.registry.by_name["a"].window, 2)
     golden("undo-record-tail.bin", bytes(raw))
     record = decode_record(raw)
     assert (record.head.flags, record.head.seq, record.head.seq_stop) == (SETS_SIZE | KEEPS_TAIL, 2, 4)
@@ -451,7 +451,7 @@ def test_archive_block_encoding_is_stable():
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")], tx_id="first"))
     rig.now_ms += 1_500
     rig.apply(Tx("a", [(1, b"ab")], size=5), Tx("a", [], size=0), RollbackOp("a", to_lvc=1))
-    gatherer = Gatherer()
+    gatherer = RecordCollector()
     for extent in rig.undo.extents(follower.position):
         gatherer.read(extent)
     (uid,) = gatherer.uids()

@@ -11,11 +11,11 @@ import pytest
 from lastgood_server.node.checkpoint.recovery import open_storage
 from lastgood_server.node.checkpoint.rows import HEAD_KEY, STATE, CheckpointHead, unseal
 from lastgood_server.node.log.commands import Audit, CreateSpaceOp, RaiseLevel
-from lastgood_server.node.log.levels import FIRST, LEVEL, Build, NewerLevel
+from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, Build, NewerLevel
 from lastgood_server.node.log.limits import SPACES_MAX, StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.state.audit import Auditor
-from lastgood_server.node.state.image import Raised, StateMeta
+from lastgood_server.node.state.image import ExtendedMeta, StateMeta
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.durable import LIMITS, UNDO, DurableNode
 from tests.unit.node.rig import HEAP_OPTIONS
@@ -56,11 +56,11 @@ def reopen(folder: Path, build: Build) -> None:
 def test_level_never_decreases(tmp_path):
     node = DurableNode(str(tmp_path), [], level=1)
     registry = node.machine.registry
-    assert registry.level == 1 and registry.needs == FIRST
+    assert registry.level == 1 and registry.required_build == FIRST_BUILD
     for build, level in ((THIRD, 3), (SECOND, 3), (THIRD._replace(release="0.4.0"), 3), (Build(4, "1.0"), 4)):
         node.apply(RaiseLevel(build), now_ms=0)
         assert registry.level == level
-    assert registry.needs == Build(4, "1.0")
+    assert registry.required_build == Build(4, "1.0")
 
 
 def test_restart_recovers_the_level_from_checkpoint_and_log(tmp_path):
@@ -68,18 +68,18 @@ def test_restart_recovers_the_level_from_checkpoint_and_log(tmp_path):
     log = node.log
     node.close()
     node = DurableNode(str(tmp_path), log, build=THIRD, level=1)
-    assert node.replayed == 0 and node.machine.registry.needs == SECOND
+    assert node.replayed == 0 and node.machine.registry.required_build == SECOND
     node.apply(RaiseLevel(THIRD), now_ms=0)
     node.close()
     node = DurableNode(str(tmp_path), log, build=THIRD, level=1)
-    assert node.replayed == 1 and node.machine.registry.needs == THIRD
+    assert node.replayed == 1 and node.machine.registry.required_build == THIRD
     assert node.machine.registry.limits == msgspec.structs.replace(LIMITS, spaces_max=SPACES_MAX)
 
 
 def test_checkpoint_head_encoding_is_stable(tmp_path):
     raw = head(raised(tmp_path))
     assert raw.hex() == GOLDEN.read_text().strip(), "it is written differently now: that needs a new version"
-    assert msgspec.msgpack.decode(raw, type=CheckpointHead).meta.raised == Raised(SECOND, LIMITS)
+    assert msgspec.msgpack.decode(raw, type=CheckpointHead).meta.extended_meta == ExtendedMeta(SECOND, LIMITS)
 
 
 def test_a_release_without_levels_refuses_the_state(tmp_path):
@@ -128,7 +128,7 @@ def digests(folder: Path, build: Build) -> list[bytes | None]:
 
 
 def test_audit_and_checkpoint_digests_depend_on_the_level(tmp_path):
-    found = [digest for build in (FIRST, SECOND, THIRD) for digest in digests(tmp_path / str(build.level), build)]
+    found = [digest for build in (FIRST_BUILD, SECOND, THIRD) for digest in digests(tmp_path / str(build.level), build)]
     assert None not in found and len(set(found)) == 6
     assert digests(tmp_path / "again", SECOND) == found[2:4]
 
@@ -136,7 +136,7 @@ def test_audit_and_checkpoint_digests_depend_on_the_level(tmp_path):
 @pytest.mark.parametrize("level", range(2, LEVEL + 1))
 def test_state_metadata_is_reencoded_byte_for_byte(level: int) -> None:
     """Also below the level that brought its newest members: digests cover these bytes, and older builds read them."""
-    limits = Raised(Build(level, "1.0"), StateLimits()).stored
+    limits = ExtendedMeta(Build(level, "1.0"), StateLimits()).stored
     meta = StateMeta(7, 1, 5, 0, "c", {}, limits, 0, 0, {}, 0)
     raw = msgspec.msgpack.encode(meta)
     assert msgspec.msgpack.encode(msgspec.msgpack.decode(raw, type=StateMeta)) == raw

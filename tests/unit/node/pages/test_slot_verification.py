@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, Heap
-from lastgood_server.node.pages.slot_verification import readable, sound
+from lastgood_server.node.pages.slot_verification import mask_corrupt_slots, verify_slots
 from tests.unit.node.pages.heaps import PAGE, make_heap
 
 SLOTS = 700  # of which the heap gives out the last ones, or the first ones: they are neighbours anyway
@@ -38,9 +38,11 @@ def test_batch_verification_finds_exactly_the_corrupt_slots(heap: Heap, count: i
         heap.view[slot * PAGE + rng.randrange(PAGE)] ^= 1
     slots = np.array(rng.sample(held(heap), count), np.uint32)
     right = [slot not in rotten for slot in slots.tolist()]
-    assert sound(heap, slots).tolist() == right
+    assert verify_slots(heap, slots).tolist() == right
     assert not heap.rotten  # a look changes nothing
-    assert readable(heap, slots.copy()).tolist() == [slot if slot not in rotten else 0 for slot in slots.tolist()]
+    assert mask_corrupt_slots(heap, slots.copy()).tolist() == [
+        slot if slot not in rotten else 0 for slot in slots.tolist()
+    ]
     assert heap.rotten == rotten & set(slots.tolist())
     assert [heap.flag_of[slot] == HASHED | VERIFIED for slot in slots.tolist()] == right
 
@@ -49,15 +51,15 @@ def test_unreadable_sector_affects_only_its_page(heap: Heap, monkeypatch: pytest
     read, slots = heap.stored, np.array(held(heap), np.uint32)
     lost = int(slots[77])
     monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot <= lost < slot + count else read(slot, count))
-    assert slots[~sound(heap, slots)].tolist() == [lost]
+    assert slots[~verify_slots(heap, slots)].tolist() == [lost]
 
 
 def test_duplicate_slots_do_not_shift_results(heap: Heap) -> None:
     first, between, last = held(heap)[10:13]
     heap.view[last * PAGE] ^= 1
-    assert sound(heap, np.array([first, first, last], np.uint32)).tolist() == [True, True, False]
-    assert sound(heap, np.array([first, between, between], np.uint32)).all()
+    assert verify_slots(heap, np.array([first, first, last], np.uint32)).tolist() == [True, True, False]
+    assert verify_slots(heap, np.array([first, between, between], np.uint32)).all()
 
 
 def test_empty_batch_returns_empty_result(heap: Heap) -> None:
-    assert sound(heap, np.empty(0, np.uint32)).tolist() == []
+    assert verify_slots(heap, np.empty(0, np.uint32)).tolist() == []

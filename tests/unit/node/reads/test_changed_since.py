@@ -14,7 +14,7 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PastMoment,
     PrepareSpacesOp,
-    Recalled,
+    RecalledState,
     RecallSpacesOp,
     Replacement,
     RestoreSpaceOp,
@@ -34,7 +34,7 @@ from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.rollback.count import changes_since
 from lastgood_server.node.rollback.many_spaces import at_bulk_snapshot
 from lastgood_server.node.rollback.planning import TOO_LATE
-from lastgood_server.node.snapshots.take import PREPARING_MS
+from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.references import check_references
@@ -79,17 +79,17 @@ class World:
         counter = run_to_completion(machine.of_rollbacks.counter_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = run_to_completion(machine.of_rollbacks.since_slices(prefix, at_ms, counter, snapshot_index))
+        since = run_to_completion(machine.of_rollbacks.changed_since_slices(prefix, at_ms, counter, snapshot_index))
         if isinstance(since, Refusal):
             return since
-        take, small, packed = machine.registry.bulk.at(snapshot_index), [], []
-        for name in [*since.changed, *(name for name, _, _ in since.unsure)]:
+        take, small, packed = machine.registry.bulk.snapshot_at_index(snapshot_index), [], []
+        for name in [*since.changed, *(name for name, _, _ in since.undated_spaces)]:
             space = machine.registry.by_name[name]
             text, base = was[name.removesuffix(" (deleted)")], at_bulk_snapshot(machine.registry, space, take.seq).lvc
             writes = [(0, memoryview(text))] if text else []
             if self.rng.random() < 0.2:
                 rig.one(StagePart("large", 0, writes))
-                large = RecallSpacesOp(snapshot_index, [Recalled(space.uid, base, 0, len(text), [])], "large", 1)
+                large = RecallSpacesOp(snapshot_index, [RecalledState(space.uid, base, 0, len(text), [])], "large", 1)
                 assert isinstance(rig.one(large), NoResult)
             elif self.rng.random() < self.packs:
                 pages = [text[at : at + 4096].ljust(4096, b"\0") for at in range(0, len(text), 4096)]
@@ -97,7 +97,7 @@ class World:
                 numbers = tuple(range(len(pages)))
                 packed.append(Replacement(space.uid, base, 0, len(text), numbers, pack_pages(pages), undone))
             else:
-                small.append(Recalled(space.uid, base, 0, len(text), writes))
+                small.append(RecalledState(space.uid, base, 0, len(text), writes))
         if packed:
             between()  # who has changed since that was worked out waits no more
             assert isinstance(rig.one(PrepareSpacesOp(snapshot_index, packed, {4096: 1_000})), NoResult)
@@ -106,7 +106,7 @@ class World:
         (done,) = rig.apply_raw(encode_command([asked], stamp_ms=rig.now_ms, wall_ms=rig.now_ms + WALL_MS), self.steps)
         assert isinstance(done, NoResult)
         between()
-        asked = RollbackSpacesOp("then", prefix, keep_new=keep_new, then=since.then)
+        asked = RollbackSpacesOp("then", prefix, keep_new=keep_new, then=since.past_moment)
         return rig.one(asked)
 
 
@@ -216,10 +216,12 @@ def test_scan_yields_for_each_space_that_it_may_unpack() -> None:
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = run_to_completion(rig.machine.of_rollbacks.since_slices("a", at_ms, counter, snapshot_index))
+    found = run_to_completion(rig.machine.of_rollbacks.changed_since_slices("a", at_ms, counter, snapshot_index))
     *pieces, told = rig.machine.of_rollbacks.past_states_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
-    assert {(one.base, one.lvc, one.size) for one in told.recalled} == {(1, 0, 0)} and told.looked_at == len(names)
+    assert {(one.base, one.lvc, one.size) for one in told.older_states} == {(1, 0, 0)} and told.processed_count == len(
+        names
+    )
 
 
 def test_rollback_of_many_spaces_yields_to_other_work() -> None:
@@ -266,7 +268,9 @@ def test_space_with_pending_rollback_counts_once_towards_the_limit(monkeypatch: 
     rig.one(RollbackSpacesOp("@x", "a"))
     monkeypatch.setattr(sinces, "CHANGED_SPACES_MAX", len(names))
     assert rig.machine.registry.bulk.pending
-    found = run_to_completion(rig.machine.of_rollbacks.since_slices("a", at_ms, rig.machine.registry.counter, 0))
+    found = run_to_completion(
+        rig.machine.of_rollbacks.changed_since_slices("a", at_ms, rig.machine.registry.counter, 0)
+    )
     assert sorted(found.changed) == sorted(names)
 
 
@@ -282,7 +286,7 @@ def test_prepared_states_survive_a_restart(tmp_path, waits: bool) -> None:
         then = Replacement(uid, 2, 1, 4, (0,), pack_pages([b"good".ljust(4096, b"\0")]), 1)
         node.apply(PrepareSpacesOp(taken.index, [then], {4096: 2}), now_ms=3_000)
     else:
-        then = Recalled(uid, 2, 1, 4, [(0, memoryview(b"good"))])
+        then = RecalledState(uid, 2, 1, 4, [(0, memoryview(b"good"))])
         node.apply(RecallSpacesOp(taken.index, [then]), now_ms=3_000)
     node.checkpoint()
     twin = DurableNode(str(tmp_path / "twin"), list(node.log), limits=StateLimits(update_spaces_max=1))
@@ -306,9 +310,9 @@ def test_unused_prepared_states_expire(tmp_path) -> None:
     node.close()
     for again in (node, DurableNode(str(tmp_path), node.log)):  # the other finds it in its checkpoint
         registry = again.machine.registry
-        assert registry.bulk.replacements and registry.next_due_ms() == 3_000 + PREPARING_MS
-    again.apply(Tick(), now_ms=3_000 + PREPARING_MS)
-    assert not (registry.bulk.replacements or registry.bulk.waiting or registry.bulk.bytes_awaited)
+        assert registry.bulk.replacements and registry.next_due_ms() == 3_000 + ROLLBACK_PREPARATION_MS_MAX
+    again.apply(Tick(), now_ms=3_000 + ROLLBACK_PREPARATION_MS_MAX)
+    assert not (registry.bulk.replacements or registry.bulk.replacement_counts or registry.bulk.replacement_bytes)
     (late,) = again.apply(RollbackSpacesOp("then", "a", then=PastMoment(taken.index, 9, 1_500)), now_ms=2_000_000)
     assert late == TOO_LATE and again.machine.read("a1", 0, None).data == b"bad!"
 

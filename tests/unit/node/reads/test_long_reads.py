@@ -44,7 +44,7 @@ def write(rig: Rig, chance: random.Random) -> None:
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
     """A space with a row of writes, a snapshot in the middle. Its records are read in a dozen pieces."""
-    monkeypatch.setattr(window, "JOINED_BYTES", 64 << 10)
+    monkeypatch.setattr(window, "READ_BATCH_BYTES", 64 << 10)
     made, chance = Rig(limits=StateLimits(undo_records_max=WRITES)), random.Random(7)
     made.one(CreateSpaceOp("a"))
     for number in range(WRITES):
@@ -67,7 +67,7 @@ def drive(rig: Rig, slices, between=None):
 def test_older_state_is_unaffected_by_concurrent_changes(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - 200, random.Random(8)
     expected = rig.bytes_of("a", at_lvc=lvc)
-    pinned, count = drive(rig, rig.machine.of_versions.past_slices("a", lvc), lambda: write(rig, chance))
+    pinned, count = drive(rig, rig.machine.of_versions.pin_version_slices("a", lvc), lambda: write(rig, chance))
     assert isinstance(pinned, PinnedVersion)
     assert count > 3
     assert (pinned.lvc, pinned.read(0, pinned.size)) == (lvc, expected)
@@ -76,7 +76,7 @@ def test_older_state_is_unaffected_by_concurrent_changes(rig: Rig) -> None:
 
 def test_read_is_refused_if_a_needed_record_is_dropped(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - WRITES + 20, random.Random(9)
-    slices = rig.machine.of_versions.past_slices("a", lvc)
+    slices = rig.machine.of_versions.pin_version_slices("a", lvc)
     found, _ = drive(rig, slices, lambda: [write(rig, chance) for _ in range(20)])
     assert isinstance(found, Refusal)
     assert found.code == "outside_window"
@@ -85,12 +85,12 @@ def test_read_is_refused_if_a_needed_record_is_dropped(rig: Rig) -> None:
 def test_read_of_a_restorable_space_completes_after_its_deletion(rig: Rig) -> None:
     lvc = rig.machine.space("a").lvc - 200
     expected = rig.bytes_of("a", at_lvc=lvc)
-    version, _ = drive(rig, rig.machine.of_versions.past_slices("a", lvc), lambda: rig.one(DeleteSpaceOp("a")))
+    version, _ = drive(rig, rig.machine.of_versions.pin_version_slices("a", lvc), lambda: rig.one(DeleteSpaceOp("a")))
     assert version.read(0, version.size) == expected
 
 
 def test_space_purged_during_a_read_is_not_found(rig: Rig) -> None:
-    slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.of_versions.pin_version_slices("a", rig.machine.space("a").lvc - 200)
     found, _ = drive(rig, slices, lambda: rig.one(DeleteCopyOp("a")))
     assert isinstance(found, Refusal)
     assert found.code == "not_found"
@@ -143,7 +143,7 @@ def test_abandoned_read_releases_its_slots(rig: Rig) -> None:
     heap = rig.machine.registry.by_name["a"].heap
     heap.collect()
     before = heap.free_slots
-    slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.of_versions.pin_version_slices("a", rig.machine.space("a").lvc - 200)
     for _ in range(3):
         assert next(slices) is None
     del slices
@@ -202,7 +202,7 @@ def test_freezing_a_table_after_a_rollback_runs_in_slices(then) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        lambda machine: machine.of_versions.past_slices("a", machine.space("a").lvc),
+        lambda machine: machine.of_versions.pin_version_slices("a", machine.space("a").lvc),
         lambda machine: machine.of_versions.diff_slices("a", "1", "live"),
         lambda machine: machine.of_rollbacks.dry_run_slices(RollbackOp("a", snapshot="1")),
     ],
@@ -253,7 +253,7 @@ def test_undoing_a_large_transaction_runs_in_slices() -> None:
     for block in (before, bytes(LARGE)):
         staged(made, block)
         made.one(Tx("a", [], stage="s", stage_parts=3))
-    pinned, count = drive(made, made.machine.of_versions.past_slices("a", 1))
+    pinned, count = drive(made, made.machine.of_versions.pin_version_slices("a", 1))
     assert pinned.read(0, LARGE) == before
     assert count > LARGE >> 20
     steps: list[int] = []
@@ -277,7 +277,7 @@ def test_large_staged_commit_appends_its_undo_record_in_pieces() -> None:
         appends.append(len(job_steps))
         return plain(record, content)
 
-    made.machine.registry.book.log.append = append  # type: ignore[method-assign]
+    made.machine.registry.undo_book.log.append = append  # type: ignore[method-assign]
     made.apply_raw(encode_command([Tx("a", [], stage="s", stage_parts=3)], stamp_ms=2000, wall_ms=0), job_steps)
     assert len(appends) == LARGE // SLICE_BYTES + 1
     assert len(set(appends)) > 1, "all in one step"
@@ -314,9 +314,9 @@ def purge(rig: Rig) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        pytest.param(lambda machine, _: machine.of_versions.back_slices("a", 1, 8), id="steps back"),
+        pytest.param(lambda machine, _: machine.of_versions.steps_back_slices("a", 1, 8), id="steps back"),
         pytest.param(lambda machine, _: machine.of_versions.version_slices("a"), id="versions"),
-        pytest.param(lambda machine, _: machine.of_versions.past_slices("a", 2), id="old state"),
+        pytest.param(lambda machine, _: machine.of_versions.pin_version_slices("a", 2), id="old state"),
         pytest.param(lambda machine, ms: machine.of_versions.lvc_at_slices("a", ms, "n1"), id="version at a time"),
         pytest.param(
             lambda machine, ms: changed_since.find_changed_since(machine.registry, "", ms, 99, 0, True), id="changes"
@@ -334,7 +334,7 @@ def test_read_tolerates_loss_of_undo_records_at_any_yield(begin, interruption, m
         for number, nbytes in enumerate([90_000, 10, 10, 90_000, 10, 0, 10, 10, 90_000]):
             rig.now_ms += 1
             rig.one(Tx("a", [(0, bytes([number + 1]) * nbytes)]) if nbytes else RollbackOp("a", to_lvc=3))
-        before_last_write_ms = rig.now_ms + rig.ahead_ms - 1
+        before_last_write_ms = rig.now_ms + rig.clock_ahead_ms - 1
         rig.now_ms += 1
         rig.one(CreateSpaceOp("later"))  # so that only the undo record tells the time of the last write
         return rig, begin(rig.machine, before_last_write_ms)

@@ -3,7 +3,7 @@
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackSpacesOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.reads.pinned import SmallSpace, glance, pin_live, pin_snapshot
+from lastgood_server.node.reads.pinned import SmallSpace, peek_live, pin_live, pin_snapshot
 from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from tests.unit.node.rig import Rig
 
@@ -33,7 +33,7 @@ def test_small_read_matches_the_pinned_version(packed):
     def those_read() -> list[str]:
         pack()
         found = {name: read_small(registry, name) for name in names}
-        seen = {name: (one := glance(registry, name), one.read(0, one.size)) for name in names}
+        seen = {name: (one := peek_live(registry, name), one.read(0, one.size)) for name in names}
         assert (registry.spaces.packed(registry.spaces.uids[kept]) is not None) == packed
         for name, small in found.items():
             pinned = pin_live(registry, name, for_long=True)
@@ -59,7 +59,7 @@ def test_write_after_an_immediate_read_copies_no_page():
     rig = Rig()
     rig.apply(CreateSpaceOp("large"), Tx("large", [(0, b"x" * 9_000)]))
     registry = rig.machine.registry
-    slots = glance(registry, "large").leaves[0].slots.tolist()
+    slots = peek_live(registry, "large").leaves[0].slots.tolist()
     rig.one(Tx("large", [(5_000, b"y")]))
-    assert glance(registry, "large").leaves[0].slots.tolist() == slots
-    assert glance(registry, "nobody").code == "not_found"
+    assert peek_live(registry, "large").leaves[0].slots.tolist() == slots
+    assert peek_live(registry, "nobody").code == "not_found"

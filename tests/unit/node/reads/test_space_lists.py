@@ -31,7 +31,7 @@ def test_spaces_sort_by_name_size_and_last_change(objects_max: int, monkeypatch:
     monkeypatch.setattr(space_lists, "RANKED_MAX", 2)
     assert last(machine.ordered_slices("", "size")) == (["room-c", "hall"], 5)
     rig.one(DeleteSpaceOp("room-c"))
-    found = last(machine.glance_slices(["room-a", "room-b", "room-c", "hall"]))
+    found = last(machine.list_row_slices(["room-a", "room-b", "room-c", "hall"]))
     assert [(one.record.name, one.record.size) for one in found] == [("room-a", 3), ("room-b", 0), ("hall", 4)]
     assert found[1].changed_ms is None and found[0].changed_ms - found[2].changed_ms == 1_000
 

@@ -97,7 +97,7 @@ def test_random_replacements_and_undos_match_the_model(seed: int) -> None:
     for _ in range(10):
         rig.one(Tick())
     bulk = rig.machine.registry.bulk
-    assert not (bulk.replacements or bulk.pages_awaited or bulk.pending), "all have followed"
+    assert not (bulk.replacements or bulk.replacement_pages or bulk.pending), "all have followed"
     check_references(rig.heaps)
 
 

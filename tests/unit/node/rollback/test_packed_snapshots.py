@@ -50,7 +50,7 @@ def some_operation(rng: Random, updates: list[int]):
 def facts(node: DurableNode):
     """Packs all spaces, and returns their digests and the number of snapshots."""
     registry = node.machine.registry
-    for uid in [*registry.spaces.whole]:
+    for uid in [*registry.spaces.fully_unpacked]:
         registry.spaces.try_evict(uid)
     images = stored_images(node.machine.freeze(whole=True).spaces)
     return {uid: space_digest(image, registry.level, {}) for uid, image in images.items()}, registry.spaces.snapshots

@@ -23,7 +23,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
-from lastgood_server.node.snapshots.labels import REMOVED_MAX
+from lastgood_server.node.snapshots.labels import REMOVED_LABELS_MAX
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
@@ -72,11 +72,11 @@ def test_evicted_label_is_reported_in_the_response_and_in_later_lookups(rig):
 
 def test_removed_labels_are_bounded_and_can_be_reused(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 1}))
-    rig.apply(*(TakeSnapshotsOp(["a"], label=f"v{number}") for number in range(REMOVED_MAX + 3)))
+    rig.apply(*(TakeSnapshotsOp(["a"], label=f"v{number}") for number in range(REMOVED_LABELS_MAX + 3)))
     space = rig.machine.registry.by_name["a"]
-    assert [removed.label for removed in space.removed] == [f"v{number}" for number in range(2, REMOVED_MAX + 2)]
+    assert [removed.label for removed in space.removed] == [f"v{number}" for number in range(2, REMOVED_LABELS_MAX + 2)]
     rig.apply(*(TakeSnapshotsOp(["a"], label="v5") for _ in range(3)))
-    assert rig.machine.snapshot("a", "@v5").id == REMOVED_MAX + 6
+    assert rig.machine.snapshot("a", "@v5").id == REMOVED_LABELS_MAX + 6
 
 
 def test_pinned_label_is_retained_and_unpinning_reports_its_eviction(rig):
@@ -207,7 +207,7 @@ def test_deleted_label_is_not_reinterpreted_as_a_time() -> None:
     rig.now_ms += 10
     rig.one(Tick())
     space = rig.machine.registry.by_name["a"]
-    assert space.knows("@14:05") and space.knows("@ttl") and not space.knows("@9:30")
+    assert space.has_or_had_label("@14:05") and space.has_or_had_label("@ttl") and not space.has_or_had_label("@9:30")
 
 
 @pytest.mark.parametrize(

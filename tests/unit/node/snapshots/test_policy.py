@@ -115,7 +115,7 @@ def test_changing_a_setting_keeps_the_others():
 def test_requested_ttl_overrides_the_policy_and_applies_again_after_unpinning(requested_ms, ttl_ms):
     rig = rig_with_baseline(ttl_s=5)
     snapshots = [take(rig, "full", ttl_ms=requested_ms, pin="default") for _ in range(2)]
-    assert snapshots[0].expires_ms == rig.now_ms + rig.ahead_ms + ttl_ms
+    assert snapshots[0].expires_ms == rig.now_ms + rig.clock_ahead_ms + ttl_ms
     for snapshot, step_ms, is_kept in zip(snapshots, (ttl_ms - 1, 1), (True, False), strict=True):
         rig.now_ms += step_ms
         rig.apply(Tick(), PinSnapshotOp("a", str(snapshot.id), pin=False))
@@ -142,7 +142,7 @@ def test_automatic_snapshot_is_reported_as_an_event():
     snapshot = write(rig, 0)
     event = rig.machine.events(0)[-1]
     assert (event.type, event.body["id"], event.body["reason"]) == ("snapshot.created", snapshot.id, "lvc_delta")
-    assert event.at_ms == snapshot.created_ms == rig.now_ms + rig.ahead_ms
+    assert event.at_ms == snapshot.created_ms == rig.now_ms + rig.clock_ahead_ms
 
 
 @pytest.mark.parametrize(

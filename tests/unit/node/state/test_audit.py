@@ -139,8 +139,8 @@ def test_audit_includes_only_changed_spaces():
     rig.audit()
     rig.machine.freeze()
     seen = []
-    take = rig.auditor.take
-    rig.auditor.take = lambda view: (seen.append(view), take(view))
+    take = rig.auditor.enqueue
+    rig.auditor.enqueue = lambda view: (seen.append(view), take(view))
     rig.apply(Tx("s-7", [(0, b"x")]), DeleteSpaceOp("s-8"), DeleteCopyOp("s-9"))
     rig.audit()
     assert (len(seen[0].spaces), len(seen[0].removed_uids), seen[0].initial_digests) == (2, 1, None)
@@ -177,7 +177,7 @@ def test_unaudited_counts_spaces_changed_since_the_last_audit():
     rig = Audited()
     rig.apply(*(CreateSpaceOp(name) for name in "abcd"))
     rig.audit()
-    assert rig.machine.unaudited == 0
+    assert rig.machine.unaudited_space_count == 0
     rig.apply(Tx("a", [(0, b"x")]), Tx("b", [(0, b"x")]))
     rig.machine.freeze()
-    assert rig.machine.unaudited == 2
+    assert rig.machine.unaudited_space_count == 2

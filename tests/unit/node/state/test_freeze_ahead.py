@@ -164,7 +164,7 @@ def test_whole_freeze_captures_blob_locations_in_batches(tmp_path, monkeypatch):
     here.apply(*map(CreateSpaceOp, "abcd"), now_ms=1)
     for number in range(60):
         here.apply(Tx("abcd"[number % 4], [(number, b"x")]), now_ms=1)
-    book = here.machine.registry.book
+    book = here.machine.registry.undo_book
     looks = book.blobs = Looks(book.blobs)
     turns = []
     more = True
@@ -186,7 +186,7 @@ def test_garbage_collector_does_not_track_blobs(tmp_path):
     here.apply(Tx("a", [(0, b"x")]), now_ms=1)
     for _ in range(2):  # it forgets tuples of numbers as it meets them, those around them the next time
         gc.collect()
-    (blob,) = here.machine.registry.book.blobs.values()
+    (blob,) = here.machine.registry.undo_book.blobs.values()
     assert not gc.is_tracked(blob) and not gc.is_tracked(blob.others)
 
 

@@ -23,7 +23,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import PACKED_SPACES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.pinned import pin_live
-from lastgood_server.node.reads.undo_steps import few_back
+from lastgood_server.node.reads.undo_steps import read_recent_steps
 from lastgood_server.node.state.audit import Auditor
 from lastgood_server.node.state.packed_digests import small_digest
 from lastgood_server.node.state.space_cache import UNPACKED_MAX
@@ -55,7 +55,7 @@ def installs(node: DurableNode) -> None:
     """Its own state, as if it came from elsewhere."""
     frozen = node.machine.freeze(whole=True)
     index, checkpointer = frozen.meta.applied_index, node.checkpointer
-    digest = ContentDigest().of(frozen)
+    digest = ContentDigest().compute(frozen)
     run = checkpointer.begin_install(frozen, prev_index=index - 1, prev_term=1, digest=digest)
     checkpointer.commit_install(run)
     checkpointer.finish_install(run)
@@ -169,11 +169,11 @@ def test_busy_small_spaces_stay_partly_unpacked_and_untracked(tmp_path):
     for turn in range(1, 131):
         node.apply(*[Tx(name, [(0, bytes([turn]))]) for name in names], now_ms=turn)
         machine.take_changes()  # as the archive does
-        assert machine.unsaved == len(names)
+        assert machine.unsaved_space_count == len(names)
         assert machine.space("s7").lvc == machine.registry.look_up(spaces.uids["s8"]).lvc == turn
         if turn % 40 == 0:
             node.checkpoint()
-    assert len(spaces.objects) == len(names) and not spaces.whole
+    assert len(spaces.objects) == len(names) and not spaces.fully_unpacked
     assert not any(gc.is_tracked(part) for one in spaces.objects.values() for part in (one, one.table, one.window))
     assert [len(list(node.storage.store.rows(table))) for table in (SPACE, LEAF, WINDOW)] == [len(names), 0, 0]
 
@@ -186,6 +186,6 @@ def test_history_is_read_without_unpacking_even_after_a_rollback(tmp_path):
     registry = node.machine.registry
     while registry.spaces.pack_oldest():
         pass
-    steps = few_back(registry, pin_live(registry, "a", for_long=True))
+    steps = read_recent_steps(registry, pin_live(registry, "a", for_long=True))
     assert [(step.lvc, step.pages[0][1][:1]) for step in steps] == [(4, b"3"), (3, b"1")]  # as far as the rollback
     assert not registry.spaces.objects

@@ -6,7 +6,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.levels import THIS_BUILD
 from lastgood_server.node.log.results import RollbackDone, TxDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
@@ -63,7 +63,7 @@ def test_roots_are_correct_when_hashed_concurrently_with_writes(tmp_path):
         twin.poll()
         return outcomes
 
-    apply(RaiseLevel(THIS))
+    apply(RaiseLevel(THIS_BUILD))
     apply(CreateSpaceOp("a"))
     for _ in range(40):
         for _ in range(5):

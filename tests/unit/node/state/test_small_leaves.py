@@ -3,7 +3,7 @@
 import gc
 
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.pages.page_table import BLOCK_BYTES, Small
+from lastgood_server.node.pages.page_table import BLOCK_BYTES, CompactLeaf
 from tests.unit.node.rig import Rig
 
 
@@ -14,7 +14,7 @@ def test_small_frozen_leaf_releases_its_block_after_a_later_write():
     rig.one(TakeSnapshotsOp(["room"]))
     frozen = rig.machine.registry.by_name["room"].table.leaves[0]
     rig.one(Tx("room", [(0, memoryview(b"evil"))]))
-    assert type(frozen) is Small
+    assert type(frozen) is CompactLeaf
     assert rig.bytes_of("room", snapshot="1")[:4] == b"good"
     heap = frozen.heap
     heap.collect()

@@ -17,14 +17,14 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.rollback.catch_up import FOLLOWING_A_TICK, pending_authors
+from lastgood_server.node.rollback.catch_up import CATCH_UPS_PER_TICK, pending_authors
 from lastgood_server.node.tables import authors
 from lastgood_server.node.tables.authors import AuthorBook
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
 ANN, BOB = Author("ann", "shop 1.2", "10.0.0.7"), Author(None, "curl/8", "::1")
-ROOMS = 2 * FOLLOWING_A_TICK  # more than follow a rollback at once
+ROOMS = 2 * CATCH_UPS_PER_TICK  # more than follow a rollback at once
 
 
 @pytest.fixture

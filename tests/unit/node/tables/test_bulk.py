@@ -12,8 +12,8 @@ def test_oldest_bulk_snapshots_are_pruned_when_too_many_are_materialized(monkeyp
         pin = "kept" if seq == 2 else None
         book.add(BulkSnapshot(seq=seq, prefix="", counter=50, index=seq, now_ms=seq, wall_ms=seq, pin=pin))
         for uid in range(1, 41):
-            book.note(seq, uid)
-        book.forget(open_updates=(), level=LEVEL)
+            book.record_materialized(seq, uid)
+        book.prune(open_updates=(), level=LEVEL)
         assert sum(map(len, book.taken.values())) <= 100
     assert list(book.operations) == [2, 10]
     assert list(book.taken) == [2, 10]

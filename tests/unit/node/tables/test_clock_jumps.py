@@ -14,19 +14,19 @@ class Leaders:
 
     def __init__(self) -> None:
         self.clock, self.now_ms = ClockJumps(), 0
-        self.clock.live = True
+        self.clock.is_live = True
 
     def lead(self, seconds: int, *, ahead_ms: int) -> None:
         """For so long the clock is that far ahead of noon and what has passed since."""
         for _ in range(seconds):
             self.now_ms += 1_000
-            self.clock.see(self.now_ms, NOON + ahead_ms + self.now_ms)
-        self.ahead_ms = ahead_ms
+            self.clock.record_entry(self.now_ms, NOON + ahead_ms + self.now_ms)
+        self.clock_ahead_ms = ahead_ms
 
     def ago(self, seconds: int, ahead_ms: int | None = None) -> int | None:
         """In seconds after noon. `ahead_ms`: of the present leader, where it has written nothing yet."""
-        wall_ms = NOON + self.now_ms + (self.ahead_ms if ahead_ms is None else ahead_ms)
-        found = self.clock.ago(seconds * 1_000, self.now_ms, wall_ms)
+        wall_ms = NOON + self.now_ms + (self.clock_ahead_ms if ahead_ms is None else ahead_ms)
+        found = self.clock.wall_time_ago(seconds * 1_000, self.now_ms, wall_ms)
         return None if found is None else (found - NOON) // 1_000
 
 

@@ -16,9 +16,9 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, THIS, Build
+from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, THIS_BUILD, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.reads.at_time import Unwritten, lvc_at
+from lastgood_server.node.reads.at_time import BeforeUndoWindow, lvc_at
 from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.state.registry import RECENT_DELETION_MS
 from lastgood_server.node.undo import window
@@ -31,7 +31,7 @@ TOTAL = 100_000
 WALL_MS = 3_600_000  # ahead of the rig's clock
 
 
-def raised(build: Build = THIS) -> Rig:
+def raised(build: Build = THIS_BUILD) -> Rig:
     return Rig(limits=StateLimits(undo_bytes_total=TOTAL), level=build.level)
 
 
@@ -54,15 +54,17 @@ def with_deleted_rooms(build: Build, ago_ms: int) -> list[int]:
         rig.one(DeleteSpaceOp(name))
     rig.now_ms += ago_ms
     save(rig, "living", 30)
-    assert rig.machine.registry.book.bytes <= TOTAL
+    assert rig.machine.registry.undo_book.bytes <= TOTAL
     return list(records(rig).values())
 
 
 def test_long_deleted_spaces_lose_their_records_first_in_the_order_of_deletion():
-    assert with_deleted_rooms(THIS, RECENT_DELETION_MS + 1) == [4] * 17 + [0] * 3 + [30]
+    assert with_deleted_rooms(THIS_BUILD, RECENT_DELETION_MS + 1) == [4] * 17 + [0] * 3 + [30]
 
 
-@pytest.mark.parametrize(("build", "ago_ms"), [(THIS, RECENT_DELETION_MS - 1_000), (FIFTH, 10 * RECENT_DELETION_MS)])
+@pytest.mark.parametrize(
+    ("build", "ago_ms"), [(THIS_BUILD, RECENT_DELETION_MS - 1_000), (FIFTH, 10 * RECENT_DELETION_MS)]
+)
 def test_recent_deletions_and_older_levels_get_no_eviction_priority(build, ago_ms):
     *rooms, living = with_deleted_rooms(build, ago_ms)
     assert rooms == [4] * 20 and living < 30
@@ -83,7 +85,7 @@ def test_retained_pages_of_deleted_spaces_are_evicted_first():
     assert records(rig) == {"plain": 1, "dead": 0, "living": 4}
 
 
-@pytest.mark.parametrize(("build", "lost"), [(FIFTH, 2), (THIS, 10)])
+@pytest.mark.parametrize(("build", "lost"), [(FIFTH, 2), (THIS_BUILD, 10)])
 def test_global_limit_evicts_an_eighth_of_a_window(build, lost):
     rig = raised(build)
     rig.one(CreateSpaceOp("busy"))
@@ -97,7 +99,7 @@ def test_one_slice_evicts_from_few_spaces():
     rig.apply(*map(CreateSpaceOp, names))
     for name in names:
         save(rig, name, nbytes=10)
-    left = [sum(records(rig).values()) for _ in rig.machine.registry.book.evict_in_slices(0, TOTAL)]
+    left = [sum(records(rig).values()) for _ in rig.machine.registry.undo_book.evict_in_slices(0, TOTAL)]
     assert left == [68, 36, 4] and not any(records(rig).values())
 
 
@@ -111,7 +113,7 @@ def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed
         name, kind = f"room-{rng.randrange(turn // 8, turn // 8 + 6)}", rng.random()
         now_ms += rng.choice([0, 0, 1, RECENT_DELETION_MS // 8])
         if turn in (0, 60):
-            operations = [RaiseLevel(THIS if turn else FIFTH)]
+            operations = [RaiseLevel(THIS_BUILD if turn else FIFTH)]
         elif kind < 0.15:
             operations = [DeleteSpaceOp(name), DeleteSpaceOp(f"room-{turn // 8}")]
         elif kind < 0.2:
@@ -128,7 +130,7 @@ def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed
             other.checkpoint()
             other.close()
             other = DurableNode(str(tmp_path / "other"), other.log)
-    assert lasting.machine.registry.book.meta.emptied > (0, 0)
+    assert lasting.machine.registry.undo_book.meta.emptied > (0, 0)
     same(other, lasting)
     lasting.close()
     other.close()
@@ -145,11 +147,11 @@ def crowd_out(rig: Rig) -> None:
 def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
     machine = rig.machine
     since = run_to_completion(
-        machine.of_rollbacks.since_slices(
+        machine.of_rollbacks.changed_since_slices(
             "room-", at_ms, run_to_completion(machine.of_rollbacks.counter_slices(at_ms)), 0
         )
     )
-    return sorted(since.changed), [name for name, _, _ in since.unsure]
+    return sorted(since.changed), [name for name, _, _ in since.undated_spaces]
 
 
 @pytest.mark.parametrize("packed", [False, True])
@@ -169,7 +171,7 @@ def test_changes_are_detected_for_spaces_without_records(packed):
     while packed and len(rig.machine.registry.spaces.objects) > 1:
         rig.machine.registry.spaces.pack_oldest()
     assert run_to_completion(lvc_at(rig.machine.registry, "room-quiet", at_ms)) == 1
-    assert isinstance(run_to_completion(lvc_at(rig.machine.registry, "room-bad", at_ms)), Unwritten)
+    assert isinstance(run_to_completion(lvc_at(rig.machine.registry, "room-bad", at_ms)), BeforeUndoWindow)
     assert found_since(rig, at_ms) == (["room-bad", "room-bad-deleted (deleted)"], [])
 
 
@@ -186,7 +188,7 @@ def test_version_before_the_oldest_record_is_not_resolved_for_earlier_times(pack
         registry.spaces.pack_oldest()
         assert not registry.spaces.objects
     found = [run_to_completion(lvc_at(registry, "room", at_ms)) for at_ms in times]
-    assert found == [Unwritten(1, 2), 2, 3]
+    assert found == [BeforeUndoWindow(1, 2), 2, 3]
 
 
 def test_unstamped_change_is_treated_as_older_than_the_level_upgrade():
@@ -198,11 +200,11 @@ def test_unstamped_change_is_treated_as_older_than_the_level_upgrade():
     registry = rig.machine.registry
     assert run_to_completion(lvc_at(registry, "room-old", rig.now_ms + WALL_MS)) == 1, "nothing has happened since"
     rig.now_ms += 5_000
-    rig.one(RaiseLevel(THIS))
+    rig.one(RaiseLevel(THIS_BUILD))
     after_ms = rig.now_ms + WALL_MS
     rig.now_ms += 5_000
     rig.one(Tick())
-    assert isinstance(run_to_completion(lvc_at(registry, "room-old", before_ms)), Unwritten)
+    assert isinstance(run_to_completion(lvc_at(registry, "room-old", before_ms)), BeforeUndoWindow)
     assert found_since(rig, before_ms) == ([], ["room-old"])
     assert run_to_completion(lvc_at(registry, "room-old", after_ms)) == 1
     assert found_since(rig, after_ms) == ([], [])

@@ -51,7 +51,7 @@ def play(node: DurableNode, rounds: int) -> int:
         while undo.bytes_since(follower.position) > TOTAL // 4:
             follower.position = tails.pop(0)
         undo.prepare_spare()
-        node.checkpointer.thin_undo()
+        node.checkpointer.compact_undo_log()
         most = max(most, undo.bytes_on_disk)
         if turn % 2:
             node.checkpoint()
@@ -59,14 +59,16 @@ def play(node: DurableNode, rounds: int) -> int:
 
 
 def holes(node: DurableNode) -> int:
-    return sum(position == HOLE for blob in node.machine.registry.book.blobs.values() for position, _ in blob.pieces)
+    return sum(
+        position == HOLE for blob in node.machine.registry.undo_book.blobs.values() for position, _ in blob.pieces
+    )
 
 
 def scrubbed(node: DurableNode) -> list[int]:
     """Returns the damaged blobs."""
-    damaged, book = [], node.machine.registry.book
+    damaged, book = [], node.machine.registry.undo_book
     for step in undo_steps(lambda: book, node.storage.undo, ScrubReport(), lambda blob, _: damaged.append(blob)):
-        step.finish(step.look())
+        step.finish(step.read_data())
     return damaged
 
 
@@ -91,7 +93,7 @@ def test_compaction_keeps_disk_usage_within_three_times_the_limit_without_loss(t
     uncompacted = DurableNode(str(tmp_path / "twin"), node.log, limits=LIMITS)
     assert node.replayed == 0 and sent(node) == sent(uncompacted)
     same(node, uncompacted)
-    number, blob = next(one for one in node.machine.registry.book.blobs.items() if one[1].hole)
+    number, blob = next(one for one in node.machine.registry.undo_book.blobs.items() if one[1].hole)
     with (tmp_path / "n" / "undo" / f"{blob.position >> OFFSET_BITS:016x}.seg").open("r+b") as segment:
         segment.seek((blob.position & OFFSET_MASK) + 40)
         segment.write(b"rotten")
@@ -114,7 +116,7 @@ def test_long_blob_is_read_correctly_during_compaction(tmp_path, monkeypatch):
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):  # of the second entry, only the records of b and d stay
         node.apply(*(Tx(name, [(0, name.encode() * 1_500)]) for name in names), now_ms=2)
-    book, space = node.machine.registry.book, node.machine.registry.by_name["d"]
+    book, space = node.machine.registry.undo_book, node.machine.registry.by_name["d"]
     number = space.window.entry(0).blob
     reading = book.read_ahead(space.window, 2)
     for _ in range(2):

@@ -16,7 +16,7 @@ import pytest
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.state_wire import LeafCatalog, build_frozen, decode_state, encode_state
 from lastgood_server.cluster.transfer.undo_reader import read_pieces, undo_records
-from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.log.levels import LEVEL, SPARSE_UNDO_BLOBS
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
@@ -193,9 +193,9 @@ class Follower:
         run = checkpointer.begin_install(image.frozen, prev_index=image.index - 1, prev_term=1, digest=b"d")
         try:
             checkpointer.commit_install(run)
-        except NoRoom:
+        except CheckpointDiskFull:
             self.full_at = None
-            checkpointer.give_up_install()
+            checkpointer.abort_install()
             return
         checkpointer.finish_install(run)
         self.image = None
@@ -234,7 +234,7 @@ class Follower:
     # ------------------------------------------------------------ what holds
 
     def check(self) -> None:
-        book, undo = self.node.machine.registry.book, self.node.storage.undo
+        book, undo = self.node.machine.registry.undo_book, self.node.storage.undo
         wanted: Counter[int] = Counter()
         pieces = [piece for blob in book.blobs.values() for piece in without_holes(blob.pieces)]
         for position, nbytes in [*pieces, *(self.image.pieces if self.image is not None else ())]:

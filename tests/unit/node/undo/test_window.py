@@ -36,7 +36,7 @@ def test_excess_records_matches_evicting_one_by_one(counted, dead, bytes_max, re
 class NoLog:
     """Takes records and keeps none."""
 
-    is_followed = False
+    has_cursors = False
 
     def __init__(self) -> None:
         self.position = 0

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import ReverseDelta
 
 PAGE = 4096
 
 
-def followed(content: bytes, backs: list[Back]) -> dict[int, bytes]:
+def followed(content: bytes, backs: list[ReverseDelta]) -> dict[int, bytes]:
     """The state of each LVC, by what the steps say."""
     pages, found = bytearray(content), {}
     for back in backs:

@@ -17,7 +17,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import BULK_OPERATIONS, THIS
+from lastgood_server.node.log.levels import BULK_OPERATIONS, THIS_BUILD
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.digest import leaf_digest, root_digest
 from lastgood_server.node.reads.pinned import DIGEST_ROW, pin_snapshot
@@ -77,7 +77,7 @@ def test_adoption_replaces_the_content_and_can_be_rolled_back(rig: Rig) -> None:
 def test_recall_reports_the_version_that_it_restores(rig: Rig) -> None:
     at = rig.machine.space("a").lvc
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == 30
-    rig.one(RaiseLevel(THIS))
+    rig.one(RaiseLevel(THIS_BUILD))
     assert rig.one(AdoptOp("a", "b", "1")).to_lvc == at + 1, "an import undoes no changes"
     assert rig.one(RecallOp("a", "b", "1", lvc=7)).to_lvc == 7
     told = [event.body["to_lvc"] for event in rig.machine.registry.events.other_ring if "to_lvc" in event.body]

@@ -258,7 +258,7 @@ def test_session_limit_evicts_the_least_recently_used_even_after_restore():
             assert ended not in sessions and opened.session in sessions and len(sessions) == 4
             assert code(rig.one(Tx("a", [(0, b"1")], Seat(ended, 1, 1)))) == "gone"
         assert rig.machine.space("a").lvc == 3
-        assert rig.machine.freeze().tables["session"].gone >= {1, 2, 3, 4}
+        assert rig.machine.freeze().tables["session"].deleted_names >= {1, 2, 3, 4}
 
 
 def test_a_session_ends_after_an_hour_unused():
@@ -310,7 +310,7 @@ def test_all_windows_together_are_bounded(level, oldest_lvcs):
         rig.apply(CreateSpaceOp(name))
     for name in "aabbcc":
         rig.apply(Tx(name, [(0, b"x" * 600)]), Tx(name, [(0, b"x" * 600)]))
-    book = rig.machine.registry.book
+    book = rig.machine.registry.undo_book
     assert book.bytes <= 3000
     assert book.bytes == sum(window.bytes for window in book.windows.values())
     assert [rig.machine.space(name).undo_from_lvc for name in "abc"] == oldest_lvcs
@@ -331,7 +331,7 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
     rig.apply(RollbackOp("large", snapshot="1"))
     assert rig.machine.space("large").undo_from_lvc == 0
     rig.apply(RollbackOp("larger", snapshot="1"))
-    book = rig.machine.registry.book
+    book = rig.machine.registry.undo_book
     assert book.retained_bytes <= 400_000
     assert [rig.machine.space(name).undo_from_lvc for name in ("room", "large", "larger")] == [0, 3, 0]
     rig.apply(DeleteSpaceOp("larger"), PurgeOp())
@@ -356,13 +356,13 @@ def test_eviction_for_a_large_undo_record_proceeds_incrementally(monkeypatch, st
         steps: list[int] = []
         rig.apply_raw(encode_command([Tx("b", [], stage="up", stage_parts=1)], stamp_ms=2000, wall_ms=0), steps)
         assert len(steps) > 2
-        assert rig.machine.registry.book.bytes <= 20_000
+        assert rig.machine.registry.undo_book.bytes <= 20_000
     else:
         rig.apply(Tx("b", [(0, b"y" * 19_000)]))
         assert len(rig.machine.registry.by_name["a"].window) == records - 9, "the tenth was a record of b"
         for _ in range(10):
             rig.apply(Tx("b", [(0, b"z")]))
-        assert rig.machine.registry.book.bytes <= 20_000
+        assert rig.machine.registry.undo_book.bytes <= 20_000
 
 
 def test_purged_spaces_leave_nothing_in_the_eviction_queue():
@@ -370,7 +370,7 @@ def test_purged_spaces_leave_nothing_in_the_eviction_queue():
     rig.apply(CreateSpaceOp("stays"), Tx("stays", [(0, b"x")]))
     for _ in range(50):
         rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), DeleteSpaceOp("a"), PurgeOp())
-    assert len(rig.machine.registry.book._queue.outdated) == 1
+    assert len(rig.machine.registry.undo_book._queue.outdated) == 1
 
 
 def test_dead_records_are_released_from_the_undo_log():

@@ -356,7 +356,7 @@ async def test_missing_or_mismatched_space_is_rejected(room: Room, store: lastgo
 def test_rejected_space_releases_the_directory_lock(url: str, tmp_path: Path, kind: Any) -> None:
     with lastgood.sync.connect(url) as store, pytest.raises(ValueError, match="8192"):
         space = store.space("wide", create=True, page_size=8192)
-        kind(space if kind is SyncArena else space._twin, PAGE, path=str(tmp_path / "arena"), tracking="compare")
+        kind(space if kind is SyncArena else space._wrapped, PAGE, path=str(tmp_path / "arena"), tracking="compare")
     Arena(None, PAGE, path=str(tmp_path / "arena"), tracking="compare").close()
 
 

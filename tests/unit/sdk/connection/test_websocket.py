@@ -84,7 +84,7 @@ def test_all_messages_are_delivered_once_and_in_order(
         return False
 
     tested = Frames(reader.feed, masked if from_client else None)
-    tested.take = take
+    tested.on_message = take
     while raw:
         cut = cuts.pop() if cuts else len(raw)
         tested.feed(raw[:cut], at_once=data.draw(st.booleans()))
@@ -93,7 +93,7 @@ def test_all_messages_are_delivered_once_and_in_order(
             kind, payload = reader.waiting.popleft()
             (between if kind in (PING, PONG) else received).append((kind, payload))
             if kind in (BINARY, TEXT, 0x80):  # a whole message
-                tested.caught_up()
+                tested.on_aiohttp_delivery()
     received += [row for row in reader.waiting if row[0] not in (PING, PONG)]
     assert reader.raw == b""
     assert received == expected

@@ -208,10 +208,10 @@ class Outage:
     """Makes writes fail as they do when no node answers, and counts them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.tries, self.is_over, tx = 0, False, lastgood.Space.tx
+        self.tries, self.has_open_update, tx = 0, False, lastgood.Space.tx
 
         def fail(*args: Any, **named: Any) -> Any:
-            if self.is_over:
+            if self.has_open_update:
                 return tx(*args, **named)
             self.tries += 1
             raise lastgood.Unavailable("no node answers")
@@ -250,7 +250,7 @@ async def test_host_and_room_agree_after_an_outage_during_confirmation(
             elif end == "is cancelled":
                 swapping.cancel()
                 await asyncio.wait({swapping})
-            outage.is_over = True
+            outage.has_open_update = True
             await asyncio.wait({swapping})
             assert host.version == ("v2" if stays else "v1")
             await host.call("buy", 1)

@@ -245,7 +245,7 @@ async def test_ticks_continue_while_saves_fail(
 
     async with made(tmp_path, room, save_every_s=0.001) as host:
         with monkeypatch.context() as broken:
-            broken.setattr(type(room._saving), "save", refuse)
+            broken.setattr(type(room._state_saver), "save", refuse)
             while host.health.save_error is None:
                 await host.tick()
             assert "no room" in host.health.save_error

@@ -9,7 +9,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.backups import restoring
-from lastgood_server.tools.backups.begin import Begun, begin
+from lastgood_server.tools.backups.begin import PendingBackup, begin
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.sources import Pages
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -55,4 +55,4 @@ async def test_snapshots_are_pinned_before_backups_are_announced() -> None:
             await store.space(name, create=True)
         begun = await begin(store, Repository(Slow({}, random.Random(1))), ["a", "b", "c"], full_every=30)
     await node.stop()
-    assert [type(one) for one in begun.values()] == [Begun] * 3
+    assert [type(one) for one in begun.values()] == [PendingBackup] * 3

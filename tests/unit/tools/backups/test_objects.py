@@ -17,10 +17,10 @@ import pytest
 from aiohttp import web
 
 from lastgood_server.tools.backups.objects import (
-    FolderObjects,
+    DirectoryStorage,
     NoObject,
     ObjectExists,
-    Objects,
+    ObjectStorage,
     ObjectTooLarge,
     StorageFailed,
 )
@@ -61,19 +61,19 @@ def bucket(server: BucketServer, *, retry_s: float = 5.0) -> S3:
 
 
 @pytest.fixture(params=["folder", "bucket"])
-async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Objects]:
-    made: Objects = FolderObjects(str(tmp_path / "deep" / "er"))
+async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ObjectStorage]:
+    made: ObjectStorage = DirectoryStorage(str(tmp_path / "deep" / "er"))
     if request.param == "bucket":
         made = bucket(request.getfixturevalue("server"))
     yield made
     await made.close()
 
 
-async def names(objects: Objects, prefix: str) -> list[tuple[str, int]]:
+async def names(objects: ObjectStorage, prefix: str) -> list[tuple[str, int]]:
     return [tuple(one) async for one in objects.find(prefix)]
 
 
-async def test_objects_can_be_stored_read_listed_and_deleted(objects: Objects) -> None:
+async def test_objects_can_be_stored_read_listed_and_deleted(objects: ObjectStorage) -> None:
     assert await names(objects, "") == []
     with pytest.raises(NoObject):
         await objects.get("a/b")
@@ -92,7 +92,7 @@ async def test_objects_can_be_stored_read_listed_and_deleted(objects: Objects) -
     assert await names(objects, "a/") == [("a/b", 5)]
 
 
-async def test_only_one_concurrent_create_succeeds(objects: Objects) -> None:
+async def test_only_one_concurrent_create_succeeds(objects: ObjectStorage) -> None:
     told = await asyncio.gather(*(objects.create("a/b", b"%d" % who) for who in range(8)), return_exceptions=True)
     assert [type(one) for one in told if one is not None] == [ObjectExists] * 7
     assert await objects.get("a/b") == b"%d" % told.index(None)
@@ -112,7 +112,7 @@ async def test_create_works_without_conditional_writes_or_hard_links(
         raise PermissionError("no links here")
 
     monkeypatch.setattr("os.link", no_link)
-    folder = FolderObjects(str(tmp_path))
+    folder = DirectoryStorage(str(tmp_path))
     await folder.create("a", b"x")
     with pytest.raises(ObjectExists):
         await folder.create("a", b"y")
@@ -129,7 +129,7 @@ async def test_create_is_retried_after_a_conflict_response(server: BucketServer)
 
 @pytest.mark.parametrize(("name", "limit"), [("large", "OBJECT_BYTES_MAX"), ("runs/a/large", "RUN_BYTES_MAX")])
 async def test_the_size_limit_is_the_same_for_writing_and_reading(
-    objects: Objects, monkeypatch: pytest.MonkeyPatch, name: str, limit: str
+    objects: ObjectStorage, monkeypatch: pytest.MonkeyPatch, name: str, limit: str
 ) -> None:
     monkeypatch.setattr(f"lastgood_server.tools.backups.objects.{limit}", 5000)
     await objects.put(name, bytes(5000))
@@ -143,7 +143,7 @@ async def test_the_size_limit_is_the_same_for_writing_and_reading(
 
 
 async def test_object_names_cannot_escape_the_directory(tmp_path: Path) -> None:
-    folder = FolderObjects(str(tmp_path))
+    folder = DirectoryStorage(str(tmp_path))
     for name in ("../x", "a/../../x", "", "a//b", "/etc/x"):
         with pytest.raises(StorageFailed):
             await folder.put(name, b"x")
@@ -154,7 +154,7 @@ def rights(root: Path) -> dict[str, str]:
 
 
 async def test_new_repository_is_private_to_its_owner(tmp_path: Path) -> None:
-    folder = FolderObjects(str(tmp_path / "new" / "repository"))
+    folder = DirectoryStorage(str(tmp_path / "new" / "repository"))
     await folder.put("spaces/a/1", b"x")
     await folder.create("runs/1", b"x")
     folders = ("new", "new/repository", "new/repository/spaces", "new/repository/spaces/a", "new/repository/runs")
@@ -167,7 +167,7 @@ async def test_new_files_inherit_the_group_access_of_the_repository(tmp_path: Pa
     (tmp_path / "spaces").chmod(0o775)
     before = os.umask(0o002)
     try:
-        await FolderObjects(str(tmp_path)).put("doomed/a/1", b"x")
+        await DirectoryStorage(str(tmp_path)).put("doomed/a/1", b"x")
     finally:
         os.umask(before)
     assert rights(tmp_path) == {"spaces": "775", "doomed": "770", "doomed/a": "770", "doomed/a/1": "660"}
@@ -175,12 +175,12 @@ async def test_new_files_inherit_the_group_access_of_the_repository(tmp_path: Pa
 
 async def test_staging_files_are_not_listed(tmp_path: Path) -> None:
     (tmp_path / ".staged-0011").write_bytes(b"half")
-    assert await names(FolderObjects(str(tmp_path)), "") == []
+    assert await names(DirectoryStorage(str(tmp_path)), "") == []
 
 
 async def test_listing_an_unreadable_directory_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk that fails, a server that is away, somebody else's files."""
-    folder = FolderObjects(str(tmp_path))
+    folder = DirectoryStorage(str(tmp_path))
     await folder.put("spaces/a/1/backup.json", b"x")
     await folder.put("spaces/a/2/backup.json", b"x")
     scan = os.scandir
@@ -198,7 +198,7 @@ async def test_listing_an_unreadable_directory_fails(tmp_path: Path, monkeypatch
 
 async def test_concurrent_writes_survive_the_removal_of_empty_directories(tmp_path: Path) -> None:
     """A folder goes with the last object in it, and comes back with the next one."""
-    folder = FolderObjects(str(tmp_path))
+    folder = DirectoryStorage(str(tmp_path))
 
     async def work(who: int) -> None:
         for _ in range(100):

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from lastgood_server.tools.backups.deleting import delete
-from lastgood_server.tools.backups.documents import Packed
+from lastgood_server.tools.backups.documents import PackedBackup
 from lastgood_server.tools.backups.pack_format import Content, decode_pack, encode_pack, seal_section
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retiring import retire
-from lastgood_server.tools.backups.unpacking import content_of
+from lastgood_server.tools.backups.unpacking import read_packed_content
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.tiers import slow_after
 from tests.unit.tools.streams.memory_repository import NOW, Killed, Memory, backup, identity
@@ -28,7 +28,7 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "streams" / "pack.bin"
 def item(space, number):
     data = f"{space} in run {number}".encode()
     facts = asdict(backup(number, None)) | {"space": space, "size": len(data), "cluster": "one", "max_pages": 7}
-    return Packed(**facts), Content({"ring": 4, "ttl_s": None}, data)
+    return PackedBackup(**facts), Content({"ring": 4, "ttl_s": None}, data)
 
 
 def test_golden_pack_is_decoded():
@@ -116,8 +116,8 @@ async def retire_concurrently(seed):
 
     async def read(space):
         repository = await client()
-        backups = (await repository.whole_shelf(space)).backups
-        contents = [await content_of(repository, backup) for backup in backups]
+        backups = (await repository.list_all_backups(space)).backups
+        contents = [await read_packed_content(repository, backup) for backup in backups]
         assert contents == [item(space, number)[1] for number in (1, 2)], f"seed {seed}"
 
     async def erase():

@@ -11,22 +11,22 @@ import pytest
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups import parts
 from lastgood_server.tools.streams.format import DamagedStream, StreamHead
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
+from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream
 from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import OtherStream
 from tests.unit.tools.streams.memory_repository import Memory
 from tests.unit.tools.streams.sample_streams import frames, head, taken
 
 
-def outgoing(of: StreamHead) -> Outgoing:
-    return Outgoing(None, None, of, PageSet(), ByteCounter())
+def outgoing(of: StreamHead) -> OutgoingStream:
+    return OutgoingStream(None, None, of, PageSet(), ByteCounter())
 
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_concurrent_uploads_of_different_streams_do_not_mix(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One is there whole, and the other says why it isn't. Both would have said that they are there."""
 
-    async def encoded(of: Outgoing, _codec: PageCodec, first: int) -> AsyncIterator[tuple[int, bytes]]:
+    async def encoded(of: OutgoingStream, _codec: PageCodec, first: int) -> AsyncIterator[tuple[int, bytes]]:
         for number, frame in enumerate(frames(of.head)[1:-1]):
             if number >= first:
                 yield number, frame

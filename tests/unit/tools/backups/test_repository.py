@@ -15,18 +15,18 @@ import lastgood
 from lastgood_server.tools.backups.begin import keep_intent_alive
 from lastgood_server.tools.backups.documents import (
     VERSION,
-    Doom,
+    DeletionMark,
     NoBackup,
     SeveralSpaces,
     backup_id,
     life_number,
-    moment_of,
+    parse_utc_time,
     rfc3339,
     seal_document,
 )
-from lastgood_server.tools.backups.objects import FolderObjects
+from lastgood_server.tools.backups.objects import DirectoryStorage
 from lastgood_server.tools.backups.repository import ABANDONED_AFTER, UPLOAD_DURATION_MAX, Repository
-from lastgood_server.tools.backups.retention import Keep
+from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.tiers import slow_after
 from tests.unit.tools.streams.memory_repository import (
@@ -68,7 +68,7 @@ async def test_concurrent_backups_and_pruning_leave_chains_intact(block: int) ->
         clients = [Repository(Memory(kept, random.Random(chance.random()))) for _ in range(4)]
         await asyncio.gather(
             build(clients[0], count), clients[1].prune(SPACE, LAST, NOW),
-            build(clients[2], count + 1), clients[3].prune(SPACE, Keep(last=chance.randrange(1, 4)), NOW),
+            build(clients[2], count + 1), clients[3].prune(SPACE, RetentionRules(last=chance.randrange(1, 4)), NOW),
         )  # fmt: skip
         backups = await intact(kept)
         assert identity(count + 1) in {one.id for one in backups}, f"seed {seed}"
@@ -157,7 +157,7 @@ async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> Non
     first, second = f"{one.prefix}part-00000000", f"{one.prefix}part-00000001"
     assert await repository.begin(intent(2, 1))
     await repository.objects.put(first, b"x")
-    assert await repository.prune(SPACE, Keep(), NOW + ABANDONED_AFTER + timedelta(days=1)) == []
+    assert await repository.prune(SPACE, RetentionRules(), NOW + ABANDONED_AFTER + timedelta(days=1)) == []
     assert set(kept) == before
     await repository.objects.put(second, b"x")
     with pytest.raises(NoBackup, match=first):
@@ -167,7 +167,7 @@ async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> Non
     await repository.objects.put(first, b"x")
     deleting = Halting(kept, "delete spaces/")
     ahead = NOW + ABANDONED_AFTER + timedelta(days=1)
-    gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, Keep(), ahead))
+    gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, RetentionRules(), ahead))
     await deleting.reached.wait()
     with pytest.raises(NoBackup, match="run the command again"):
         await repository.commit(one, {first, second})
@@ -185,7 +185,7 @@ async def test_each_backup_document_is_read_only_once(monkeypatch: pytest.Monkey
     monkeypatch.setattr(objects, "get", lambda name: read.append(name) or get(name))
     repository = Repository(objects)
     await build(repository, 8)
-    await repository.prune(SPACE, Keep(last=2), NOW)
+    await repository.prune(SPACE, RetentionRules(last=2), NOW)
     assert len(await repository.backups("a")) == len(await intact(kept)) < 9  # what was deleted is not remembered
     documents = [name for name in read if name.endswith("/backup.json")]
     assert len(documents) == len(set(documents)) == 9
@@ -197,14 +197,14 @@ async def test_refreshed_intent_does_not_expire() -> None:
     days = iter(range(1000))
     assert await repository.begin(intent(0, None))
     async with keep_intent_alive(repository, intent(0, None), lambda: NOW + timedelta(days=next(days)), every_s=0):
-        while moment_of((await repository.intents("a"))[0].begun) < NOW + 2 * ABANDONED_AFTER:
+        while parse_utc_time((await repository.intents("a"))[0].begun) < NOW + 2 * ABANDONED_AFTER:
             pass
-    await repository.prune(SPACE, Keep(), NOW + 2 * ABANDONED_AFTER)
+    await repository.prune(SPACE, RetentionRules(), NOW + 2 * ABANDONED_AFTER)
     assert len(await repository.intents("a")) == 1
 
 
 async def test_old_staging_files_are_removed(tmp_path: Path) -> None:
-    repository = Repository(FolderObjects(str(tmp_path)))
+    repository = Repository(DirectoryStorage(str(tmp_path)))
     await store(repository, backup(0, None))
     now = datetime.now(UTC)
     old, new = now - UPLOAD_DURATION_MAX - timedelta(hours=1), now - UPLOAD_DURATION_MAX + timedelta(hours=1)
@@ -214,11 +214,11 @@ async def test_old_staging_files_are_removed(tmp_path: Path) -> None:
         for name, at in ((".staged-old", old), (".staged-new", new)):
             (tmp_path / folder / name).write_bytes(b"half")
             os.utime(tmp_path / folder / name, (at.timestamp(), at.timestamp()))
-    await repository.prune(SPACE, Keep(), now)
+    await repository.prune(SPACE, RetentionRules(), now)
     assert {str(path.relative_to(tmp_path)) for path in tmp_path.rglob(".staged-*")} == {
         f"{folder}/.staged-new" for folder in folders
     }
-    await repository.prune(SPACE, Keep(), now + UPLOAD_DURATION_MAX)
+    await repository.prune(SPACE, RetentionRules(), now + UPLOAD_DURATION_MAX)
     assert [path.name for path in (tmp_path / "spaces" / "a").iterdir()] == [identity(0)]
     assert len(await repository.backups("a")) == 1
 
@@ -250,7 +250,7 @@ async def test_deletion_mark_survives_a_concurrent_deletion(ends_first: bool) ->
 async def test_backup_cannot_begin_on_a_marked_or_missing_base() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
-    mark = Doom(version=VERSION, id=identity(99), space="a", ids=[identity(0)], begun=rfc3339(NOW))
+    mark = DeletionMark(version=VERSION, id=identity(99), space="a", ids=[identity(0)], begun=rfc3339(NOW))
     await repository.objects.put(f"doomed/a/{mark.id}.json", seal_document(msgspec.json.encode(mark)))
     assert not await repository.begin(intent(3, 2))
     assert not await repository.begin(intent(3, 77))
@@ -270,7 +270,7 @@ async def test_foreign_and_corrupt_documents_are_reported() -> None:
         (seal_document(msgspec.json.encode(msgspec.structs.replace(one, space="b"))), DamagedStream),
     ):
         repository = Repository(Memory({f"{one.prefix}backup.json": raw}, random.Random(1)))
-        backups, damaged = await repository.shelf("a")
+        backups, damaged = await repository.list_standalone_backups("a")
         assert backups == [] and type(damaged[one.id]) is kind
         with pytest.raises(DamagedStream):
             await repository.backup("a", None)
@@ -281,7 +281,7 @@ async def test_corrupt_backup_blocks_pruning_but_does_not_hide_others() -> None:
     repository = Repository(Memory(kept, random.Random(1)))
     name = f"{backup(1, 0).prefix}backup.json"
     whole, kept[name] = kept[name], b"rotten"
-    backups, damaged = await repository.shelf("a")
+    backups, damaged = await repository.list_standalone_backups("a")
     assert [one.snapshot for one in backups] == [0, 2, 3, 4, 5] and list(damaged) == [identity(1)]
     assert await repository.backup("a", None) == backups[-1]
     assert await repository.backup("a", identity(0)) == backups[0]
@@ -289,7 +289,7 @@ async def test_corrupt_backup_blocks_pruning_but_does_not_hide_others() -> None:
     with pytest.raises(DamagedStream, match=identity(1)):
         await repository.prune(SPACE, LAST, NOW)
     assert kept == before
-    assert await repository.prune(SPACE, Keep(last=5), NOW) == []  # there was nothing to delete
+    assert await repository.prune(SPACE, RetentionRules(last=5), NOW) == []  # there was nothing to delete
     kept[name] = whole
     # An intent that can't be read may build on any as well.
     kept[f"intents/a/{identity(9)}.json"] = b"rotten"
@@ -318,4 +318,4 @@ async def test_missing_base_is_reported() -> None:
 @pytest.mark.parametrize("text", ["", "yesterday", "0001-01-01T00:00:00+23:59", "2026-13-01T00:00:00Z"])
 def test_invalid_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(DamagedStream, match="not a valid time"):
-        moment_of(text)
+        parse_utc_time(text)

@@ -27,7 +27,7 @@ NEW, ONE, TWO = Owner("new", "k0"), Owner("one", "k1"), Owner("two", "k2")
 
 
 async def consistent(*arguments) -> dict[str, str]:
-    return (await runs.consistent(*arguments)).backups
+    return (await runs.select_restore_point(*arguments)).backups
 
 
 async def note(
@@ -106,7 +106,7 @@ async def test_only_an_unrestored_earlier_cluster_of_the_same_name_counts_as_los
     repository = Repository(Memory({}, random.Random(1)))
     await note(repository, cluster, "", 2, dict.fromkeys("abc", "old"), key="k9")
     await note(repository, "one", "", 4, dict.fromkeys(existing, "new"), key="k1")
-    moment = await runs.consistent(repository, "", None, ONE)
+    moment = await runs.select_restore_point(repository, "", None, ONE)
     spaces = [Origin(name, 1, at(created_hour).isoformat()) for name in existing]
-    assert [run.cluster_key for run in moment.foreign] == ["k9"]
+    assert [run.cluster_key for run in moment.foreign_runs] == ["k9"]
     assert (runs.unrestored_predecessor(moment, "", spaces) is not None) == is_reported

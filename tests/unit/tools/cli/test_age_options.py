@@ -3,8 +3,8 @@
 import click
 import pytest
 
+from lastgood_server.tools.cli.argument_types import AGE, Duration
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.refs import AGE, Duration
 
 COMMANDS = [
     "backup run repo --keep-deleted",

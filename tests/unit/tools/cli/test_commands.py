@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 import pytest
 
+from lastgood_server.tools.cli.argument_types import TIME, Duration
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.output import size_text
-from lastgood_server.tools.cli.refs import TIME, Duration
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.tools.cli.conftest import Run
 

@@ -16,7 +16,7 @@ COMPLETE = {"state": "complete"}
 @pytest.fixture
 def reports(cluster, monkeypatch):
     """`reports(histories)` makes n2 report these in turn. n1 can be removed unless n2 is copying."""
-    monkeypatch.setattr(members, "LOOK_S", 0)
+    monkeypatch.setattr(members, "STATUS_POLL_INTERVAL_S", 0)
     status, new = cluster.op_getCluster(), {"id": "n2", "role": "follower", "reachable": True, "history": None}
 
     def remove(id, force=False):

@@ -18,9 +18,9 @@ import pytest
 from click.testing import CliRunner
 
 import lastgood
-from lastgood_server.tools.cli.client import Failure, past_guards
+from lastgood_server.tools.cli.client import Failure, retry_while_guarded
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.output import Output, announced, shell_word
+from lastgood_server.tools.cli.output import Output, announce_if_slow, shell_quote
 
 
 def test_control_characters_in_backup_names_are_escaped(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_escaped_json_is_printable_and_decodes_to_the_same_value(printed, as_jso
 
 
 def test_a_printed_command_can_be_pasted(printed) -> None:
-    command = printed(lambda: Output(as_json=False).say(f"printf '%s\\0' {' '.join(map(shell_word, ODD))}"))
+    command = printed(lambda: Output(as_json=False).say(f"printf '%s\\0' {' '.join(map(shell_quote, ODD))}"))
     assert command.count(b"\n") == 1
     assert subprocess.run(["bash"], input=command, capture_output=True).stdout.decode().split("\0") == [*ODD, ""]
 
@@ -66,7 +66,7 @@ def test_untrusted_text_cannot_add_output_lines(capsys: pytest.CaptureFixture[st
     out = Output(as_json=False)
     out.say(f"by {name}")
     out.line(None, f"by {name}")
-    out.facts([("by", name)])
+    out.labelled_values([("by", name)])
     out.table(["by"], [[name]])
     assert len(capsys.readouterr().out.splitlines()) == 5
     assert len(Failure(f"no player {name}").message.splitlines()) == 1
@@ -93,16 +93,16 @@ class Screen(io.StringIO):
 def test_slow_operation_is_announced_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = Screen(terminal=True)
     monkeypatch.setattr("sys.stderr", screen)
-    with announced("waiting for \x1b[31mn1", after_s=0):
+    with announce_if_slow("waiting for \x1b[31mn1", after_s=0):
         assert screen.written.wait(60)
     assert screen.getvalue() == "waiting for \\x1b[31mn1 …\n"
     pipe = Screen(terminal=False)
     monkeypatch.setattr("sys.stderr", pipe)
-    with announced("waiting", after_s=0):
+    with announce_if_slow("waiting", after_s=0):
         assert not pipe.written.wait(0.2)
     screen = Screen(terminal=True)
     monkeypatch.setattr("sys.stderr", screen)
-    with announced("waiting", after_s=3600):
+    with announce_if_slow("waiting", after_s=3600):
         pass
     assert screen.getvalue() == ""
 
@@ -155,7 +155,7 @@ async def test_request_blocked_by_an_update_is_retried_only_for_guards(
     store: Any = SimpleNamespace(updates=SimpleNamespace(get=get))
     if asked == 1:
         with pytest.raises(lastgood.UpdateInProgress):
-            await past_guards(store, rollback)
+            await retry_while_guarded(store, rollback)
     else:
-        assert await past_guards(store, rollback) == "went back"
+        assert await retry_while_guarded(store, rollback) == "went back"
     assert times == asked

@@ -165,9 +165,9 @@ def test_dump_recreates_the_same_database(db: apsw.Connection, run: Run) -> None
 
 
 def _bytes(db: apsw.Connection, query: str) -> list[tuple[object, ...]]:
-    from lastgood.sqlite.texts import answer
+    from lastgood.sqlite.texts import run_statement
 
-    rows = answer(db, query).rows
+    rows = run_statement(db, query).rows
     return [
         tuple(one.encode("utf-8", "surrogateescape") if isinstance(one, str) else one for one in row) for row in rows
     ]

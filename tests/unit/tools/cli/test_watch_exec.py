@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lastgood_server.tools.cli.edge import FailoverClient, Job, Watcher
+from lastgood_server.tools.cli.watch_exec import FailoverClient, Watcher, WatchOptions
 
 SPACE = {"uid": 1, "lvc": 2, "epoch": 1, "size": 3, "state": "active"}
 DATA = {"/data": (b"new", '"1-1-2"'), "/snapshots/7/data": (b"old", '"root"')}
@@ -33,7 +33,9 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 def watcher(folder: Path, script: str) -> Watcher:
     """Makes a watcher that repeats a failed command at once. The script gets the folder as $0, and the file as $1."""
-    return Watcher(Job("room", ["sh", "-c", script, str(folder)], [], None, None, 1, 0, False, False), str(folder))
+    return Watcher(
+        WatchOptions("room", ["sh", "-c", script, str(folder)], [], None, None, 1, 0, False, False), str(folder)
+    )
 
 
 def test_watcher_delivers_the_state_from_before_an_open_bulk_update(answers: dict[str, Any], tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from datetime import UTC, datetime, timedelta
 from lastgood_server.tools.backups.documents import VERSION, Backup, Intent, Origin, rfc3339
 from lastgood_server.tools.backups.objects import NoObject, ObjectExists, ObjectInfo
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.backups.retention import Keep
+from lastgood_server.tools.backups.retention import RetentionRules
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
-LAST = Keep(last=1)
+LAST = RetentionRules(last=1)
 SPACE = Origin("a", 1, "then")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.tools.backups import digest_tables
 from lastgood_server.tools.backups.digest_tables import decode_table, encode_table, put_tables, stored_rows
-from lastgood_server.tools.backups.objects import FolderObjects, NoObject
+from lastgood_server.tools.backups.objects import DirectoryStorage, NoObject
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams"
@@ -37,7 +37,7 @@ def test_corrupt_table_is_rejected() -> None:
 
 async def test_large_table_is_split_into_several_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest_tables, "ROWS_MAX", 4)
-    folder = FolderObjects(str(tmp_path))
+    folder = DirectoryStorage(str(tmp_path))
     whole = {leaf: bytes([leaf]) * 4096 for leaf in range(1, 22, 2)}
 
     async def batches():

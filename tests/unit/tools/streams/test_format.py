@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.cluster.transfer.compression import unpack
-from lastgood_server.cluster.transfer.frames import Damaged, PageCodec
+from lastgood_server.cluster.transfer.compression import decompress_body
+from lastgood_server.cluster.transfer.frames import InvalidTransferData, PageCodec
 from lastgood_server.tools.streams.format import (
     BODY_BYTES_MAX,
     FRAME,
     FRAME_BYTES,
-    CutStream,
     DamagedStream,
     EndFrame,
     NewerStream,
     PageFrame,
     StreamDecoder,
     StreamHead,
+    TruncatedStream,
     decode_frame_head,
     encode_end,
     encode_head,
@@ -45,7 +45,7 @@ def test_stream_round_trips(codec: PageCodec, page_size: int) -> None:
     assert len(pages(raw)) == of.pages
     assert pages(raw) == pages(b"".join(frames(of, gaps=True)))
     if codec is not PageCodec.RAW:
-        assert len(raw) < of.bytes_in_all / 4
+        assert len(raw) < of.total_bytes / 4
 
 
 def test_uncompressed_stream_matches_the_golden_file() -> None:
@@ -82,7 +82,7 @@ def test_truncation_is_detected_at_any_offset() -> None:
         decoder = StreamDecoder()
         if stop in ends:
             continue
-        with pytest.raises(CutStream):
+        with pytest.raises(TruncatedStream):
             for frame, body in split_frames(raw[:stop]):
                 decoder.take(frame, body)
         assert not decoder.ended
@@ -145,8 +145,8 @@ def test_decompression_bomb_is_rejected(codec: PageCodec) -> None:
         packed = lz4.block.compress(huge, store_size=False)
     else:
         packed = zstandard.ZstdCompressor(level=3).compress(huge)
-    with pytest.raises(Damaged):
-        unpack(packed, codec, 4096)
+    with pytest.raises(InvalidTransferData):
+        decompress_body(packed, codec, 4096)
 
 
 def test_invalid_headers_are_rejected() -> None:

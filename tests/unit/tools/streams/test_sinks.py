@@ -6,15 +6,15 @@ import os
 from pathlib import Path
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.streams.outgoing import ByteCounter, Outgoing
+from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream
 from lastgood_server.tools.streams.page_selection import PageSet
 from lastgood_server.tools.streams.sinks import write_file
 from tests.unit.tools.streams.sample_streams import frames, head
 
 
-def empty() -> Outgoing:
+def empty() -> OutgoingStream:
     """A snapshot without pages, for which no cluster is asked."""
-    return Outgoing(None, None, head(0), PageSet(), ByteCounter())
+    return OutgoingStream(None, None, head(0), PageSet(), ByteCounter())
 
 
 async def test_named_pipe_is_written_without_being_replaced(tmp_path: Path) -> None:

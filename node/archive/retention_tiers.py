@@ -19,10 +19,10 @@ TIERS: Final = range(4)  # 0: each change or second, 1: minutes, 2: hours, 3: da
 MINUTE_TIER: Final = TIERS[1]
 DAY_TIER: Final = TIERS[-1]
 SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # the time between two states in each tier
-KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # the retention of each tier
-# Changes and seconds that are older than KEPT_MS[0] are *extra detail*, which occupies only spare space. By default, it
-# is retained up to this age.
-CHANGES_MS: Final = 7 * DAY_MS
+TIER_RETENTION_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # the retention of each tier
+# Changes and seconds that are older than TIER_RETENTION_MS[0] are *extra detail*, which occupies only spare space. By
+# default, it is retained up to this age.
+DEFAULT_DETAIL_RETENTION_MS: Final = 7 * DAY_MS
 DETAIL_TIERS: Final = (IMAGES_TIER, TIERS[0])
 RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
 # Why retention is shorter than configured; see docs/history.md.
@@ -33,10 +33,10 @@ Reason = Literal[
 BATCH_BYTES: Final = 128 << 10  # thinned at a time
 
 
-class Fate(Enum):
+class SpaceLifecycle(Enum):
     """The status of a space whose history is in the archive."""
 
-    LIVING = 1
+    EXISTING = 1
     DELETED = 2  # deleted, but can still be restored
     PURGED = 3  # deleted permanently
 
@@ -62,7 +62,7 @@ class ThinningRule(NamedTuple):
     is_extra: bool = False  # these rows have not expired, but are extra detail whose disk space is needed
 
 
-class Batch(NamedTuple):
+class ThinningBatch(NamedTuple):
     """The oldest rows that match a rule. `keys` holds their IDs, and `until_ms` is the time of the first."""
 
     rule: ThinningRule
@@ -80,10 +80,10 @@ class ThinnableFile(Protocol):
 
     def usage(self, tier: int) -> TierUsage: ...
 
-    def oldest_batch(self, rule: ThinningRule) -> Batch | None:
+    def oldest_batch(self, rule: ThinningRule) -> ThinningBatch | None:
         """Returns the next batch, or None if no rows match the rule."""
 
-    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         """Thins a batch, so that `oldest_batch` does not return it again.
 
         Returns the time up to which an existing space has lost states, or 0 if none has.

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from lastgood_server.cluster.consensus.replica import PeerStatus
 from lastgood_server.wal.journal import RaftJournal
 
-PATIENCE_S: Final = 30.0  # A follower may stall for this long, which is enough for a restart.
+FOLLOWER_STALL_S: Final = 30.0  # A follower may stall for this long, which is enough for a restart.
 
 
 class FollowerNeed(NamedTuple):
@@ -42,7 +42,7 @@ class JournalRetention:
         journal = self._journal
         needs = {peer.id: self._need_of(peer, peer.id in receivers, now) for peer in followers}
         self._needs = {
-            peer_id: need for peer_id, need in needs.items() if need and now - need.progressed_at < PATIENCE_S
+            peer_id: need for peer_id, need in needs.items() if need and now - need.progressed_at < FOLLOWER_STALL_S
         }
         excess_bytes = max(0, journal.bytes_allocated - journal.config.bytes_max)
         if spare_bytes <= excess_bytes:
@@ -59,7 +59,7 @@ class JournalRetention:
                 return None
             return FollowerNeed(match_index, now) if match_index > previous.first_index else previous
 
-        status = peer.news
+        status = peer.follower_status
         transfer = None if status is None else status.copy
         if status is not None and transfer is not None and status.copy_is_stuck:
             # A wait for disk space is likely to be long, whereas reconnecting may succeed soon.

@@ -63,7 +63,7 @@ class DataLock:
             self._fd = -1
 
 
-def holder(directory: str | os.PathLike[str]) -> int | None:
+def lock_holder_pid(directory: str | os.PathLike[str]) -> int | None:
     """Returns the pid of the process that has locked a data directory, or None. It does not acquire the lock."""
     path = Path(directory).resolve()
     if str(path) in _locked_directories:
@@ -83,7 +83,7 @@ def holder(directory: str | os.PathLike[str]) -> int | None:
         os.close(fd)
 
 
-def started_with(config: Path) -> int | None:
+def pid_started_with(config: Path) -> int | None:
     """Finds the process whose last arguments are `--config` and that file. Returns its pid, or None."""
     for pid in process_ids():
         with suppress(OSError):  # the process has ended meanwhile, or names another file

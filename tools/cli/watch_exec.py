@@ -39,7 +39,7 @@ RETRYABLE_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
 REDIRECT_STATUSES: Final = frozenset({307, 421})
 
 
-class Job(NamedTuple):
+class WatchOptions(NamedTuple):
     """The options of `lastgood watch`. The token and CA files are reread for each connection, to allow rotation."""
 
     space: str
@@ -110,7 +110,7 @@ class FailoverClient:
     It abandons a hung node but waits for a slow one, following the policy in `lastgood/connection/liveness.py`.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: WatchOptions) -> None:
         self._job = job
         self._urls = job.endpoints
         self._url_index = 0
@@ -175,7 +175,7 @@ class FailoverClient:
         return self._urls[self._url_index % len(self._urls)]
 
     def _may_contact(self, url: str) -> bool:
-        """Without TLS, a token may be sent only to hosts that the user specified, as in the SDK's `may_get_token`."""
+        """Without TLS, a token may be sent only to hosts that the user specified (see `may_receive_token`)."""
         configured_hosts = {urlsplit(endpoint).hostname for endpoint in self._job.endpoints}
         return self._job.token_file is None or url.startswith("https:") or urlsplit(url).hostname in configured_hosts
 
@@ -252,7 +252,7 @@ class PartialDownload(NamedTuple):
 class Watcher:
     """Keeps the newest state in a file, and runs the command until it has succeeded with that state."""
 
-    def __init__(self, job: Job, directory: str) -> None:
+    def __init__(self, job: WatchOptions, directory: str) -> None:
         self._job = job
         self._path = os.path.join(directory, job.space)
         self._client = FailoverClient(job)
@@ -398,7 +398,7 @@ def print_line(text: str, stream: IO[str] | None = None) -> None:
     print(text, file=stream or sys.stdout, flush=True)
 
 
-def watch(job: Job) -> None:
+def watch(job: WatchOptions) -> None:
     """Polls the space forever. A persistent problem is reported only once, because it may last for days."""
     reported_problem = ""
     with tempfile.TemporaryDirectory(prefix="lastgood-") as directory:
@@ -423,7 +423,7 @@ def watch(job: Job) -> None:
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
-        watch(Job(**json.loads(sys.argv[1])))
+        watch(WatchOptions(**json.loads(sys.argv[1])))
     except KeyboardInterrupt:
         pass
 

@@ -115,7 +115,7 @@ def explain_error(root: Any, name: str, error: BaseException, rejected_values: l
         match = find(root, name, lambda value: isinstance(value, int) and not INT_MIN <= value <= INT_MAX)
         if match is not None:
             path, number = match
-            return f"{path} is {shown(number)}, an integer outside {INT_MIN} … {INT_MAX}", path
+            return f"{path} is {format_integer(number)}, an integer outside {INT_MIN} … {INT_MAX}", path
     if isinstance(error, UnicodeEncodeError):
         path = _find_path(root, name, lambda value: isinstance(value, str) and not _is_encodable(value))
         return f"{path or name} is a string with lone surrogates, which UTF-8 cannot encode", path
@@ -130,7 +130,7 @@ def _find_path(root: Any, name: str, predicate: Callable[[Any], bool]) -> str | 
     return path
 
 
-def shown(number: int) -> str:
+def format_integer(number: int) -> str:
     """Formats an integer for a message: Python refuses to write more than 4300 digits."""
     return str(number) if number.bit_length() < 1000 else f"a number of {number.bit_length()} bits"
 

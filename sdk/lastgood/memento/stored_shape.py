@@ -15,7 +15,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
-from lastgood.memento.anything import READABLE, unpack_anything
+from lastgood.memento.anything import GENERIC_DECODERS, unpack_anything
 from lastgood.memento.fixed import rows_as_saved
 from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.mirrors import fields_of, instantiate
@@ -39,7 +39,7 @@ COLLECTION_TYPES: Final[dict[type, type]] = {
 CLASS_NODES: Final = (inspect.DataclassType, inspect.StructType)
 
 
-class Fields(dict[Any, Any]):
+class AttributeDict(dict[Any, Any]):
     """A map that may have been a dict or an object: `old["gold"]` and `old.gold` both work."""
 
     def __init__(self, *pairs: Any) -> None:
@@ -47,14 +47,14 @@ class Fields(dict[Any, Any]):
         self.__dict__ = self
 
 
-def as_saved(memento: Memento, codec: Codec[Any]) -> Any:
+def decode_as_saved(memento: Memento, codec: Codec[Any]) -> Any:
     """Decodes a memento with its stored fields. Where possible, each value gets the type that `codec` declares for it.
 
     Raises Incompatible or DamagedMemento.
     """
     if memento.kind is Kind.FIXED:
         return rows_as_saved(memento, codec)
-    if memento.kind not in READABLE:
+    if memento.kind not in GENERIC_DECODERS:
         return codec.unpack(memento)
     plain_data = unpack_anything(memento)
     if memento.fingerprint == NO_SCHEMA:
@@ -62,11 +62,11 @@ def as_saved(memento: Memento, codec: Codec[Any]) -> Any:
     return _StoredShapeDecoder(codec).read(plain_data, getattr(codec, "_root", None))
 
 
-def without_fields(value: Any) -> Any:
-    """Returns plain data with dicts in place of `Fields`."""
-    if isinstance(value, Fields) or type(value) is dict:
-        return {key: without_fields(child) for key, child in dict.items(value)}
-    return type(value)(map(without_fields, value)) if type(value) in (list, tuple) else value
+def to_plain_dicts(value: Any) -> Any:
+    """Returns plain data with dicts in place of `AttributeDict`."""
+    if isinstance(value, AttributeDict) or type(value) is dict:
+        return {key: to_plain_dicts(child) for key, child in dict.items(value)}
+    return type(value)(map(to_plain_dicts, value)) if type(value) in (list, tuple) else value
 
 
 class _StoredShapeDecoder:
@@ -122,7 +122,7 @@ class _StoredShapeDecoder:
                 current_field = fields.get(new_names.get(key, key))
                 values[name] = self.read(child, getattr(current_field, "type", None))
         if not isinstance(node, CLASS_NODES):
-            return values if fields else Fields(values)
+            return values if fields else AttributeDict(values)
 
         cls = self._originals_by_mirror.get(node.cls, node.cls)
         declared_names = {field.name for field in node.fields}
@@ -145,7 +145,7 @@ class _StoredShapeDecoder:
             try:
                 self._stand_in_classes[shape] = define_class(class_name, tuple(values))
             except TypeError:  # the stored value was a dict whose keys are not identifiers
-                return Fields(values)
+                return AttributeDict(values)
         return self._stand_in_classes[shape](**values)
 
 
