@@ -97,7 +97,7 @@ def run(
         except NamespaceError as error:
             click.echo(f"skipped: {scenario} needs separate namespaces: {error}", err=True)
             raise SystemExit(EXIT_SKIPPED) from error
-    if result is None and definition.rolling:
+    if result is None and definition.rolling:  # a scenario that is checked in pieces always saves its results
         result = Path("results") / f"{scenario}-{seed}"
     exit_on_sigterm()
     report = run_scenario(

@@ -32,7 +32,7 @@ from lastgood_server.tools.probe import cluster_view, fetch_json
 # not recover from a busy machine. A run reports the actual durations.
 RECOVERY_S_MAX = 60.0
 PARTITION_FAULTS = ("cut-off", "cut", "deaf", "mute", "chain", "ring", "flapping")  # timeline faults that `heal` ends
-# The first argument is recorded as the author of a command's changes.
+# `sys.argv[0]` is set because it is recorded as the author of a command's changes.
 CLI_COMMAND = (sys.executable, "-Pc", "import sys, lastgood_server; sys.argv[0] = 'lastgood'; lastgood_server.main()")
 FILL_SPACE = "chaos-fill"
 FILL_CHUNK_BYTES = 256 * 1024
@@ -67,7 +67,7 @@ class FaultDrill:
         result: Path | None = None,
     ) -> None:
         self.cluster = cluster
-        self.fabric = fabric
+        self.fabric = fabric  # the network between the nodes
         self.workload = workload
         self.machines_or_none = machines
         self.missing_capabilities = frozenset(missing)
@@ -75,7 +75,7 @@ class FaultDrill:
         self.check_history = check_history  # pauses the clients and checks their operations since the last call
         self.allowed_exits: set[str] = set()
         self.http_client = client
-        self.seconds = seconds
+        self.seconds = seconds  # the planned duration of the faults
         self.result_directory = result
         self.cli_command: Sequence[str] = CLI_COMMAND
         self.rng = random.Random(f"nemesis/{seed}")
@@ -202,7 +202,7 @@ class FaultDrill:
         return self.cluster.pid_of(node_id)
 
     async def view(self, node_id: str) -> dict[str, Any] | None:
-        """Returns this node's view of the cluster, or None if it does not respond."""
+        """Returns the cluster's status as this node reports it, or None if it does not respond."""
         url = self.cluster.node(node_id).http
         return await asyncio.to_thread(cluster_view, url, trust=self.cluster.trust(), timeout_s=1.0)
 

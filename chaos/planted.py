@@ -48,7 +48,7 @@ def _zero_marked_writes(raw: bytes | memoryview) -> bytes | memoryview:
 
 
 def wrong_page(patches: Patches) -> None:
-    """A snapshot transfer leaves a wrong last page in the filled space, with a matching checksum."""
+    """A snapshot transfer leaves a wrong last page in `FILL_SPACE`, with a matching checksum."""
     finish = Fetcher._finish
 
     def finish_and_corrupt(self: Fetcher, run: Any) -> None:

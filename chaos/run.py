@@ -1,5 +1,7 @@
-"""Runs one scenario: starts a cluster and its clients, injects the faults, waits for recovery and checks the
-results.
+"""Runs one scenario: starts a cluster and its clients, injects faults, waits for recovery and checks the results.
+
+The *fabric* is the network between the nodes. A *window* is one round of faults, after which a `rolling` scenario
+checks the new piece of the history (scenarios/nemesis.py).
 """
 
 from __future__ import annotations
@@ -90,9 +92,9 @@ class _RunContext:
     seconds: float
     report: Report
     history_path: Path
-    out: Callable[[str], None]
-    plant: str | None
-    may_end: set[str] = field(default_factory=set)  # nodes that an interrupted scenario had stopped
+    out: Callable[[str], None]  # prints a line
+    plant: str | None  # the name of a bug from planted.py
+    allowed_exits: set[str] = field(default_factory=set)  # nodes that an interrupted scenario had stopped
 
 
 def run_scenario(
@@ -245,7 +247,7 @@ async def _run_own_clients(context: _RunContext) -> None:
             await context.scenario.run(drill)
         finally:
             sampler_task.cancel()
-            context.may_end = drill.allowed_exits
+            context.allowed_exits = drill.allowed_exits
             append_to_file(context.history_path, workload.history.ops, origin=context.timeline.started)
             _add_findings(drill, context.report)
 
@@ -365,7 +367,7 @@ def _check_exits_and_save_logs(context: _RunContext) -> None:
     cluster = context.cluster
     result_directory = context.report.result
     for node_id in cluster.ids:
-        if cluster.pid_of(node_id) is None and node_id not in context.may_end:
+        if cluster.pid_of(node_id) is None and node_id not in context.allowed_exits:
             context.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
             context.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
     if result_directory is not None:

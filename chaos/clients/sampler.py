@@ -36,6 +36,7 @@ class Sampler:
         responses = await asyncio.gather(
             *(self._client.get(node, "/v1/cluster", timeout_s=REQUEST_TIMEOUT_S) for node in nodes)
         )
+        # A view is the status of the cluster as one node reports it.
         views = {
             node: response.body
             for node, response in zip(nodes, responses, strict=True)
@@ -47,7 +48,7 @@ class Sampler:
             view = views.get(node)
             own_status = next((row for row in view["nodes"] if row["id"] == node), None) if view else None
             rows[node] = {
-                "answers": view is not None,
+                "answers": view is not None,  # whether the node responded
                 "role": own_status["role"] if own_status else None,
                 "state": own_status["state"] if own_status else None,
                 "has_leader": view["leader"] is not None if view else None,

@@ -6,6 +6,9 @@ idempotency key, so that they can be retried after an unknown outcome.
 
 The workload is running, paused (no operation is in flight) or stopping. A client records its operations under a process
 ID, and takes a new one after an unknown outcome, because that operation may still take effect.
+
+A *register* is a fixed range of a space that holds one value (verdict/model.py). The history records an unknown outcome
+as `info`, and a refusal as `fail` (verdict/history.py).
 """
 
 from __future__ import annotations
@@ -37,14 +40,14 @@ class SpaceView:
     """The clients' last view of one space, which may be outdated."""
 
     name: str
-    registers: int
+    registers: int  # the number of registers
     start_values: tuple[int, ...] = ()
     start_lvc: int = 0
     start_epoch: int = 0
     lvc: int = 0
     epoch: int = 0
-    snapshots: deque[int] = field(default_factory=lambda: deque(maxlen=8))
-    pinned: list[int] = field(default_factory=list)
+    snapshots: deque[int] = field(default_factory=lambda: deque(maxlen=8))  # the IDs of the newest snapshots
+    pinned: list[int] = field(default_factory=list)  # the IDs of the pinned snapshots
 
 
 @dataclass(frozen=True)
@@ -54,9 +57,9 @@ class WorkloadShape:
     clients: int = 20
     readers: int = 1  # read-only clients per node, which never use another node
     spaces: int = 10
-    registers: int = 4  # per space; see verdict/model.py
+    registers: int = 4  # per space
     think_s: float = 0.03  # the mean pause between the operations of a client
-    op_deadline_s: float = 4.0
+    op_deadline_s: float = 4.0  # how long a change is retried
     hot_fraction: float = 0.5  # the fraction of operations that are restricted to the first two spaces
     idempotent_fraction: float = 0.5  # the fraction of changes that carry an idempotency key
     pad_bytes: int = 0  # padding in each write, to make the logs grow
@@ -92,9 +95,8 @@ class Workload:
         self._unpaused.set()
         self.acknowledged_at = clock()  # the time of the latest acknowledged write
         self.acknowledged_writes = 0  # the number of acknowledged writes
-        self.finished_ops: list[
-            tuple[str, str, float]
-        ] = []  # (kind, outcome, latency in seconds), drained by `Sampler`
+        # Each item is (kind, outcome, latency in seconds). `Sampler` drains the list.
+        self.finished_ops: list[tuple[str, str, float]] = []
 
     async def prepare(self) -> None:
         """Creates the spaces and reads their initial states. Raises RuntimeError if that fails."""

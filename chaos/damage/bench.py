@@ -37,8 +37,8 @@ PAGE: Final = 4096
 PAGES: Final = 96
 RECOVERY_TIMEOUT_S: Final = 30.0
 WRITES_TO_FORCE_TRANSFER: Final = 160  # more than the journals keep for a node that is down
-SLOW_BYTES_PER_S: Final = 100_000
-STATES_MAX: Final = 40
+THROTTLED_TRANSFER_BYTES_PER_S: Final = 100_000
+EXPECTED_STATES_MAX: Final = 40
 FAILED: Final = "FAILED"
 
 
@@ -92,7 +92,7 @@ class DamageBench:
             receipt = self.room.write(offset, block)
             self.content[offset : offset + len(block)] = block
             self.states[receipt.lvc] = bytes(self.content)
-            while len(self.states) > STATES_MAX:
+            while len(self.states) > EXPECTED_STATES_MAX:
                 del self.states[min(self.states)]
         self.snapshots[self.room.snapshot().id] = bytes(self.content)
         while len(self.snapshots) > 8:
@@ -229,7 +229,7 @@ class DamageBench:
         self.cluster.kill(node_id)
         self.write(WRITES_TO_FORCE_TRANSFER)
         throttled_cluster = LocalCluster(
-            self.cluster.folder, env={"LASTGOOD_TRANSFER_BYTES_PER_S_MAX": str(SLOW_BYTES_PER_S)}
+            self.cluster.folder, env={"LASTGOOD_TRANSFER_BYTES_PER_S_MAX": str(THROTTLED_TRANSFER_BYTES_PER_S)}
         )
         throttled_cluster.start([node_id])
 

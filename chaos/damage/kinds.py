@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 SEGMENTS_MIN: Final = {"first": 1, "middle": 3, "last": 1}  # position in a log -> segments that the log must have
-# The node itself sets files aside in the first two. The files in `transfer` are created for the two cases below.
+# The node moves unusable files to `damaged` and `void`. The two cases below create the files in `transfer`.
 SKIPPED_DIRECTORIES: Final = ("damaged", "void", "transfer")
-LEFTOVER: Final = "transfer/transfer-in"  # remains after a node is killed during a snapshot transfer
-PLANTED: Final = "transfer/planted"  # an alias of that file, for a node that had no interrupted transfer
+LEFTOVER: Final = "transfer/transfer-in"  # the progress file that remains after a kill during a snapshot transfer
+PLANTED: Final = "transfer/planted"  # denotes that file when it is copied to a node that had no interrupted transfer
 
 
 class DamageNotApplicable(Exception):

@@ -22,7 +22,7 @@ from lastgood_server.tools.probe import fetch_json
 
 ROOM: Final = "room-17"
 COMMAND: Final = (sys.executable, "-m", "lastgood_server.tools.cli.main")
-RESPONSE_S_MAX: Final = 60.0  # generous, because the node may have just been killed
+RETRY_TIMEOUT_S: Final = 60.0  # generous, because the node may have just been killed
 
 
 @dataclass
@@ -34,11 +34,12 @@ class StepResult:
     seconds: float = 0.0
     checks: list[tuple[str, bool]] = field(default_factory=list)
 
-    def add_check(self, text: str, holds: bool) -> None:
-        self.checks.append((text, holds))
+    def add_check(self, text: str, passed: bool) -> None:
+        self.checks.append((text, passed))
 
     @property
     def holds(self) -> bool:
+        """Whether the step has at least one check, and all of them passed."""
         return bool(self.checks) and all(passed for _, passed in self.checks)
 
 
@@ -54,11 +55,11 @@ class DemoStage:
     """The cluster, client and game that all steps share. `good_state` is the room's state before the bad update."""
 
     directory: Path
-    fabric: Fabric
+    fabric: Fabric  # the proxies between the nodes
     cluster: LocalCluster
     store: lastgood.Store
-    drill: FaultDrill
-    say: Callable[[str], None]
+    drill: FaultDrill  # injects the faults
+    say: Callable[[str], None]  # prints a line unchanged, whereas `note` indents and wraps it
     steps: list[StepResult] = field(default_factory=list)
     game: Game = field(default_factory=Game)
     room_or_none: lastgood.Space | None = None
@@ -103,12 +104,13 @@ class DemoStage:
 
     @property
     def holds(self) -> bool:
+        """Whether at least one step has run, and all steps passed."""
         return bool(self.steps) and all(step.holds for step in self.steps)
 
     async def command(self, *arguments: str) -> str:
         """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
         self.note(f"$ lastgood {shlex.join(arguments)}")
-        # The repair step starts this Python interpreter by name.
+        # The repair step must find this Python interpreter through PATH.
         path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
         process = await asyncio.create_subprocess_exec(
             *COMMAND,
@@ -128,7 +130,7 @@ class DemoStage:
 
     async def get(self, node_id: str, path: str) -> Any:
         """Returns this node's JSON response to a GET request, with retries. Raises RuntimeError on timeout."""
-        deadline = time.monotonic() + RESPONSE_S_MAX
+        deadline = time.monotonic() + RETRY_TIMEOUT_S
         while True:
             response = await asyncio.to_thread(fetch_json, self.cluster.node(node_id).http, path, timeout_s=10.0)
             if response is not None:

@@ -55,10 +55,10 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
     fabric = Fabric()
     cluster = fabric.cluster(directory / "cluster", settings=SETTINGS)
     step_results: list[StepResult] = []
-    holds = False
+    all_passed = False
     left_running = False
     try:
-        holds = asyncio.run(_run_steps(directory, fabric, cluster, user_file, say, step_results))
+        all_passed = asyncio.run(_run_steps(directory, fabric, cluster, user_file, say, step_results))
         if keep:
             say("\nRestarting the nodes without the fault proxies.")
             fabric.close()
@@ -70,14 +70,14 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
         if not left_running:
             cluster.stop(grace_s=5.0)
         fabric.close()
-        if holds and not left_running:
+        if all_passed and not left_running:
             shutil.rmtree(directory, ignore_errors=True)
-    _print_summary(say, step_results, holds, left_running, directory, cluster, time.monotonic() - started)
+    _print_summary(say, step_results, all_passed, left_running, directory, cluster, time.monotonic() - started)
     if as_json:
         running_cluster = cluster if left_running else None
-        retained_directory = directory if left_running or not holds else None
-        click.echo(json.dumps(_json_summary(step_results, holds, running_cluster, retained_directory)))
-    return holds
+        retained_directory = directory if left_running or not all_passed else None
+        click.echo(json.dumps(_json_summary(step_results, all_passed, running_cluster, retained_directory)))
+    return all_passed
 
 
 async def _run_steps(
@@ -130,16 +130,16 @@ def _leave_running(cluster: LocalCluster) -> None:
 def _print_summary(
     say: Callable[[str], None],
     step_results: list[StepResult],
-    holds: bool,
+    all_passed: bool,
     left_running: bool,
     directory: Path,
     cluster: LocalCluster,
     seconds: float,
 ) -> None:
     checks = [passed for step in step_results for _, passed in step.checks]
-    verdict = "every check held" if holds else "NOT every check held"
+    verdict = "every check held" if all_passed else "NOT every check held"
     say(f"\n{verdict}: {sum(checks)} of {len(checks)} in {seconds:.0f} s")
-    if not holds:
+    if not all_passed:
         say(f"the nodes' logs are in {directory}")
     if left_running:
         endpoints = ",".join(cluster.endpoints)
@@ -147,7 +147,7 @@ def _print_summary(
         say(f"Or inspect it from a shell, and then stop it:\n  lastgood status --endpoints {endpoints}")
         say(f"  lastgood snapshot list {ROOM} --endpoints {endpoints}")
         say(f"  lastgood down --data {shlex.quote(str(cluster.folder))}")
-    elif holds:
+    elif all_passed:
         say("\nTo try this yourself, start a cluster that runs until `lastgood down`:\n")
         for line in next_commands():
             say(f"  {line}")
@@ -164,10 +164,10 @@ def next_commands() -> list[str]:
 
 
 def _json_summary(
-    step_results: list[StepResult], holds: bool, cluster: LocalCluster | None, directory: Path | None
+    step_results: list[StepResult], all_passed: bool, cluster: LocalCluster | None, directory: Path | None
 ) -> dict[str, Any]:
     return {
-        "holds": holds,
+        "holds": all_passed,
         "steps": [
             {
                 "title": step.title,

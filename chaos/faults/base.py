@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from lastgood_server.chaos.drill import FaultDrill
 
-Undo = Callable[[], Awaitable[None]]
+Undo = Callable[[], Awaitable[None]]  # ends a fault
 StartFault = Callable[[FaultDrill, list[str]], Awaitable[Undo]]
 FaultKind = Literal["cut", "link", "process", "disk", "clock", "load"]
 FaultTarget = Literal["leader", "follower", "one", "minority", "all"]

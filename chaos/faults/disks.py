@@ -1,4 +1,7 @@
-"""Disk faults: power cuts, corruption, failing syncs, and full, frozen, read-only or slow disks."""
+"""Disk faults: power cuts, corruption, failing syncs, and full, frozen, read-only or slow disks.
+
+Failing and slow syncs are injected by the *shim*, a library that is preloaded into each node (machines/shim.py).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ FULL_DISK_FREE_BYTES: Final = (0, 256 << 10)  # minimum and maximum
 SLOW_SYNC_DELAY_S: Final = 0.05
 STALLED_SYNC_DELAY_S: Final = 5.0
 STALL_BEFORE_CUT_S: Final = 0.4
-STOPS_WITHIN_S: Final = 5.0  # the time that a node gets to exit after a failed sync, with a margin for a busy machine
+EXIT_TIMEOUT_S: Final = 5.0  # the time that a node gets to exit after a failed sync, with a margin for a busy machine
 SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
 
 
@@ -88,7 +91,7 @@ async def fail_syncs(drill: FaultDrill, victims: list[str]) -> Undo:
 
     async def undo() -> None:
         for victim, shim in shims.items():
-            deadline = time.monotonic() + STOPS_WITHIN_S
+            deadline = time.monotonic() + EXIT_TIMEOUT_S
             while survives_failed_sync(victim) and time.monotonic() < deadline:
                 await asyncio.sleep(0.05)
             failed_syncs = shim.sync_errors - errors_before[victim]

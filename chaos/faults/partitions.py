@@ -12,7 +12,7 @@ from lastgood_server.chaos.faults.base import Fault, Undo
 FLAP_S: Final = 0.2
 RESET_INTERVAL_S: Final = 0.5
 NEEDS_CUTS: Final = frozenset({"namespaces", "cuts"})
-NEEDS_SWITCH: Final = frozenset({"namespaces", "switch"})
+NEEDS_SWITCH: Final = frozenset({"namespaces", "switch"})  # the user-space switch of machines/tapswitch.py
 MEGABIT_BYTES: Final = 125_000
 
 

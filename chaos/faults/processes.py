@@ -11,9 +11,9 @@ from lastgood_server.chaos.faults.base import Fault, Undo
 
 HOUR_S: Final = 3600.0
 CPU_SHARE: Final = 0.1
-GRACE_S: Final = 15.0
+SHUTDOWN_TIMEOUT_S: Final = 15.0
 NEEDS_NAMESPACES: Final = frozenset({"namespaces"})
-NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})
+NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})  # the preloaded library of machines/shim.py
 
 
 async def kill(drill: FaultDrill, victims: list[str]) -> Undo:
@@ -40,7 +40,7 @@ async def shut_down(drill: FaultDrill, victims: list[str]) -> Undo:
     """Sends SIGTERM, so that the nodes shut down gracefully."""
     drill.allowed_exits.update(victims)
     drill.timeline.begin("killed", victims, "SIGTERM")
-    await asyncio.to_thread(drill.cluster.stop, victims, grace_s=GRACE_S)
+    await asyncio.to_thread(drill.cluster.stop, victims, grace_s=SHUTDOWN_TIMEOUT_S)
 
     async def undo() -> None:
         await asyncio.gather(*(drill.restart(victim) for victim in victims))

@@ -1,4 +1,8 @@
-"""Fuzz targets for the files in a node's data directory. Each file must either open or be reported as corrupt."""
+"""Fuzz targets for the files in a node's data directory. Each file must either open or be reported as corrupt.
+
+Each target is named after the format that it decodes (see targets.py). A `_sealed` target first adds valid checksums to
+its input.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +56,12 @@ def journal_segment_sealed(raw: bytes) -> None:
 
     The input is a sequence of records: kind u8, last synced record u8, payload size u8, payload.
     """
-    head = SegmentHead(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
-    segment = bytearray(pack_segment_head(head))
+    # This is the first segment of an empty journal, with no term or vote.
+    header = SegmentHead(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
+    segment = bytearray(pack_segment_head(header))
     seq = 1
     offset = 0
+    # The margin of 300 bytes fits the largest frame: a header and 255 bytes of payload.
     while offset + 3 <= len(raw) and len(segment) < JOURNAL_CONFIG.segment_size - 300:
         kind, synced_seq, size = raw[offset : offset + 3]
         payload = raw[offset + 3 : offset + 3 + size]
@@ -105,7 +111,7 @@ def identity(raw: bytes) -> None:
         disk.open("/n/identity", create=True).pwrite(content, 0)
         try:
             node_identity = load_or_create(disk, "/n", cluster_id="c", node_id="n1")
-        except (Corrupt, WrongFolder):
+        except (Corrupt, WrongFolder):  # the latter means that the file belongs to another node or cluster
             continue
         invariant(
             node_identity.node_id == "n1" and node_identity.cluster_id == "c",

@@ -1,5 +1,7 @@
-"""Fuzz targets for the Raft and snapshot transfer protocols, whose input may come from anyone who can reach
-the port.
+"""Fuzz targets for the Raft and snapshot transfer protocols, whose ports may receive input from anyone.
+
+Each target is named after the format that it decodes (see targets.py). A `_sealed` target first adds valid checksums to
+its input.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from lastgood_server.cluster.transfer.state_wire import decode_state
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
 
-UNPACKED_BYTES_MAX: Final = 1 << 20
+DECOMPRESSED_BYTES_MAX: Final = 1 << 20
 EXPANSION_FACTOR_MAX: Final = 300  # LZ4 expands its input by a factor of at most 255.
 # Positions in the list that describes a log entry in a message header.
 ENTRY_SIZE_FIELD: Final = 0
@@ -159,8 +161,8 @@ def raft_link(raw: bytes) -> None:
         if kind & 0x80:
             link.data_received(payload)  # without a frame header
             continue
-        head = raft.HEAD.pack(len(payload), kind, flags & 1, 0, 0)[:8]
-        link.data_received(head + zlib.crc32(head).to_bytes(4, "big") + payload)
+        frame_header = raft.HEAD.pack(len(payload), kind, flags & 1, 0, 0)[:8]
+        link.data_received(frame_header + zlib.crc32(frame_header).to_bytes(4, "big") + payload)
 
 
 def transfer_header(raw: bytes) -> None:
@@ -234,7 +236,7 @@ def transfer_packed(raw: bytes) -> None:
     """Decompresses pages. The input is: uncompressed size u24, codec u8, compressed data."""
     if len(raw) < 4:
         return
-    declared_bytes = min(int.from_bytes(raw[:3], "big"), UNPACKED_BYTES_MAX)
+    declared_bytes = min(int.from_bytes(raw[:3], "big"), DECOMPRESSED_BYTES_MAX)
     try:
         pages = decompress_body(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), declared_bytes)
     except transfer.InvalidTransferData:

@@ -1,4 +1,7 @@
-"""Fuzz targets for checkpoint rows and undo records that have passed their checksum verification."""
+"""Fuzz targets for checkpoint rows and undo records that have passed their checksum verification.
+
+Each target is named after the format that it decodes (see targets.py).
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def checkpoint_row(raw: bytes) -> None:
     if not raw:
         return
     row_type = ROW_TYPES[raw[0] % len(ROW_TYPES)]
-    value = unseal(FILE_PATH, "t", b"k", seal(b"k", raw[1:]))
+    value = unseal(FILE_PATH, "t", b"k", seal(b"k", raw[1:]))  # adds a checksum, then verifies and removes it
     try:
         decode(value, row_type, FILE_PATH)
     except Corrupt as error:
@@ -71,6 +74,7 @@ def checkpoint_leaf(raw: bytes) -> None:
 
 
 def checkpoint_packed(raw: bytes) -> None:
+    """Decodes a packed space, which is a small space that is stored as a single row."""
     try:
         check_packed(decode_checkpoint_row(raw, FILE_PATH), FILE_PATH)
     except Corrupt as error:

@@ -58,6 +58,7 @@ def command_applied(raw: bytes) -> None:
             result = machine.apply(index, 1, entry)
         except BadCommand:
             return  # A node halts at a command that it cannot decode, before that command has any effect.
+        # A long entry returns a `SlicedEntry`, which is applied in several short steps.
         steps = 0
         while isinstance(result, SlicedEntry) and steps < STEPS_MAX:
             step_result = result.step(5)

@@ -1,4 +1,8 @@
-"""Fuzz targets for snapshot streams, their resume tokens, and the files of a backup repository."""
+"""Fuzz targets for snapshot streams, their resume tokens, and the files of a backup repository.
+
+Each target is named after the format that it decodes (see targets.py). A `_sealed` target first adds valid checksums to
+its input.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ from lastgood_server.tools.streams.page_selection import decode_rows
 from lastgood_server.tools.streams.resume_tokens import BadToken, parse_token
 from lastgood_server.wal.checks import invariant
 
-VALID_HEAD = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
+VALID_HEADER = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
 
 
 def _decode_frames(decoder: StreamDecoder, raw: bytes) -> None:
@@ -39,10 +43,10 @@ def _decode_frames(decoder: StreamDecoder, raw: bytes) -> None:
         for frame, body in split_frames(raw):
             decoded_frame = decoder.take(frame, body)
             if isinstance(decoded_frame, PageFrame):
-                head = decoder.head
+                header = decoder.head
                 page_count = sum(count for _, count in decoded_frame.runs)
                 invariant(
-                    head is not None and len(decoded_frame.data) == page_count * head.page_size,
+                    header is not None and len(decoded_frame.data) == page_count * header.page_size,
                     "a frame must contain all of its pages",
                 )
     except DamagedStream:
@@ -63,8 +67,8 @@ def snapshot_stream_sealed(raw: bytes) -> None:
     kind, codec, frame_number, run_count = struct.unpack(">BBHB", raw[:5])
     kind = (HEAD_FRAME, PAGES_FRAME, END_FRAME)[kind % 3]
     uncompressed_bytes = int.from_bytes(raw[5:8], "big")
-    preceding_frame = b"" if kind == HEAD_FRAME else encode_head(VALID_HEAD)
-    identity = bytes(16) if kind == HEAD_FRAME else stream_id(VALID_HEAD)
+    preceding_frame = b"" if kind == HEAD_FRAME else encode_head(VALID_HEADER)
+    identity = bytes(16) if kind == HEAD_FRAME else stream_id(VALID_HEADER)
     frame_parts = seal_frame(kind, PageCodec(codec % 3), frame_number, run_count, uncompressed_bytes, identity, raw[8:])
     _decode_frames(StreamDecoder(), preceding_frame + b"".join(frame_parts))
 

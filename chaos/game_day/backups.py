@@ -1,4 +1,7 @@
-"""Periodic backups with pruning. Each run is restored into an empty cluster shortly before it is pruned."""
+"""Periodic backups with pruning. Each run is restored into an empty cluster shortly before it is pruned.
+
+A *run* is one execution of `lastgood backup run`. A failure raises EventFailed, which ends the scenario.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ RUNS_KEPT: Final = 3
 class BackupRunner:
     """Takes backups, restores them, and records the restored states for the final checks."""
 
-    def __init__(self, drill: FaultDrill, operator: Operator, record: GameRecord) -> None:
+    def __init__(self, drill: FaultDrill, operator: Operator, game_record: GameRecord) -> None:
         self._drill = drill
         self._operator = operator
-        self._runs = record.backups
+        self._runs = game_record.backups
         self._repository = str(drill.cluster.folder / "backups")
         self._retained_ids: list[str] = []
 
@@ -66,6 +69,7 @@ class BackupRunner:
             async with lastgood.connect(
                 target_cluster.endpoints, timeout_s=RECOVERY_S_MAX, unreachable_s=RECOVERY_S_MAX
             ) as store:
+                # The start time of these reads is not checked, so it is given as 0.
                 states = [ObservedState.from_state(entry.state, 0.0) async for entry in store.states(PREFIX)]
             self._runs[run_id].restored_states = states
         finally:

@@ -1,7 +1,7 @@
 """Schedules the events of a game day while the clients play.
 
 The events are the node faults of `incidents.py` and two bad deploys per round. Each deploy is later followed by its
-*remedy*: a rollback if it corrupted `hp`, or a repair if it corrupted `xp`.
+*remedy*: a rollback if it corrupted `hp` (hit points), or a repair if it corrupted `xp` (experience points).
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ async def game_day(drill: FaultDrill) -> None:
             tokens_file.writelines(re.findall(r"^write .*\n", output, re.MULTILINE))
     await asyncio.sleep(2.0)  # the nodes reload their tokens within a second
     game_token = (directory / "game.token").read_text(encoding="utf-8").strip()
-    trust = replace(drill.cluster.trust(), token=game_token)
-    async with SingleAttemptClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=trust) as http:
+    credentials = replace(drill.cluster.trust(), token=game_token)
+    async with SingleAttemptClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=credentials) as http:
         record = GameRecord()
-        await GameDay(drill, operator, record, Traffic(drill, record, http, trust), http).run()
+        await GameDay(drill, operator, record, Traffic(drill, record, http, credentials), http).run()
 
 
 class GameDay:

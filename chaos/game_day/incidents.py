@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Final, TypeVar, cast
 
 from lastgood_server.chaos.drill import FaultDrill
-from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_loss
+from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_node_loss
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.network.proxied import SharedFabric
 from lastgood_server.cluster.config import load_config
@@ -45,13 +45,13 @@ class Incidents:
         self._operator = operator
         self._update_endpoints = update_endpoints
         self._cluster = drill.cluster
-        self._fabric = cast("SharedFabric", drill.fabric)
+        self._fabric = cast("SharedFabric", drill.fabric)  # the proxies between the nodes
         self._process_lock = asyncio.Lock()
 
     async def kill(self, *, all_nodes: bool) -> None:
         """Kills the leader or all nodes, restarts them, and waits until the cluster has a leader again."""
         drill = self._drill
-        async with self._changing_processes():
+        async with self._exclusive_process_control():
             victims = drill.ids if all_nodes else [await drill.leader()]
             self._operator.outage_ended_at = math.inf
             drill.say(f"kill -9 of {', '.join(victims)}")
@@ -65,13 +65,16 @@ class Incidents:
             self._operator.outage_ended_at = time.monotonic()
 
     async def partition(self) -> None:
-        """Isolates a follower until it needs a snapshot transfer, cuts that transfer, and makes the node the leader."""
+        """Isolates a follower until it needs a snapshot transfer, cuts that transfer, and makes the node the leader.
+
+        The isolation begins during a healthy deploy, whose client holds a guard through that follower.
+        """
         drill = self._drill
         async with self._process_lock:  # a kill would move the guard's client to another node, or cost the quorum
             victim = (await drill.followers())[0]
             await wait_until(lambda: drill.get_json(victim, "/readyz"), f"{victim} to be ready")
             drill.say(f"isolating {victim} during a guard, until it needs a snapshot transfer")
-            finding = await deploy_during_loss(self._operator.urls, self._cluster.trust(), victim, drill.isolate)
+            finding = await deploy_during_node_loss(self._operator.urls, self._cluster.trust(), victim, drill.isolate)
             drill.findings.append(finding)
             drill.say(f"the guard has ended: {finding.detail}")
         await self._force_and_cut_transfer(victim)
@@ -86,6 +89,7 @@ class Incidents:
         last_index = max([await self._read_metric(node_id, "commit_index") for node_id in drill.ids])
 
         async def needs_transfer() -> bool:
+            # The margin allows for entries that the victim has received beyond the commit index.
             needed_index = max(last_index, await self._read_metric(victim, "commit_index")) + 100
             return all([await self._read_metric(node_id, "journal_first_index") > needed_index for node_id in others])
 
@@ -106,7 +110,7 @@ class Incidents:
         await drill.isolate(victim)
         await asyncio.sleep(3.0)
         for other in others:
-            await drill.shape(other, victim)
+            await drill.shape(other, victim)  # removes the rate limit
         await drill.heal()
         await wait_until(lambda: drill.get_json(victim, "/readyz"), f"{victim} to complete its transfer")
 
@@ -119,7 +123,7 @@ class Incidents:
         reuse_id |= len(drill.ids) == NODES_MAX
         if reuse_id:
             await self._remove_member(old_id)
-        async with self._changing_processes():
+        async with self._exclusive_process_control():
             if reuse_id:
                 await self._stop_and_erase(old_id)
             new_id = old_id if reuse_id else cluster.add_node()
@@ -133,7 +137,7 @@ class Incidents:
         self._update_endpoints()
         if not reuse_id:
             await self._remove_member(old_id)
-            async with self._changing_processes():
+            async with self._exclusive_process_control():
                 await self._stop_and_erase(old_id)
                 cluster.forget(old_id)
             self._update_endpoints()
@@ -150,13 +154,15 @@ class Incidents:
 
     async def wait_for_history(self) -> None:
         async def is_complete() -> bool:
-            view = await self._drill.view(await self._drill.leader())
-            return view is not None and all((row["history"] or {}).get("state") == "complete" for row in view["nodes"])
+            status = await self._drill.view(await self._drill.leader())
+            return status is not None and all(
+                (row["history"] or {}).get("state") == "complete" for row in status["nodes"]
+            )
 
         await wait_until(is_complete, "every member to have the complete history")
 
     @asynccontextmanager
-    async def _changing_processes(self) -> AsyncIterator[None]:
+    async def _exclusive_process_control(self) -> AsyncIterator[None]:
         """Lets one event at a time stop or start nodes. First checks for crashes, which a start would hide."""
         async with self._process_lock:
             for node_id in self._drill.unexpected_exits():
@@ -167,8 +173,8 @@ class Incidents:
 
     async def _are_responding(self, node_ids: list[str]) -> bool:
         urls = [self._cluster.node(node_id).http for node_id in node_ids]
-        trust = self._cluster.trust()
-        return all([await asyncio.to_thread(ready_checks, url, trust=trust) for url in urls])
+        credentials = self._cluster.trust()
+        return all([await asyncio.to_thread(ready_checks, url, trust=credentials) for url in urls])
 
     async def _read_metric(self, node_id: str, name: str) -> float:
         """Returns the value of a node's metric, or 0 if the node does not respond."""

@@ -20,7 +20,7 @@ ATTEMPTS_MAX: Final = 4
 
 
 class EventFailed(RuntimeError):
-    """An event of the scenario could not be completed."""
+    """A scheduled step of the scenario, such as a backup or the replacement of a member, could not be completed."""
 
 
 class Operator:
@@ -38,7 +38,7 @@ class Operator:
     async def attempt(
         self, *arguments: str, token_file: Path | None = None, cluster: LocalCluster | None = None
     ) -> tuple[int, str]:
-        """Returns the exit status and the output of a command. The default token has the `admin` role."""
+        """Runs a command once, and returns its exit status and output. The default token has the `admin` role."""
         endpoints = self.urls.values() if cluster is None else cluster.endpoints
         trust = (cluster or self._drill.cluster).trust()
         settings = {

@@ -34,7 +34,7 @@ class ObservedState:
     """A summary of the state that a read returned. The read ran from `started_at` to `ended_at`."""
 
     room_id: str
-    move: int  # the ID of the move that saved the state
+    move_id: int  # the move that saved the state
     digest: bytes
     totals: dict[rules.Field, int]
     vault: list[str]  # the room's tradable items
@@ -51,7 +51,7 @@ class ObservedState:
         """Summarizes the result of a read that has just ended."""
         return cls(
             room_id=state["id"],
-            move=state["move"],
+            move_id=state["move"],
             digest=rules.digest(state),
             totals=rules.totals(state),
             vault=state["vault"],

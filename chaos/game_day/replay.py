@@ -1,7 +1,11 @@
-"""Replays the record, and compares the result with every state that was read from the cluster or from a backup.
+"""Replays the clients' moves (record.py), and compares the result with every state read from the cluster or a backup.
 
 Each state names the move that saved it, and each move names the state that it loaded. Following these links back from
 the final state of a room gives the moves that took effect, in their order.
+
+A bad deploy corrupts one field of the players, `hp` or `xp`, and the action of each faulty move is named after that
+field. The *remedy* is the operator's correction: a rollback for `hp`, or a repair for `xp`. In the `Op` of a move,
+`called` and `returned` are times, and `space` lists both rooms of a trade.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ BACKUPS_CHECK: Final = "backups are consistent"
 class Version:
     """A version that the replay has produced. It was saved at some time between `earliest` and `latest`."""
 
-    move: int
+    move_id: int
     digest: bytes | None  # computed only if the version may have been read
     author: tuple[str, str]  # (program, token name)
     earliest: float
@@ -43,19 +47,19 @@ class TimeBound(NamedTuple):
 class Replay:
     """Runs all checks of a record when it is constructed.
 
-    `problems` lists the violations, and `samples` counts the examined items. Both are keyed by the name of the check.
+    `problems` lists the violations, and `sample_counts` counts the examined items. Both are keyed by check name.
     """
 
     def __init__(self, record: GameRecord) -> None:
         self.problems: dict[str, list[str]] = defaultdict(list)
-        self.samples: Counter[str] = Counter()
+        self.sample_counts: Counter[str] = Counter()
         self._record = record
         self._versions: dict[str, list[Version]] = {}  # by room ID, from LVC 1 on
         self._applied_moves: dict[int, tuple[str, int]] = {}  # room ID and LVC of each move that took effect
         restored_states = [observation for run in record.backups.values() for observation in run.restored_states or ()]
         final_states = [room.final_state for room in record.rooms.values() if room.final_state is not None]
         self._observed_move_ids = {
-            observation.move for observation in (*record.old_versions, *restored_states, *final_states)
+            observation.move_id for observation in (*record.old_versions, *restored_states, *final_states)
         }
         for room in record.rooms.values():
             if room.final_state is None:
@@ -71,7 +75,7 @@ class Replay:
 
     def _replay_room(self, room: Room, final_state: ObservedState) -> None:
         """Recomputes every version of a room, and compares the last one with the room's final state."""
-        moves = [self._record.moves[final_state.move]]
+        moves = [self._record.moves[final_state.move_id]]
         while moves[-1].parent_id:
             moves.append(self._record.moves[moves[-1].parent_id])
         state = rules.new_room(room.id, room.opening_move.id, room.size_bytes)
@@ -96,7 +100,7 @@ class Replay:
                         player = state["players"][position]
                         player[field] = value if field == "hp" else player[field] - value
                     add_version(("lastgood", "operator"), deploy.remedy_started_at, deploy.remedy_ended_at)
-                    self.samples[check] += 1
+                    self.sample_counts[check] += 1
                     expected = rules.totals(state)[field]
                     if loaded_totals[field] != expected:
                         self.problems[check].append(
@@ -114,6 +118,7 @@ class Replay:
                     self.problems[TRADES_CHECK].append(f"{room.id} cannot {move.action} {move.item} in move {move.id}")
                     return
                 position, previous_hp = rules.apply(state, move.id, move.action, move.item)
+                # A negative `hp` was already corrupt, so it is not the value to restore.
                 if move.action == "hp" and previous_hp >= 0:
                     corrections[self._record.deploys[move.program]][position] = previous_hp
                 elif move.action == "xp":
@@ -133,13 +138,13 @@ class Replay:
             is_last_attempt = move.id in move.op.args["moves"]
             is_applied = move.id in self._applied_moves
             outcome = move.op.outcome if is_last_attempt else "fail"
-            self.samples[EXACTLY_ONCE_CHECK] += outcome == "ok"
+            self.sample_counts[EXACTLY_ONCE_CHECK] += outcome == "ok"
             if (outcome, is_applied) in (("ok", False), ("fail", True)):
                 problem = "was refused, but took effect" if is_applied else "was acknowledged, but is lost"
                 self.problems[EXACTLY_ONCE_CHECK].append(
                     f"move {move.id} ({move.op.kind} of {move.op.space}) {problem}"
                 )
-            self.samples[TRADES_CHECK] += is_applied and move.action == "give"
+            self.sample_counts[TRADES_CHECK] += is_applied and move.action == "give"
             if is_applied and move.partner_id and move.partner_id not in self._applied_moves:
                 self.problems[TRADES_CHECK].append(f"move {move.id} took effect in only one of {move.op.space}")
 
@@ -155,9 +160,9 @@ class Replay:
         versions = self._versions.get(observation.room_id, [])
         lvc = observation.lvc or 0
         subject = f"{observation.room_id} at lvc:{lvc}, read by {observation.source},"
-        self.samples[HISTORY_CHECK] += observation.author is not None
+        self.sample_counts[HISTORY_CHECK] += observation.author is not None
         if lvc > len(versions) or versions[lvc - 1].digest != observation.digest:
-            self.problems[HISTORY_CHECK].append(f"{subject} has the wrong content (that of move {observation.move})")
+            self.problems[HISTORY_CHECK].append(f"{subject} has the wrong content (that of move {observation.move_id})")
         elif observation.author not in (None, expected := versions[lvc - 1].author):
             self.problems[HISTORY_CHECK].append(f"{subject} has the author {observation.author}, expected {expected}")
 
@@ -166,7 +171,7 @@ class Replay:
         if run.restored_states is None:
             yield "it was not restored"
             return
-        self.samples[BACKUPS_CHECK] += 1
+        self.sample_counts[BACKUPS_CHECK] += 1
         restored_lvcs: dict[str, int] = {}
         # Each restored version narrows the period in which that instant can lie.
         not_before = TimeBound(run.started_at, "the start of the run")
@@ -181,7 +186,7 @@ class Replay:
             restored_lvcs[room_id] = lvc
             cause = f"{room_id} at lvc:{lvc}"
             not_before = max(not_before, TimeBound(versions[lvc - 1].earliest, cause))
-            not_after = min(not_after, TimeBound(self._latest_end_of(room_id, lvc), cause))
+            not_after = min(not_after, TimeBound(self._superseded_no_later_than(room_id, lvc), cause))
         if not_before.time > not_after.time:
             yield f"{not_after.cause} ended {not_before.time - not_after.time:.3f} s before {not_before.cause}"
 
@@ -194,7 +199,7 @@ class Replay:
             if move.action == "give" and self._is_split(move, restored_lvcs):
                 yield f"it has only one side of the trade between {move.op.space} in move {move.id}"
 
-    def _latest_end_of(self, room_id: str, lvc: int) -> float:
+    def _superseded_no_later_than(self, room_id: str, lvc: int) -> float:
         """Returns the time by which a version had certainly been replaced or deleted, or infinity."""
         versions = self._versions[room_id]
         if lvc < len(versions):

@@ -1,4 +1,4 @@
-"""The rules of the game, as deterministic functions. The clients play by them, and the verdict replays them."""
+"""The rules of the game, as deterministic functions. The clients play by them, and replay.py replays them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 from lastgood_server.chaos.game_day.game import Game
 
 State = dict[str, Any]
-Field = Literal["hp", "xp"]
+Field = Literal["hp", "xp"]  # a player's hit points and experience points
 FIELDS: Final[tuple[Field, ...]] = ("hp", "xp")  # the fields that faulty versions corrupt
 ITEMS_PER_ROOM: Final = 4
 REWARD: Final = 10  # `xp` per quest

@@ -6,6 +6,8 @@
 
 The methods block, so the drill calls them in threads. After a power cut or a read-only fault, a disk is *broken* until
 `repair_disk` remounts it. All other faults can end while the node is running.
+
+A *shim* is a preloaded library that injects sync and clock faults (shim.py).
 """
 
 from __future__ import annotations

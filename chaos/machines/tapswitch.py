@@ -49,8 +49,8 @@ class Switch:
         self._node_by_mac: dict[bytes, str] = {}
         self._rules: dict[tuple[str, str], dict[str, float]] = {}
         self._busy_until: dict[tuple[str, str], float] = {}
-        self.frames = 0
-        self.lost = 0
+        self.frame_count = 0
+        self.dropped_count = 0
         for name, fd in self._fds.items():
             loop.add_reader(fd, self._on_readable, name, fd)
 
@@ -75,9 +75,9 @@ class Switch:
     def _forward(self, src: str, dst: str, frame: bytes) -> None:
         rule = self._rules.get((src, dst), {})
         rng = self._rng
-        self.frames += 1
+        self.frame_count += 1
         if rule.get("cut") or rng.random() < rule.get("loss", 0.0):
-            self.lost += 1
+            self.dropped_count += 1
             return
         delay_s = (rule.get("delay_ms", 0.0) + (2 * rng.random() - 1) * rule.get("jitter_ms", 0.0)) / 1000
         if rng.random() < rule.get("reorder", 0.0):
@@ -86,7 +86,7 @@ class Switch:
             now = self._loop.time()
             start = max(now, self._busy_until.get((src, dst), 0.0))
             if start - now > BACKLOG_S_MAX:
-                self.lost += 1
+                self.dropped_count += 1
                 return
             self._busy_until[src, dst] = start + len(frame) / rate
             delay_s += start - now + len(frame) / rate
@@ -101,7 +101,7 @@ class Switch:
         try:
             os.write(self._fds[dst], frame)
         except OSError:  # the queue is full or the device is down, so the frame is lost, as on a real network
-            self.lost += 1
+            self.dropped_count += 1
 
 
 def handle(switch: Switch, request: dict[str, Any]) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def handle(switch: Switch, request: dict[str, Any]) -> dict[str, Any]:
         switch.register_address(address, name)
     for src, dst, rule in request.get("rules", ()):
         switch.set_rule(src, dst, rule)
-    return {"frames": switch.frames, "lost": switch.lost}
+    return {"frames": switch.frame_count, "lost": switch.dropped_count}
 
 
 async def serve(seed: int, names: list[str]) -> None:

@@ -4,7 +4,9 @@
         fabric.isolate("n1")
         fabric.heal()
 
-Clients are never cut off, because they use the nodes' own HTTP ports or published ports.
+Clients are never cut off, because they use the nodes' own HTTP ports or `SharedFabric.published_urls`.
+
+A *flow* is all traffic from one node to another for one listener (Raft, bulk or HTTP).
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class ProxyFlow:
         self.longest_silence_s = 0.0  # the longest time without a byte from `src` since `reset_silence`
         self._last_arrival_at: float | None = None
         self._tokens = 0.0
-        self._filled_at = 0.0
+        self._tokens_refilled_at = 0.0
 
     def is_unrestricted(self) -> bool:
         """Returns whether bytes can be forwarded as soon as they arrive."""
@@ -65,8 +65,8 @@ class ProxyFlow:
     def allowance(self, now: float) -> int:
         """Returns how many bytes the rate limit allows now. The token bucket holds 50 ms of traffic."""
         burst = max(4096.0, self.rate * 0.05)
-        self._tokens = min(burst, self._tokens + (now - self._filled_at) * self.rate)
-        self._filled_at = now
+        self._tokens = min(burst, self._tokens + (now - self._tokens_refilled_at) * self.rate)
+        self._tokens_refilled_at = now
         return int(self._tokens)
 
     def spend(self, count: int, delivered_bytes: int) -> None:

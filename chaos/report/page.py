@@ -50,9 +50,9 @@ def render(run: RunRecord) -> str:
     """Returns the HTML document for a run."""
     summary = run.summary
     title = f"{summary['scenario']}, seed {summary['seed']}"
-    holds = bool(summary["holds"])
-    css_class = "holds" if holds else "broken"
-    verdict = "HOLDS" if holds else "DOES NOT HOLD"
+    passed = bool(summary["holds"])
+    css_class = "holds" if passed else "broken"
+    verdict = "HOLDS" if passed else "DOES NOT HOLD"
     return "\n".join(
         (
             '<!doctype html><html lang="en"><head><meta charset="utf-8">',
@@ -83,14 +83,16 @@ def _table(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
         bool(rows) and all(isinstance(row[column], int | float) for row in rows) for column in range(len(headings))
     ]
     attributes = [' class="number"' if is_numeric else "" for is_numeric in numeric]
-    head = "".join(f"<th{attribute}>{escape(name)}</th>" for attribute, name in zip(attributes, headings, strict=True))
+    header_cells = "".join(
+        f"<th{attribute}>{escape(name)}</th>" for attribute, name in zip(attributes, headings, strict=True)
+    )
     body = "".join(
         "<tr>"
         + "".join(f"<td{attribute}>{_format_cell(cell)}</td>" for attribute, cell in zip(attributes, row, strict=True))
         + "</tr>"
         for row in rows
     )
-    return f'<div class="scroll"><table><tr>{head}</tr>{body}</table></div>'
+    return f'<div class="scroll"><table><tr>{header_cells}</tr>{body}</table></div>'
 
 
 def _format_cell(cell: Any) -> str:

@@ -27,7 +27,7 @@ class TimeSpan:
     start: float
     stop: float
     label: str
-    lane: str = ""
+    lane: str = ""  # the row of the drawing in which a fault appears, usually a node ID
     detail: str = ""
 
 
@@ -40,7 +40,7 @@ class FaultWindow:
     stop: float
     description: str
     recovery: str
-    operations: int | None
+    operations: int | None  # the number of checked operations, or None if the window did not finish
     failure: str  # empty if the window passed its checks
 
 
@@ -54,8 +54,8 @@ class RunRecord:
     faults: list[TimeSpan]
     leaders: list[TimeSpan]
     windows: list[FaultWindow]
-    samples: list[dict[str, Any]]
-    loads: list[dict[str, Any]]
+    samples: list[dict[str, Any]]  # the status of the nodes, once a second
+    loads: list[dict[str, Any]]  # the clients' throughput and latency, once a second
     notes: list[tuple[float, str]]
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)  # by (kind, outcome)
     unknown_at: list[float] = field(default_factory=list)  # the call times of operations with an unknown outcome

@@ -1,4 +1,4 @@
-"""Definition of a fault scenario: a coroutine that injects faults into an `FaultDrill` until its time is over."""
+"""Definition of a fault scenario: a coroutine that injects faults through a `FaultDrill` until its time is over."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ SMALL_SETTINGS: Mapping[str, Any] = {
     "heap_step_bytes": 4 << 20,
 }
 
-# These settings are for disks of 512 MiB that can fill up instantly. The ballast must cover the entries in flight (two
-# batches and one multi-part write of the workload) and a journal segment. The undo log is limited because a snapshot
-# transfer stores the old, the received and the new undo windows simultaneously. See "Disk space" in docs/limits.md.
+# These settings are for disks of 512 MiB that can fill up instantly. The ballast (reserved disk space) must cover the
+# entries in flight (two batches and one multi-part write of the workload) and a journal segment. The undo log is
+# limited because a snapshot transfer stores the old, the received and the new undo windows simultaneously.
+# See "Disk space" in docs/limits.md.
 DISK_FAULT_SETTINGS: Mapping[str, Any] = {**SMALL_SETTINGS, "ballast_bytes": 8 << 20, "undo_bytes_total": 64 << 20}

@@ -12,7 +12,7 @@ from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import choose_victims
 from lastgood_server.chaos.scenarios.base import DISK_FAULT_SETTINGS, PADDED_WORKLOAD, Scenario
 
-PAUSE_S: Final = (0.8, 1.5)
+PAUSE_RANGE_S: Final = (0.8, 1.5)
 # These faults cause a loss of quorum, or degrade the links so much that writes may wait until the fault ends.
 FAULTS_THAT_BLOCK_WRITES: Final = frozenset(
     {
@@ -28,6 +28,7 @@ FAULTS_THAT_BLOCK_WRITES: Final = frozenset(
         "slow-link",
     }
 )
+# The longest allowed time without an acknowledged write, for faults that have their own limit.
 # A leader with a full disk must step down. Otherwise, it would block writes until the fault ends.
 GAPS_S_MAX: Final = {"disk-full-leader": 6.0}
 # Other names for the faults whose own names belong to proxy scenarios.
@@ -87,7 +88,7 @@ def repeat_faults(*faults: Fault) -> Callable[[FaultDrill], Awaitable[None]]:
             drill.allowed_exits.clear()
             if fault.name in GAPS_S_MAX:  # during a snapshot transfer, a node cannot replace the next victim
                 await asyncio.to_thread(drill.cluster.wait_ready, installed=True)
-            await drill.pause_between(*PAUSE_S)
+            await drill.pause_between(*PAUSE_RANGE_S)
         if recovery_times_s:
             median_s = sorted(recovery_times_s)[len(recovery_times_s) // 2]
             drill.notes["writes after the end of a fault"] = (

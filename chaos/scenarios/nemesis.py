@@ -22,7 +22,7 @@ from lastgood_server.chaos.verdict.titles import title_of
 
 WINDOW_S: Final = 10.0
 SINGLE_FAULT_PROBABILITY: Final = 0.15
-SHAPE: Final = WorkloadShape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
+WORKLOAD_SHAPE: Final = WorkloadShape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
 
 
 def _can_overlap(first: Fault, second: Fault) -> bool:
@@ -143,7 +143,7 @@ SCENARIOS = (
         "all faults at random, two at a time",
         nemesis,
         {**DISK_FAULT_SETTINGS, "journal_bytes_max": 2 << 20},
-        SHAPE,
+        WORKLOAD_SHAPE,
         gap_s_max=None,
         needs=frozenset({"namespaces"}),
         rolling=True,

@@ -13,9 +13,9 @@ from lastgood_server.chaos.scenarios.base import PADDED_WORKLOAD, SMALL_SETTINGS
 from lastgood_server.chaos.scenarios.machines import repeat_faults
 from lastgood_server.chaos.scenarios.nemesis import choose_faults, start_faults
 
-CUT_S: Final = (1.5, 3.0)  # longer than an election takes
-DOWN_S: Final = (0.3, 1.5)
-PAUSE_S: Final = (0.0, 1.2)
+CUT_RANGE_S: Final = (1.5, 3.0)  # longer than an election takes
+DOWNTIME_RANGE_S: Final = (0.3, 1.5)
+PAUSE_RANGE_S: Final = (0.0, 1.2)
 MIXED_FAULTS: Final = ("kill", "stop", "isolate-minority", "one-way-in", "one-way-out", "resets", "slow-link")
 
 
@@ -23,7 +23,7 @@ def _scenario(name: str, description: str, *faults: Fault, gap_s_max: float | No
     return Scenario(name, description, repeat_faults(*faults), SMALL_SETTINGS, PADDED_WORKLOAD, gap_s_max=gap_s_max)
 
 
-def _variant(name: str, target: FaultTarget | None = None, duration_s: tuple[float, float] = CUT_S) -> Fault:
+def _variant(name: str, target: FaultTarget | None = None, duration_s: tuple[float, float] = CUT_RANGE_S) -> Fault:
     """Returns the named fault with another duration, and optionally another target."""
     fault = FAULTS[name]
     return replace(fault, target=target or fault.target, duration_s=duration_s)
@@ -35,11 +35,11 @@ async def run_mixed(drill: FaultDrill) -> None:
         faults = choose_faults(drill, [FAULTS[name] for name in MIXED_FAULTS])
         undo_functions, description = await start_faults(drill, faults, await drill.leader())
         drill.say(description)
-        await drill.pause_between(*CUT_S)
+        await drill.pause_between(*CUT_RANGE_S)
         for undo in reversed(undo_functions):
             await undo()
         drill.say("undone")
-        await drill.pause_between(*PAUSE_S)
+        await drill.pause_between(*PAUSE_RANGE_S)
 
 
 async def run_without_faults(drill: FaultDrill) -> None:
@@ -53,12 +53,15 @@ SCENARIOS = (
     _scenario("partition-follower", "isolates a follower", _variant("isolate-minority", "follower")),
     _scenario("one-way", "cuts one direction only", _variant("one-way-in"), _variant("one-way-out")),
     _scenario("flapping", "cuts and heals every 200 ms; resets", _variant("flap"), _variant("resets"), gap_s_max=15.0),
-    _scenario("kill-leader", "kills and restarts the leader", _variant("kill", "leader", DOWN_S)),
+    _scenario("kill-leader", "kills and restarts the leader", _variant("kill", "leader", DOWNTIME_RANGE_S)),
     _scenario("pause-leader", "SIGSTOP to the leader, longer than an election", _variant("stop", "leader")),
     _scenario(
-        "kill-storm", "SIGKILL at random points in startup", _variant("kill-storm", None, DOWN_S), gap_s_max=None
+        "kill-storm",
+        "SIGKILL at random points in startup",
+        _variant("kill-storm", None, DOWNTIME_RANGE_S),
+        gap_s_max=None,
     ),
-    _scenario("kill-all", "SIGKILL to all nodes at once", _variant("kill-all", None, DOWN_S), gap_s_max=None),
+    _scenario("kill-all", "SIGKILL to all nodes at once", _variant("kill-all", None, DOWNTIME_RANGE_S), gap_s_max=None),
     Scenario(
         "calm",
         "injects no faults, as a baseline",

@@ -192,15 +192,15 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
     half_s = seconds / 2
     async with SingleAttemptClient(NODE_URLS, trust=trust) as client:
         await _wait_until_ready(client, list(NODE_URLS))
-        view = (await client.get("n1", "/v1/cluster")).body
-        victim = next(node for node in NODE_URLS if node != view["leader"])
+        status = (await client.get("n1", "/v1/cluster")).body
+        victim = next(node for node in NODE_URLS if node != status["leader"])
         others = [node for node in NODE_URLS if node != victim]
         print(f"{victim} is stopped until the log that it needs is gone", flush=True)
         _run("docker", "stop", _container_id(victim))
         await _write_random_data(client, others, int(LINK_RATE * half_s))
         workload = Workload(client, seed=1, shape=WorkloadShape(clients=6, think_s=0.05))
         await workload.prepare()
-        clients = asyncio.create_task(workload.run())
+        workload_task = asyncio.create_task(workload.run())
         _run("docker", "start", _container_id(victim))
         firewall = TransferFirewall([_ip_address(node) for node in others], _ip_address(victim))
         try:
@@ -209,7 +209,7 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
         finally:
             firewall.clear()
             workload.stop()
-            await clients
+            await workload_task
 
 
 async def _wait_for_progress(

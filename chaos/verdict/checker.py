@@ -8,6 +8,8 @@ step limit was reached. An unknown verdict never counts as a pass.
 The search is exponential in the number of unknown outcomes. To prune it, a model can give each operation a *ceiling*,
 the highest version at which it can take effect. An order that exceeds the ceiling of a pending operation is abandoned
 immediately.
+
+An `Op` with an unknown outcome has `outcome == "info"`, as in Jepsen.
 """
 
 from __future__ import annotations

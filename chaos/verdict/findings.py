@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one check. `detail` contains statistics if the check holds, and the evidence if it does not."""
+    """The result of one check. `detail` contains statistics if the check passed, and the evidence if it failed."""
 
     name: str
-    holds: bool
+    holds: bool  # whether the check passed
     detail: str

@@ -216,9 +216,7 @@ class Judge:
 
     @staticmethod
     def _check_exactly_once(space: _SpaceProgress, ops: list[Op], lvcs_by_tx: dict[str, list[int]]) -> list[Finding]:
-        """Checks that no transaction was applied twice, even in different pieces, and that no refused one was
-        applied.
-        """
+        """Checks that no transaction was applied twice, even in different pieces, or applied despite a refusal."""
         refused_writes = {op.args["tx_id"]: op for op in ops if op.kind == "write" and op.outcome == "fail"}
         space.refused_tx_ids |= set(refused_writes)
         for tx_id, lvcs in lvcs_by_tx.items():
@@ -240,9 +238,9 @@ class Judge:
     async def _history_findings(self) -> list[Finding]:
         """Returns the findings about the clients' history of the whole run."""
         failures = {finding.name: finding for piece in reversed(self.pieces) for finding in piece.failures}
-        ops = sum(self.counts.values())
+        op_count = sum(self.counts.values())
         steps = sum(piece.steps for piece in self.pieces)
-        summary = f"{ops} operations on {len(self._spaces)} spaces, checked in {steps} search steps"
+        summary = f"{op_count} operations on {len(self._spaces)} spaces, checked in {steps} search steps"
         durability_failure = await self._recheck_durability()
         return [
             failures.get("linearizable") or Finding("linearizable", True, summary),
@@ -277,10 +275,10 @@ class Judge:
     async def compare_replicas(self) -> Finding:
         """Compares every space of the cluster on all nodes, including the spaces that the workload does not use."""
         name = "nodes are equal"
-        replicas = ReplicaComparer(self._client, RETRY_TIMEOUT_S)
+        comparer = ReplicaComparer(self._client, RETRY_TIMEOUT_S)
         try:
-            spaces = sorted({*self._spaces, *await replicas.space_names()})
-            sizes = [await replicas.compare(space, keep_snapshot=space in self._spaces) for space in spaces]
+            spaces = sorted({*self._spaces, *await comparer.space_names()})
+            sizes = [await comparer.compare(space, keep_snapshot=space in self._spaces) for space in spaces]
         except ComparisonFailed as error:
             return Finding(name, False, str(error))
         return Finding(
@@ -288,7 +286,7 @@ class Judge:
         )
 
     async def check_snapshots(self) -> Finding:
-        """Checks that each unexpired snapshot has its original root and the model's values on every node."""
+        """Checks that each unexpired snapshot has its original root digest and the model's values on every node."""
         name = "snapshots are unchanged"
         verified_count = 0
         for space in self._spaces.values():

@@ -5,6 +5,8 @@ A *register* is a range of bytes that crosses a page boundary and repeats one nu
 A state is (moment, epoch, catalogue). `moment` is the head of a linked list of all versions, because a rollback can
 target any LVC. `catalogue` is the head of a linked list of the snapshots. The list items are interned, so a state
 consists of three small integers and is cheap to hash.
+
+history.py describes the kinds of operations and their outcomes: `ok`, `fail` (refused) and `info` (unknown).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Adapts the connections of the simulated network to the server and transport interfaces of asyncio."""
+"""Adapts the connections of the simulated network to the server and transport interfaces of asyncio.
+
+A `Life` is one simulated process (life.py), and an `End` is one end of a connection (network.py).
+"""
 
 from __future__ import annotations
 

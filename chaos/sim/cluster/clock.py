@@ -81,7 +81,7 @@ class NodeClock:
         else:
             self._reads_in_event = read_count = self._reads_in_event + 1
             if read_count > READS_PER_EVENT_MAX:
-                raise BusyLoopDetected(f"{read_count} looks at the clock within one event")
+                raise BusyLoopDetected(f"the clock was read {read_count} times within one event")
         now_s = self._origin_s + self.rate * timeline.now + read_count * CLOCK_READ_S
         if now_s > self._last_s:
             self._last_s = now_s

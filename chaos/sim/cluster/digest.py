@@ -20,7 +20,7 @@ from lastgood_server.node.state.space import SpaceState
 
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
 # A leaf's block contains versions, slot numbers and marks, in that order (node/pages/page_table.py). These are byte
-# offsets in it.
+# offsets in it. A mark is the dirty-tracking interval in which a page was last written.
 VERSIONS_STOP = 2048
 MARKS_START = 3072
 
@@ -105,9 +105,7 @@ class Look:
 
 
 def space_sum(space: SpaceState, hasher: Look) -> int | None:
-    """Returns a checksum of a space's metadata, dirty-page tracking, undo window, list of snapshots and
-    current data.
-    """
+    """Returns a checksum of a space's metadata, dirty-page tracking, undo window, snapshot list and current data."""
     window = space.window
     snapshots = [
         (snapshot.id, sorted(snapshot.pins), snapshot.covered, snapshot.due_ms) for snapshot in space.snapshots.values()

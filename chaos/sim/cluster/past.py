@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STATES_RULE: Final = "6 old states"
 TIMES_RULE: Final = "6 old times"
 AUTHORS_RULE: Final = "6 old authors"
-SMALL_BYTES: Final = 4_096
+SMALL_BYTES: Final = 4_096  # A read by time must be exact for states up to this size.
 # Large states are sampled, so a read by time may return a state that was replaced this long before.
 SAMPLING_LAG_MS_MAX: Final = 2_000
 
@@ -36,7 +36,10 @@ def parse_time_ms(text: str) -> int:
 
 
 class PastTruth:
-    """Records every version of every space. It requires equal wall clocks on all nodes, and no adopted states."""
+    """Records every version of every space.
+
+    It requires equal wall clocks on all nodes, and does not model content that is copied from another space.
+    """
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth

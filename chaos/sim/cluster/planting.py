@@ -71,8 +71,9 @@ DECLARED_PLANTS: Final[dict[str, Plant]] = {}
 def planted(
     layer: str, aim: dict[str, float] | None = None, **options: Any
 ) -> Callable[[PatchFunction], PatchFunction]:
-    """Registers a function as a plant, under its name with hyphens. The first line of its docstring describes
-    the bug.
+    """Registers a function as a plant, under its name with hyphens.
+
+    The first line of its docstring describes the bug. `aim` is the fault mix, and `options` are fields of `Plant`.
     """
 
     def declare(apply: PatchFunction) -> PatchFunction:

@@ -1,4 +1,7 @@
-"""Planted bugs in the archive. Each docstring describes the faulty behaviour."""
+"""Planted bugs in the archive. Each docstring describes the faulty behaviour.
+
+The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from lastgood_server.node.archive.run_lookup import VersionBounds
 from lastgood_server.node.archive.runs import ArchiveProgress, Runs
 from lastgood_server.wal.undo_log import UndoLog
 
-NO_FAULTS: Final = {"mend": 1.0}
+NO_FAULTS: Final = {"mend": 1.0}  # only heals the network
 SHORT_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": SPANS_MS[0]}
 LONG_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": SPANS_MS[-1]}
 
@@ -52,28 +55,28 @@ def unknown_unchanged(patches: Patches) -> None:
 @planted("archive", NO_FAULTS, nodes=1, sizes=SHORT_HISTORY)
 def next_author(patches: Patches) -> None:
     """A change is attributed to the author of the next change."""
-    gather = RecordCollector.of
+    collect = RecordCollector.of
 
-    def gather_with_shifted_authors(self: RecordCollector, first_uid: int, last_uid: int) -> Records:
-        records = gather(self, first_uid, last_uid)
-        heads = records.heads.copy()
-        heads[:, AUTHOR] = np.roll(heads[:, AUTHOR], -1)
-        return records._replace(heads=heads)
+    def collect_with_shifted_authors(self: RecordCollector, first_uid: int, last_uid: int) -> Records:
+        records = collect(self, first_uid, last_uid)
+        headers = records.heads.copy()
+        headers[:, AUTHOR] = np.roll(headers[:, AUTHOR], -1)
+        return records._replace(heads=headers)
 
-    patches.set(RecordCollector, "of", gather_with_shifted_authors)
+    patches.set(RecordCollector, "of", collect_with_shifted_authors)
 
 
 @planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive retains the history of deleted spaces, and evicts that of existing ones."""
-    find_quiet_uids = Runs._select_quiet_spaces
+    select_quiet_spaces = Runs._select_quiet_spaces
     thin = Runs.thin
 
     def thin_only_existing(self: Runs, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         with Patches() as temporary_patches:
-            deleted_uids = [uid for uid, fate in fates.items() if fate is SpaceLifecycle.DELETED]
+            deleted_uids = [uid for uid, lifecycle in fates.items() if lifecycle is SpaceLifecycle.DELETED]
             temporary_patches.set(
-                Runs, "_select_quiet_spaces", lambda _, uids, rule: find_quiet_uids(self, deleted_uids, rule)
+                Runs, "_select_quiet_spaces", lambda _, uids, rule: select_quiet_spaces(self, deleted_uids, rule)
             )
             return thin(self, batch, dict.fromkeys(fates, SpaceLifecycle.EXISTING), now_ms)
 

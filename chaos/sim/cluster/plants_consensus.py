@@ -1,4 +1,7 @@
-"""Planted bugs in consensus and request forwarding. Each docstring describes the faulty behaviour."""
+"""Planted bugs in consensus and request forwarding. Each docstring describes the faulty behaviour.
+
+The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+"""
 
 from __future__ import annotations
 
@@ -77,17 +80,17 @@ def unknown_refused(patches: Patches) -> None:
 @planted("service", LEADER_FAULTS, sizes=BUSY_CLIENTS)
 def sent_again(patches: Patches) -> None:
     """A forwarded write with an unknown outcome is retried without an idempotency key."""
-    change = NodeService._run_on_leader
+    run_on_leader = NodeService._run_on_leader
 
-    def change_with_retry(
+    def run_with_retry(
         self: NodeService, op: str, handler: Any, args: Any, reply: Callable[[Answer], None], forwarded: bool
     ) -> None:
         def retry_if_unknown(response: Answer) -> None:
             if response.status == 504:
-                change(self, op, handler, args, reply, forwarded)
+                run_on_leader(self, op, handler, args, reply, forwarded)
             else:
                 reply(response)
 
-        change(self, op, handler, args, retry_if_unknown, forwarded)
+        run_on_leader(self, op, handler, args, retry_if_unknown, forwarded)
 
-    patches.set(NodeService, "_run_on_leader", change_with_retry)
+    patches.set(NodeService, "_run_on_leader", run_with_retry)

@@ -1,6 +1,8 @@
 """Planted bugs that appear only with membership changes, slow entries or slow disks.
 
 Each docstring describes the faulty behaviour.
+
+The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
-NO_FAULTS: Final = {"mend": 1.0}
-TRIAL_ONLY: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # almost no load before the trial
+NO_FAULTS: Final = {"mend": 1.0}  # only heals the network
+TRIAL_ONLY: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # only runs trials.py
 SLOW_CATCH_UP: Final[dict[str, Any]] = {**KEEPS_LOG, **FEW_WRITES, "message_bytes": 200}
 
 

@@ -1,6 +1,8 @@
 """Planted bugs in snapshot transfers that waste work or misreport progress, but corrupt no data.
 
 Each docstring describes the faulty behaviour.
+
+The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
 """
 
 from __future__ import annotations

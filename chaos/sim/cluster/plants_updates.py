@@ -1,4 +1,7 @@
-"""Planted bugs in updates that must be confirmed. Each docstring describes the faulty behaviour."""
+"""Planted bugs in updates that must be confirmed. Each docstring describes the faulty behaviour.
+
+The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The wall clock jumps forward, so a run can span up to 40 days. At the end, each node must serve the history that it is
 required to retain.
+
+Clients are generators of the type `Wait` (see workload.py). `Seen` is a client's view of a space, and `client.settle`
+sends a request with retries. `checker.truth` is the reference model, and `checker.bad` records a violation.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from lastgood_server.chaos.sim.cluster.purses import PADDING_BYTES, PurseChecker
 from lastgood_server.chaos.sim.cluster.scenario import AMPLE_ARCHIVE_BYTES
 from lastgood_server.chaos.sim.cluster.truth import SpaceTruth
 from lastgood_server.chaos.sim.cluster.workload import Workload
-from lastgood_server.chaos.verdict.model import FIRST
+from lastgood_server.chaos.verdict.model import FIRST  # the offset of the first register
 from lastgood_server.cluster.answer import rfc3339
 
 if TYPE_CHECKING:
@@ -309,7 +312,7 @@ class RoomsWorkload(Workload):
         each_change, _, each_minute = node.runtime.archivist.retention_by_resolution()
         claimed_tiers = [(1, now_ms - each_change.seconds * 1_000), (MINUTE_MS, now_ms - each_minute.seconds * 1_000)]
         for space in self._all_rooms():
-            if not self.past.is_small(space.uid) or space.away:
+            if not self.past.is_small(space.uid) or space.away:  # `away` means that it was once deleted
                 continue
             tiers = claimed_tiers + self._guaranteed_tiers(node, space, has_full_history=has_full_history)
             versions = self.past.versions[space.uid]

@@ -1,4 +1,7 @@
-"""Tracks the membership of a simulated cluster, and decides which nodes it can afford to lose."""
+"""Tracks the membership of a simulated cluster, and decides which nodes it can afford to lose.
+
+An *incarnation* identifies a data directory, so a member whose disk is replaced gets a new one.
+"""
 
 from __future__ import annotations
 

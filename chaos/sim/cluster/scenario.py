@@ -1,4 +1,7 @@
-"""Defines the sizes, latencies and workload of a run. They are drawn from the seed, so that runs differ widely."""
+"""Defines the sizes, latencies and workload of a run. They are drawn from the seed, so that runs differ widely.
+
+The package docstring defines the kinds of runs and the other terms of the simulation.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ LARGE_WRITE_BYTES: Final = 256 * KIB  # exceeds what the largest write needs in 
 UPGRADE_PROBABILITY: Final = 0.15  # the probability that a run includes a rolling upgrade
 MEMBER_CHANGE_PROBABILITY: Final = 0.35
 FOUNDER_COUNTS: Final = (1, 3, 2, 1, 3, 5, 1, 3, 4)  # the initial cluster sizes of membership runs, indexed by seed
-HISTORY_WRITES_MIN: Final = 200
+MEMBERSHIP_RUN_WRITES_MIN: Final = 200
 LONG_ELECTION_PROBABILITY: Final = 0.02  # low, because such a run costs as much as several others
 LONG_ELECTION_TIMEOUTS: Final[dict[str, Any]] = {
     "election_ms_min": 4_000,
@@ -67,7 +70,7 @@ class Scenario:
     checkpoint_interval_ms: int = 700
     heap_step_bytes: int = 32 * KIB
     spaces_ahead: int = 64  # the number of spaces that are captured per tick in preparation for a checkpoint
-    objects_max: int = 1_000  # the number of idle spaces that may stay unpacked
+    objects_max: int = 1_000  # the number of idle spaces that stay in memory as objects rather than as rows
     transfer_frame_bytes: int = 8 * KIB
     disk_bytes: int = 32 << 20
     archive_bytes: int = 0  # A nonzero size selects the workload of `rooms.py`.
@@ -86,7 +89,7 @@ class Scenario:
     work_s: tuple[float, float] = (0.0001, 0.004)  # the range of the delay until a worker thread starts
     timer_s: float = 0.0  # the resolution of timers, or 0 for exact timers
     clock_drift: float = 0.02
-    look_ms: float = 0.01  # the cost of reading the clock; a high cost splits jobs into several slices
+    look_ms: float = 0.01  # the cost of reading the clock; a high cost splits long jobs into several steps
     # ---- workload and faults
     space_count: int = 3
     client_count: int = 4
@@ -176,7 +179,7 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
     scenario = replace(
         draw(seed, node_count, plant),
         history=True,
-        writes_min=HISTORY_WRITES_MIN,
+        writes_min=MEMBERSHIP_RUN_WRITES_MIN,
         operator=1.0,
         between_plans_s=(0.0, 0.1),
         load_s=rng.choice([1.5, 2.5, 4.0]),

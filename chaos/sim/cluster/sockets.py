@@ -1,4 +1,7 @@
-"""Simulates the blocking sockets of snapshot transfers. Only the methods that the product uses are implemented."""
+"""Simulates the blocking sockets of snapshot transfers. Only the methods that the product uses are implemented.
+
+A `Life` is one simulated process (life.py), and an `End` is one end of a connection (network.py).
+"""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ class StalledTransferRun:
         self._request("putSpace", {"space": "junk"})
         write = {"offset": offset_of(0), "data": encode(self._workload.value())}
         self._request("postTx", {"space": "junk", "writes": [write], "tx_id": "junk"})
-        self._checker.rotten.update(self._world.names)
+        self._checker.rotten.update(self._world.names)  # tells the checker to expect corruption
         self._corrupt_page(self._leader)
         self._corrupt_page(self._healthy_follower)
         self._receiver.start()
@@ -141,6 +141,7 @@ class StalledTransferRun:
 
     def lost_receiver(self) -> None:
         """The receiver crashes during its transfer, and stays offline until the others have released their pins."""
+        # The callback runs once the transfer has made progress.
         self._checker.transfers.lie_in_wait(1, lambda receiver, sender: self._receiver.crash(after_effects=0))
         self._receiver.start()
         self._wait_until("the follower dies", lambda: not self._receiver.up)

@@ -22,7 +22,7 @@ class Watch:
         """The node has applied all entries up to `index`, in the current iteration of its event loop."""
 
     def durable(self, node: SimNode, base: Base) -> None:
-        """A checkpoint is committed. Slots that only the previous one used may be reused from now on."""
+        """The checkpoint `base` is committed. Heap slots that only the previous one used may be reused from now on."""
 
     def installed(self, node: SimNode, base: Base) -> None:
         """The node has replaced its state with one from a snapshot transfer."""

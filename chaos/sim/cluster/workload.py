@@ -36,7 +36,7 @@ class Workload:
         self.checker = checker
         self.rng = rng
         self.history = OperationHistory()
-        self.answers = Answers(checker)
+        self.answers = Answers(checker)  # checks the responses
         self.stopped = False
         self.running = 0  # the number of clients that have not finished
         scenario = world.scenario
